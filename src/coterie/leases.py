@@ -171,7 +171,8 @@ def num_to_take(num: int, total: int, batch: int, num_members: int = 1) -> int:
     >>> num_to_take(2, 3, batch=2)
     2
     """
-    min_left, num_left = 2 * num_members, total - num
+    min_left = 2 * num_members
+    num_left = total - num
     shortfall = min_left - num_left
     return num - shortfall if 0 < num_left < min_left <= batch - shortfall and num >= batch else num
 
@@ -300,7 +301,8 @@ def cut_block(
     if parts:
         return _cut_parts(spans, shares, steps_per_sync, batch, parts)
     rounds = []
-    rest, samples_per_round = tuple(spans), sum(shares.values()) * steps_per_sync
+    rest = tuple(spans)
+    samples_per_round = sum(shares.values()) * steps_per_sync
     while rest:
         taken, rest = split_spans(
             rest,

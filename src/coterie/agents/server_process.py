@@ -28,7 +28,8 @@ class ServerEffectExecutor:
     """Carries out the parameter server's effects with real sockets and clocks."""
 
     def __init__(self, client: ControlClient, server: RelayServer) -> None:
-        self._client, self._server = client, server
+        self._client = client
+        self._server = server
 
     def __call__(self, effect: Any) -> Any:
         match effect:

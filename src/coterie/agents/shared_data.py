@@ -103,7 +103,10 @@ class DataFeed:
         connect: Callable[[], FetchClient],
         execute: Execute,
     ) -> None:
-        self._name, self._client, self._connect, self._execute = name, client, connect, execute
+        self._name = name
+        self._client = client
+        self._connect = connect
+        self._execute = execute
         self._connections = {os.getpid(): connect()}  # A forked process needs its own.
         self._cache = SampleCache(self._send, _cache_bytes(limit_bytes), self._check_stop)
         self.receiver = Receiver(name, self._cache, lambda t: client.send(DataWarning(text=t)))

@@ -23,7 +23,8 @@ def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
 
     spec = job.task
     assert isinstance(spec, LanguageModelSpec)
-    length, size = max_length(spec, job.root), model_size(ModelSource.of(spec, job.root), spec.lora)
+    length = max_length(spec, job.root)
+    size = model_size(ModelSource.of(spec, job.root), spec.lora)
     work = Training(job.batch * length, length, job.batch, trains_all=spec.lora is None)
     work = replace(work, compute_bits=spec.compute_bits)
     if gpu_bits and saving_bytes(size, work) > memory_available_bytes():

@@ -115,7 +115,8 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         JobError: If the model, a record or an option is invalid.
     """
     given = checked_options("coterie.finetune", options, Options)
-    runs, show = Path(given.pop("runs", DEFAULT_RUNS_FOLDER)), given.pop("show", None)
+    runs = Path(given.pop("runs", DEFAULT_RUNS_FOLDER))
+    show = given.pop("show", None)
     model = _model_name(model, "model")
     has_dashboard = given.pop("dashboard", False)
     if show is not None and has_dashboard:
@@ -153,7 +154,8 @@ def _reference(function: object) -> str:
     if isinstance(function, str):
         return function
     module = sys.modules.get(getattr(function, "__module__", ""))
-    name, file = getattr(function, "__name__", ""), getattr(module, "__file__", None)
+    name = getattr(function, "__name__", "")
+    file = getattr(module, "__file__", None)
     if (
         not module
         or not file

@@ -112,7 +112,8 @@ def _checked(prompt: object, system: str) -> Prompt:
 
 
 def _respond(model: LanguageModel, prompts: Sequence[Prompt], settings: ChatSettings) -> list[str]:
-    requests, max_tokens = [], settings.max_tokens_for(model)
+    requests = []
+    max_tokens = settings.max_tokens_for(model)
     for each in prompts:
         if isinstance(each, str):
             request = model.text_request(each)

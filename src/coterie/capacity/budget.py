@@ -131,7 +131,9 @@ class _Search:
     """The affordable combinations that have been predicted so far."""
 
     def __init__(self, cluster: Cluster, request: JobRequest, budget_per_h: float) -> None:
-        self._cluster, self._request, self._budget_per_h = cluster, request, budget_per_h
+        self._cluster = cluster
+        self._request = request
+        self._budget_per_h = budget_per_h
         self._kinds = cluster.machines
         self._tried: set[Counts] = set()
         self.limits = [_affordable(kind, budget_per_h) for kind in self._kinds]

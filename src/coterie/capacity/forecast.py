@@ -93,7 +93,8 @@ def forecast(cluster: Cluster, make_world: MakeWorld, outline: JobOutline) -> Fo
     ['one more pc: +28%', 'one pc less: -38%']
     """
     base = forecast_world(make_world(cluster), outline)
-    current, world = base.decision.chosen, base.decision.world
+    current = base.decision.chosen
+    world = base.decision.world
 
     def evaluate(what: str, other: Cluster) -> Variant:
         option = _decide_at_start(make_world(other), outline).chosen

@@ -262,7 +262,9 @@ class _GoodputCache:
     def table_for(self, cluster: Cluster, requests: Sequence[JobRequest]) -> _GoodputTable:
         machine_world = cluster.world(1, 1, 0, JobStepCost(0.0, 1.0))
         sets = device_sets(machine_world, find_fast_link_groups(machine_world))
-        goodput_per_s, solo_goodput_per_s, refusal_reasons = {}, {}, {}
+        goodput_per_s = {}
+        solo_goodput_per_s = {}
+        refusal_reasons = {}
         for request in requests:
             by_set = {
                 machines: self._goodput_per_s(cluster, request, machines) for machines in sets
@@ -316,7 +318,8 @@ def _solo_goodput(cluster: Cluster, request: JobRequest) -> tuple[dict[DeviceNam
 def _allocate_job(
     cluster: Cluster, request: JobRequest, table: _GoodputTable, best: DeviceAssignment, number: int
 ) -> JobAllocation:
-    job_name, machines = request.job_name, best.placed.get(request.job_name)
+    job_name = request.job_name
+    machines = best.placed.get(request.job_name)
     solo_goodput_per_s = table.solo_goodput_per_s[job_name]
     if machines is None:
         reason = table.refusal_reasons.get(job_name) or best.unplaced[job_name]

@@ -15,7 +15,9 @@ from coterie.sync.privacy.accountant import Budget, Releases, budget_of, calibra
 from coterie.sync.privacy.ledger import LedgerFile
 
 COSTS_FILE = Path(__file__).with_name("privacy_costs.yaml")  # written by a benchmark
-MEASURED_ROUNDS, MEASURED_BATCH, MEASURED_DELTA = 30, 32, 1e-5
+MEASURED_ROUNDS = 30
+MEASURED_BATCH = 32
+MEASURED_DELTA = 1e-5
 SMALL_COST = 0.05  # of accuracy
 _MAX_ROUNDS = 2**17
 

@@ -164,7 +164,8 @@ def _servers(
             own_site = ServingSite(kind.name, 1 / seconds, fetched_s, kind.count)
             yield ServingMachines(kind.name, kind.count, seconds, fetched_s, own_site)
             continue
-        link, num_links = cluster.link_between(client, kind), min(client.count, kind.count)
+        link = cluster.link_between(client, kind)
+        num_links = min(client.count, kind.count)
         transfer_s, delay_s = _transfer_s(link, num_bytes), _round_trip_s(link) + fetched_s
         if transfer_s * kind.count > seconds * num_links:
             name = f"links to {kind.name}"
@@ -238,7 +239,8 @@ def _alternatives(
 
 def describe_placement(placement: RequestPlacement) -> Iterator[str]:
     """Yield the lines that describe a placement."""
-    requests, num_clients = placement.requests, placement.num_clients
+    requests = placement.requests
+    num_clients = placement.num_clients
     clients = f"{num_clients:,} × {requests.asked_by}" if num_clients > 1 else requests.asked_by
     yield (
         f"Requests: {format_number(placement.requests_per_s)} per second from {clients}, with "

@@ -182,7 +182,8 @@ def _best(
         plan = plan_serving(_as_cluster(machines, chain, in_bytes), model_bytes, chain)
     except JobError:
         return None
-    whole, split = plan.whole, plan.split
+    whole = plan.whole
+    split = plan.split
     if split is not None and plan.is_split:
         other = "unsplit, it fits on no machine"
         if whole:

@@ -79,7 +79,8 @@ def best_serving_split(
     from coterie.planner.partition.pipeline_split import quickest_split  # loads numpy
 
     world, kind_of, memory_bytes = _world_of_request(cluster, chain, answer_s)
-    splits, is_possible = list(_in_two_stages(cluster, chain, answer_s)), False
+    splits = list(_in_two_stages(cluster, chain, answer_s))
+    is_possible = False
     for num_micro_batches in MICRO_BATCH_COUNTS:
         world = replace(world, batch=num_micro_batches)
         try:
@@ -125,7 +126,8 @@ def _world_of_request(
     """
     from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR
 
-    client, requests = _client_of(cluster), requests_of(cluster)
+    client = _client_of(cluster)
+    requests = requests_of(cluster)
     others = [kind for kind in cluster.machines if kind.name in answer_s and kind is not client]
     others = sorted(others, key=lambda kind: answer_s[kind.name])[: MAX_MACHINES - 1]
     num_each = (MAX_MACHINES - 1) // max(1, len(others))
@@ -162,7 +164,8 @@ def _evaluate(
     answer_s: Mapping[str, float],
 ) -> ServingSplit:
     """Predict the response time for stages on these kinds of machines."""
-    client, requests = _client_of(cluster), requests_of(cluster)
+    client = _client_of(cluster)
+    requests = requests_of(cluster)
     requests_per_s = client.count * requests.per_s
     order = [kind for kind, _ in stages]
     layers = {layer.name: layer for layer in chain}
@@ -209,7 +212,8 @@ def _transfer_s(
     """Return the transfer time between two machines, or inf if their links are overloaded."""
     if a is b and is_own:  # a client's own machine
         return 0.0
-    link, num_links = cluster.link_between(a, b), min(a.count, b.count)
+    link = cluster.link_between(a, b)
+    num_links = min(a.count, b.count)
     bytes_per_s = link.mbit_per_s * 1e6 / 8
     if requests_per_s * num_bytes >= num_links * bytes_per_s:
         return math.inf
@@ -262,7 +266,9 @@ def plan_serving(cluster: Cluster, model_bytes: int, chain: Sequence[Layer]) -> 
         for kind in cluster.machines
         if kind.name in answer_s and capacity_bytes(kind) >= model_bytes
     }
-    whole, split, refusal = None, None, ""
+    whole = None
+    split = None
+    refusal = ""
     try:
         if not fitting:
             raise JobError(_too_large(cluster, model_bytes))

@@ -84,7 +84,8 @@ def _command_names(ctx: Any) -> Iterator[str]:
 
 
 def _sections(ctx: Any) -> dict[str, Rows]:
-    command, sections = ctx.command, dict[str, Rows]()
+    command = ctx.command
+    sections = dict[str, Rows]()
     parameters = parameter_sections(" ".join(_command_names(ctx)), command.get_params(ctx))
     for name in command.list_commands(ctx) if isinstance(command, Group) else ():
         if not (subcommand := command.commands[name]).hidden:
@@ -102,7 +103,8 @@ def _print_help(ctx: Any) -> None:
     from rich.text import Text
     from rich.theme import Theme
 
-    console, sections = Console(theme=Theme({"markdown.code": "cyan"})), _sections(ctx)
+    console = Console(theme=Theme({"markdown.code": "cyan"}))
+    sections = _sections(ctx)
     console.print(Text(ctx.command.get_usage(ctx), style="bold"))
     for paragraph in inspect.cleandoc(ctx.command.help or "").split("\n\n"):
         console.print()

@@ -25,7 +25,8 @@ COMMANDS_BY_SECTION = {
 }
 SECTIONS = {name: section for section, names in COMMANDS_BY_SECTION.items() for name in names}
 
-EVERYDAY, OTHERS = "Options", "More options"
+EVERYDAY = "Options"
+OTHERS = "More options"
 _TRAINING = {
     "Several agents": "agents strategy exact ranks script-mode restore-from stages memory speeds",
     "Other machines": "invite share-data backup-on no-encrypt key-minutes keys",
@@ -107,7 +108,8 @@ def group_options(command: str, options: Sequence[str]) -> dict[str, list[str]]:
     """
     if command not in OPTION_SECTIONS:
         return {EVERYDAY: [*options]}
-    sections, others = {}, [*options]
+    sections = {}
+    others = [*options]
     for title, names in {**OPTION_SECTIONS[command], **_OUTPUT}.items():
         sections[title] = [f"--{name}" for name in names.split() if f"--{name}" in others]
         others = [option for option in others if option not in sections[title]]

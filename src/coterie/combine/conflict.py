@@ -182,7 +182,8 @@ def aligned_mtl(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
     value_M, vector_MM = np.linalg.eigh(gram_MM)  # from the smallest on
     first_kept = int(np.searchsorted(value_M, RANK_TOLERANCE * value_M[-1], side="right"))
     if first_kept < len(rows):
-        value_M, vector_MM = value_M[first_kept:], vector_MM[:, first_kept:]
+        value_M = value_M[first_kept:]
+        vector_MM = vector_MM[:, first_kept:]
         fraction_M = vector_MM @ (np.sqrt(value_M[0] / value_M) * (fraction_M @ vector_MM))
     return weighted_sum(rows, fraction_M.tolist())
 
@@ -248,7 +249,8 @@ def gramian(rows: Sequence[Tensor]) -> Array:
     array([[ 1.,  4.],
            [ 4., 25.]])
     """
-    float32_like, float64_like = rows[0][:0].float(), rows[0][:0].double()
+    float32_like = rows[0][:0].float()
+    float64_like = rows[0][:0].double()
     if rows[0].dtype == float64_like.dtype or _is_precision_reduced():
         return _inner_products(rows, float64_like)
     gram_MM = _inner_products(rows, float32_like)
@@ -273,7 +275,8 @@ def _inner_products(rows: Sequence[Tensor], like: Tensor) -> Array:
 
     The result is NaN if torch uses a lower precision, such as bfloat16 for float32 products.
     """
-    num, size = len(rows), rows[0].numel()
+    num = len(rows)
+    size = rows[0].numel()
     num_parts = max(1, -(-num * size * like.element_size() // CACHE_BYTES))
     width = -(-size // (num_parts * CHUNK_COLUMNS)) * CHUNK_COLUMNS  # of all blocks but the last
     buffer_MB = like.new_empty(num, width + CHUNK_COLUMNS)  # one for all blocks: new memory is slow

@@ -33,7 +33,8 @@ def solve_nonnegative_qp(quadratic_MM: Array, slope_KM: Array) -> Array:
     tolerance = SLOPE_TOLERANCE * max(1.0, float(np.abs(slope_KM).max()))
     is_large = len(quadratic_MM) > MAX_STACKED_SIZE
     free_KM = _guess_free(quadratic_MM, slope_KM) if is_large else slope_KM < -tolerance
-    solution_KM, unsolved_K = np.empty(slope_KM.shape), np.arange(len(slope_KM))
+    solution_KM = np.empty(slope_KM.shape)
+    unsolved_K = np.arange(len(slope_KM))
     for _ in range(MAX_EXCHANGES):
         x_KM = solution_KM[unsolved_K] = _minimize_over_free(quadratic_MM, slope_KM, free_KM)
         ascent_KM = x_KM @ quadratic_MM + slope_KM
@@ -41,7 +42,8 @@ def solve_nonnegative_qp(quadratic_MM: Array, slope_KM: Array) -> Array:
         differs_K = (next_free_KM != free_KM).any(1)
         if not differs_K.any():
             return solution_KM
-        unsolved_K, slope_KM = unsolved_K[differs_K], slope_KM[differs_K]
+        unsolved_K = unsolved_K[differs_K]
+        slope_KM = slope_KM[differs_K]
         free_KM = next_free_KM[differs_K]
     solution_KM[unsolved_K] = [_active_set(quadratic_MM, each, tolerance) for each in slope_KM]
     return solution_KM
@@ -53,7 +55,8 @@ def _guess_free(quadratic_MM: Array, slope_KM: Array) -> Mask:
     One step on all problems costs about as much as solving a few of them.
     """
     largest = float(np.linalg.eigvalsh(quadratic_MM)[-1]) or 1.0
-    descent_MM, shift_KM = np.eye(len(quadratic_MM)) - quadratic_MM / largest, slope_KM / largest
+    descent_MM = np.eye(len(quadratic_MM)) - quadratic_MM / largest
+    shift_KM = slope_KM / largest
     x_KM = ahead_KM = np.zeros(slope_KM.shape)
     for step in range(NUM_GUESSING_STEPS):
         last_KM, x_KM = x_KM, np.maximum(ahead_KM @ descent_MM - shift_KM, 0.0)
@@ -96,7 +99,8 @@ def solve_linear(matrix: Array, target: Array) -> Array:
 
 
 def _active_set(quadratic_MM: Array, slope_M: Array, tolerance: float) -> Array:
-    x_M, free_M = np.zeros(len(slope_M)), np.zeros(len(slope_M), dtype=bool)
+    x_M = np.zeros(len(slope_M))
+    free_M = np.zeros(len(slope_M), dtype=bool)
     for _ in range(3 * len(slope_M)):  # only rounding errors could need more
         descent_M = np.where(free_M, 0.0, -(quadratic_MM @ x_M + slope_M))
         if descent_M.max() <= tolerance:
@@ -111,7 +115,8 @@ def _active_set(quadratic_MM: Array, slope_M: Array, tolerance: float) -> Array:
             step_fraction_M = x_M[below_M] / (x_M[below_M] - best_M[below_M])
             x_M = x_M + step_fraction_M.min() * (best_M - x_M)
             blocking_index = np.flatnonzero(below_M)[step_fraction_M.argmin()]
-            x_M[blocking_index], free_M[blocking_index] = 0.0, False
+            x_M[blocking_index] = 0.0
+            free_M[blocking_index] = False
     return x_M
 
 
@@ -127,7 +132,8 @@ def min_norm_shares(gram_MM: Array) -> Array:
     scale = float(gram_MM.diagonal().max())
     if scale == 0:
         return np.full(len(gram_MM), 1 / len(gram_MM))
-    quadratic_MM, one_M = gram_MM / scale + 1.0, np.ones(len(gram_MM))
+    quadratic_MM = gram_MM / scale + 1.0
+    one_M = np.ones(len(gram_MM))
     share_M = solve_linear(quadratic_MM, one_M)
     if share_M.min() < 0:  # otherwise no share has to be zero
         share_M = solve_nonnegative_qp(quadratic_MM, -one_M[None])[0]

@@ -38,7 +38,8 @@ def weighted_sum(rows: Sequence[Tensor], share_M: Sequence[float]) -> Tensor:
     >>> weighted_sum([torch.tensor([1.0, 0.0]), torch.tensor([4.0, 3.0])], [2.0, -0.5])
     tensor([ 0.0000, -1.5000])
     """
-    sum_N, size = rows[0] * share_M[0], rows[0].numel()
+    sum_N = rows[0] * share_M[0]
+    size = rows[0].numel()
     for where in split_range(size, SUM_BLOCK_COLUMNS if sum_N.is_cpu else size):
         sum_B = sum_N[where]
         for row_N, share in zip(rows[1:], share_M[1:], strict=True):

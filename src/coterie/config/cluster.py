@@ -388,7 +388,8 @@ class Cluster(ClusterSection):
         known = self.task
         if known.per_sample_ms is None:
             return None
-        overhead_ms, per_sample_ms = known.overhead_ms or 0.0, known.per_sample_ms
+        overhead_ms = known.overhead_ms or 0.0
+        per_sample_ms = known.per_sample_ms
         return JobStepCost(overhead_ms / 1e3, per_sample_ms / 1e3, known.sample_mb * 1e6)
 
     def links_among(self, names: Sequence[str]) -> tuple[Link, ...]:
@@ -431,7 +432,8 @@ class Cluster(ClusterSection):
         ['one more pc (assuming a link of 1,000 Mbit/s and 0.5 ms)', 'one pc less']
         """
         for machine in self.machines:
-            name, num = machine.name, machine.count
+            name = machine.name
+            num = machine.count
             if self._described_link(machine, machine) is not None:
                 yield f"one more {name}", partial(self.with_count, name, num + 1)
             else:
@@ -539,7 +541,8 @@ def make_device(machine: MachineSpec, num_values: int, step_cost: JobStepCost | 
 
 def too_large_text(name: str, device: Device, num_values: int) -> str:
     """Return the error for a model that does not fit even on the largest machine, `name`."""
-    needed_bytes, found_bytes = _training_bytes(num_values), device.memory_bytes or 0
+    needed_bytes = _training_bytes(num_values)
+    found_bytes = device.memory_bytes or 0
     return (
         f"The model does not fit on any machine. Its {num_values:,} parameters need "
         f"{format_size(needed_bytes, 'GB')} with gradients and optimizer state, plus room "

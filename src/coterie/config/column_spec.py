@@ -31,7 +31,9 @@ DateOrder = Literal["ymd", "dmy", "mdy"]
 DatePart = Literal["month", "day", "weekday", "hour", "minute"]
 DecimalMark = Literal[".", ","]
 
-DEFAULT_BUCKETS, DEFAULT_WIDTH, DEFAULT_TOKENS = 1 << 16, 16, 128
+DEFAULT_BUCKETS = 1 << 16
+DEFAULT_WIDTH = 16
+DEFAULT_TOKENS = 128
 UNTYPED_KEYS = ("bins", "fill", "categories")
 KEYS_BY_TYPE = {
     "number": ("bins", "fill", "unit", "decimal"),

@@ -159,7 +159,8 @@ class LanguageModelSpec(JobSection):
 
     def as_stored(self) -> LanguageModelSpec:
         """Complete a section that a run has stored. Runs before 0.8 state no version or targets."""
-        version, lora = self.model_version or 1, self.lora
+        version = self.model_version or 1
+        lora = self.lora
         if lora and not lora.targets and version == 1:
             lora = lora.model_copy(update={"targets": lora.modules or "all-linear"})
         return self.model_copy(update={"model_version": version, "lora": lora})

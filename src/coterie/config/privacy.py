@@ -106,7 +106,8 @@ def check_privacy(privacy: Privacy, federation: Federation, until: Mapping[str, 
             "`privacy.epsilon` is spread over `until.rounds`, which is missing. Add it, or set "
             "`privacy.noise` to stop the run when the budget is spent."
         )
-    size, num_guests = federation.cohort_size, federation.num_guests
+    size = federation.cohort_size
+    num_guests = federation.num_guests
     if privacy.protects_guests and privacy.delta * num_guests >= 1:
         raise JobError(
             f"`privacy.delta` must be below one in {num_guests:,} guests, because "

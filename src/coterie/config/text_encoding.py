@@ -23,7 +23,8 @@ def decode_text(content: bytes, errors: str = "strict") -> str:
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content.decode("utf-16", errors)
     if b"\0" in content:  # in UTF-16 without a BOM, every other byte of ASCII text is zero
-        even, odd = content[::2].count(0), content[1::2].count(0)
+        even = content[::2].count(0)
+        odd = content[1::2].count(0)
         if abs(odd - even) > len(content) / 8:
             return content.decode("utf-16-le" if odd > even else "utf-16-be", errors)
     return content.decode("utf-8-sig", errors)

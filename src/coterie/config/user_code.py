@@ -35,7 +35,8 @@ def read_sources(job: Job) -> dict[str, str]:
     >>> read_sources(Job(name="x", task=task, optimizer="m:o", batch=1, until={"epochs": 1}))
     {}
     """
-    root, sources = Path(job.root), dict[str, str]()
+    root = Path(job.root)
+    sources = dict[str, str]()
     pending = [call.partition(":")[0] for call in called_names(job)]
     if job.script is not None and (root / job.script.path).is_file():
         name = job.script.path
@@ -46,7 +47,8 @@ def read_sources(job: Job) -> dict[str, str]:
 
 def read_modules(root: Path, modules: Iterable[str]) -> dict[str, str]:
     """Return the text of each file below `root` that these modules consist of or import."""
-    pending, sources = list(modules), dict[str, str]()
+    pending = list(modules)
+    sources = dict[str, str]()
     while pending:
         for path in module_files(root, pending.pop()):
             name = path.relative_to(root).as_posix()

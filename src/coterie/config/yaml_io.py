@@ -140,7 +140,8 @@ class _Loader(yaml.SafeLoader):
     def compose_node(self, parent: Any, index: Any) -> yaml.Node:
         """Compose a value, and refuse it if it is too deep or too large with aliases expanded."""
         self._depth += 1
-        mark, is_alias = self.get_mark(), self.check_event(yaml.AliasEvent)
+        mark = self.get_mark()
+        is_alias = self.check_event(yaml.AliasEvent)
         if self._depth > MAX_DEPTH:
             raise yaml.composer.ComposerError(None, None, f"more than {MAX_DEPTH} levels", mark)
         num_before = self._num_values

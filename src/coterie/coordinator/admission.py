@@ -46,7 +46,8 @@ QUERY_INTERVAL_S = 1.0
 
 def handle_hello(run: Run, hello: messages.Hello) -> None:
     """Admit an agent or the server, and send it the job."""
-    membership, outbox = run.membership, run.outbox
+    membership = run.membership
+    outbox = run.outbox
     if hello.name == SERVER:
         _admit_server(run, hello)
         return

@@ -86,7 +86,8 @@ class Coordinator(BaseCoordinator[Run]):
 
     def receive(self, name: str, message: Any, now_s: float) -> None:
         """Handle a message from an agent or the server."""
-        run, membership = self.run, self.run.membership
+        run = self.run
+        membership = self.run.membership
         run.now_s = now_s
         self.stalled.record(name, message)
         if isinstance(message, messages.Goodbye) and not run.is_ending:
@@ -122,7 +123,8 @@ class Coordinator(BaseCoordinator[Run]):
 
     def tick(self, now_s: float) -> None:
         """Check for failures, log progress, and do whatever else is due."""
-        run, membership = self.run, self.run.membership
+        run = self.run
+        membership = self.run.membership
         run.now_s, since_last_tick_s = now_s, now_s - membership.last_tick_s
         if run.has_begun:
             membership.count_work_time(now_s)
@@ -143,7 +145,8 @@ class Coordinator(BaseCoordinator[Run]):
             self._check_progress()
 
     def _check_progress(self) -> None:
-        run, num_samples = self.run, self.run.progress.ledger.num_samples
+        run = self.run
+        num_samples = self.run.progress.ledger.num_samples
         if num_samples != self._num_samples:
             self._num_samples = num_samples
             self._waits.record_progress(run.now_s)
@@ -173,7 +176,8 @@ class Coordinator(BaseCoordinator[Run]):
 
     def _handle_leave_request(self, name: str) -> None:
         """Dismiss an agent now, or mark it to leave once its state is saved."""
-        run, member = self.run, self.run.membership.members.get(name)
+        run = self.run
+        member = self.run.membership.members.get(name)
         if member is not None and (run.is_ending or (run.has_begun and run.has_work(name))):
             member.is_leaving = True
         else:
@@ -181,7 +185,8 @@ class Coordinator(BaseCoordinator[Run]):
 
     def _handle_server_loss(self, reason: str) -> None:
         """Make the agents wait for a new server. They keep their parameters."""
-        run, server = self.run, self.run.membership.server
+        run = self.run
+        server = self.run.membership.server
         server.await_another(run.now_s)
         run.outbox.log(events.Server(state="lost", reason=reason))
         if server.is_used:
@@ -189,7 +194,8 @@ class Coordinator(BaseCoordinator[Run]):
 
     def _check_server(self) -> None:
         """Replace a server that has been silent for longer than a new one takes to start."""
-        run, server = self.run, self.run.membership.server
+        run = self.run
+        server = self.run.membership.server
         if server.hello is None or not server.is_used or not run.has_begun or run.is_ending:
             return
         silence_s = server.detector.silence_s(run.now_s)
@@ -251,7 +257,9 @@ def restore_run(run: Run, events: Iterable[Event]) -> None:
 
 
 def _apply_event(run: Run, event: Event) -> None:
-    membership, progress, results = run.membership, run.progress, run.results
+    membership = run.membership
+    progress = run.progress
+    results = run.results
     match event["kind"]:
         case "books":
             progress.ledger = SampleLedger.from_event(event)
@@ -337,7 +345,9 @@ def _restore_server(server: ServerState, event: Event) -> None:
 
 def _restore_agent(run: Run, event: Event, absent: set[str]) -> None:
     """Replay an `agent` event. A loss counts once, and only if the agent had work."""
-    membership, name, state = run.membership, event["member"], event["state"]
+    membership = run.membership
+    name = event["member"]
+    state = event["state"]
     membership.last_pids[name] = event.get("pid", membership.last_pids.get(name, 0))
     membership.num_suspected += state == "suspected"
     membership.num_rejoined += state == "rejoined"

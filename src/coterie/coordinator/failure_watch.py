@@ -31,16 +31,19 @@ class FailureWatch:
     """Suspects, readmits and evicts the agents of a run. `lose` continues without an agent."""
 
     def __init__(self, run: Run, lose: Callable[[str, str, float], None]) -> None:
-        self._run, self._lose = run, lose
+        self._run = run
+        self._lose = lose
         self._isolated_s = 0.0  # when no agent was last heard at all
-        self._stall_s, self._stalled_s = STALL_S, 0.0
+        self._stall_s = STALL_S
+        self._stalled_s = 0.0
 
     def record_message(self, name: str) -> None:
         """Record a sign of life, and resynchronise an irreplaceable agent after a silence.
 
         Messages in both directions may have been lost during the silence.
         """
-        run, membership = self._run, self._run.membership
+        run = self._run
+        membership = self._run.membership
         detector = membership.members[name].detector
         was_silent = detector.liveness(run.now_s) is not Liveness.ALIVE
         detector.record(run.now_s)
@@ -51,7 +54,8 @@ class FailureWatch:
 
     def try_readmit(self, name: str, message: Any) -> bool:
         """Readmit a suspected agent unless it is still stuck, and return whether it was."""
-        run, membership = self._run, self._run.membership
+        run = self._run
+        membership = self._run.membership
         agent = membership.suspects[name]
         agent.detector.record(run.now_s)
         if isinstance(message, messages.Heartbeat):
@@ -67,7 +71,8 @@ class FailureWatch:
 
     def check_agents(self) -> None:
         """Suspend the agents that are silent or stuck, and evict them after a long silence."""
-        run, membership = self._run, self._run.membership
+        run = self._run
+        membership = self._run.membership
         agents = {**membership.members, **membership.suspects}
         alive = {n for n, a in agents.items() if a.detector.liveness(run.now_s) is Liveness.ALIVE}
         if not alive:
@@ -82,7 +87,8 @@ class FailureWatch:
 
     def check_group(self, waited_s: float) -> None:
         """Have the group formed again after an abort, or if it has stalled for `waited_s`."""
-        run, membership = self._run, self._run.membership
+        run = self._run
+        membership = self._run.membership
         aborted_s = membership.abort_reported_at_s
         if run.now_s > self._stalled_s + FORGET_STALL_FACTOR * self._stall_s:
             self._stall_s = STALL_S
@@ -97,8 +103,10 @@ class FailureWatch:
         elif members and all(self._waiting_s(each) > self._stall_s + margin_s for each in members):
             text = f"no agent has computed or sent anything for {self._stall_s:.0f} s"
             run.outbox.log(events.RunWarning(text=f"The group is formed again, because {text}."))
-            self._stall_s, self._stalled_s = 2 * self._stall_s, run.now_s
-            membership.abort_reason, membership.first_to_abort = text, ""
+            self._stall_s = 2 * self._stall_s
+            self._stalled_s = run.now_s
+            membership.abort_reason = text
+            membership.first_to_abort = ""
             resolve_abort(run)
 
     def _waiting_s(self, agent: AgentRecord) -> float:
@@ -106,7 +114,9 @@ class FailureWatch:
         return agent.waiting_s if is_alive else 0.0
 
     def _check_agent(self, name: str, agent: AgentRecord) -> None:
-        run, membership, detector = self._run, self._run.membership, agent.detector
+        run = self._run
+        membership = self._run.membership
+        detector = agent.detector
         liveness = membership.liveness(name, run.now_s)
         silence = f"silent for {detector.silence_s(run.now_s):.1f} s"
         if liveness is not Liveness.ALIVE and self._should_evict(name, liveness):
@@ -148,7 +158,8 @@ class FailureWatch:
 
     def _is_indispensable(self, name: str) -> bool:
         """Return whether only this agent holds the parameters."""
-        run, membership = self._run, self._run.membership
+        run = self._run
+        membership = self._run.membership
         is_member = name in membership.group.members and name in membership.members
         return run.has_begun and is_member and not is_replaceable(run, name)
 
@@ -158,7 +169,8 @@ class FailureWatch:
         This is never so after a script has ended, nor in a deterministic run, whose group must not
         depend on timing.
         """
-        run, members = self._run, self._run.membership.members
+        run = self._run
+        members = self._run.membership.members
         is_exempt = run.job.deterministic or bool(run.progress.script_end_reason)
         if is_exempt or not self._is_stuck(members[name]):
             return False
@@ -167,7 +179,8 @@ class FailureWatch:
         return run.planning.is_asynchronous or any(seconds > STUCK_S for seconds in idle_s)
 
     def _is_stuck(self, agent: AgentRecord) -> bool:
-        plan, scores = self._run.planning.plan, self._run.results.scores
+        plan = self._run.planning.plan
+        scores = self._run.results.scores
         return agent.detector.is_stuck(
             max(plan.round_s if plan else 0.0, scores.seconds if scores else 0.0)
         )

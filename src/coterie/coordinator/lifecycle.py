@@ -187,7 +187,8 @@ def reconnect_members(run: Run) -> Steps:
 
     An agent that is computing reports only afterwards, but its heartbeats show that it is alive.
     """
-    membership, ledger = run.membership, run.progress.ledger
+    membership = run.membership
+    ledger = run.progress.ledger
     run.training_began_s = run.now_s - run.elapsed_before_s
     _restart_intervals(run)
 
@@ -245,7 +246,8 @@ def _is_scored(run: Run) -> bool:
 
 def train_next_block(run: Run) -> Steps:
     """Improve the plan if possible, issue the next block, and wait until another one is due."""
-    ledger, is_asynchronous = run.progress.ledger, run.planning.is_asynchronous
+    ledger = run.progress.ledger
+    is_asynchronous = run.planning.is_asynchronous
     if run.job.script and not is_asynchronous and ledger.next_epoch >= max_epochs(run):
         yield from drain_rounds(run)
         yield from offer_next_epoch(run)  # agents finish their epoch before any of them is replaced
@@ -277,7 +279,8 @@ def train_next_block(run: Run) -> Steps:
 
 def offer_next_epoch(run: Run) -> Steps:
     """Have the users' scripts end their epoch, and wait until one starts the next."""
-    progress, group = run.progress, run.membership.group
+    progress = run.progress
+    group = run.membership.group
     if run.job.script is None or run.is_interrupted or run.reached_limit():
         return
     data_epoch = progress.ledger.next_epoch  # after a restart, this epoch may be in progress
@@ -312,7 +315,9 @@ def train_asynchronously(run: Run) -> Steps:
 
 def save_final_state(run: Run) -> Generator[Wait, None, bool]:
     """Evaluate and save the final state. Return False if a failure left work to redo."""
-    membership, results, ledger = run.membership, run.results, run.progress.ledger
+    membership = run.membership
+    results = run.results
+    ledger = run.progress.ledger
     if not run.has_begun:
         return True
     yield from drain_rounds(run)
@@ -340,7 +345,8 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
 
 def call_sigterm_handlers(run: Run) -> Steps:
     """Give SIGTERM to the scripts of a stopped run, and a few more steps in which to notice it."""
-    plan, progress = run.planning.plan, run.progress
+    plan = run.planning.plan
+    progress = run.progress
     if plan is None or progress.script_end_reason or not run.send_sigterm():
         return
     if not run.planning.is_asynchronous:
@@ -350,7 +356,8 @@ def call_sigterm_handlers(run: Run) -> Steps:
 
 def finish(run: Run) -> Steps:
     """Log the results, and have all agents leave."""
-    members, suspects = run.membership.members, run.membership.suspects
+    members = run.membership.members
+    suspects = run.membership.suspects
     log_decision_outcome(run)
     run.progress.ledger.finalize()
     log_final(run)
@@ -382,7 +389,8 @@ AUTO_RESUME_WAIT_S = 20.0  # an automatic resume stops waiting for agents after 
 
 def wait_for_agents(run: Run) -> Steps:
     """Wait until all agents have built the task, and the server is connected if one is needed."""
-    membership, began_s = run.membership, run.now_s
+    membership = run.membership
+    began_s = run.now_s
 
     def has_enough() -> bool:
         if len(membership.members) < run.num_agents and not run.is_auto_resumed:
@@ -416,7 +424,8 @@ def _late_agents(membership: GroupMembership) -> list[str]:
 
 def _missing_text(run: Run) -> str:
     """Explain which agents are missing when a run cannot start."""
-    membership, timeout_s = run.membership, run.job.agents.join_timeout_s
+    membership = run.membership
+    timeout_s = run.job.agents.join_timeout_s
     if membership.server.is_missing:
         return (
             f"The parameter server did not start within {timeout_s:g} s. Check the run's log, or "
@@ -439,7 +448,8 @@ def wait_for_others(run: Run) -> Steps:
         return
     if run.progress.ledger.next_round - 1 > run.results.last_saved_round:
         request_checkpoint(run)
-    timeout_s, reason = _patience_for_others_s(run), run.planning.waiting_reason
+    timeout_s = _patience_for_others_s(run)
+    reason = run.planning.waiting_reason
     text = f"Waiting up to {timeout_s:g} s for other agents. {reason}"
     run.outbox.log(events.RunWarning(text=text))
 
@@ -461,7 +471,8 @@ def wait_for_others(run: Run) -> Steps:
 
 
 def _patience_for_others_s(run: Run) -> float:
-    membership, timeout_s = run.membership, run.job.agents.join_timeout_s
+    membership = run.membership
+    timeout_s = run.job.agents.join_timeout_s
     if membership.absent or any(map(run.is_remote, membership.suspects)):
         return max(timeout_s, ABSENCE_LIMIT_S)
     # A silent agent is restarted only after it has been evicted.

@@ -27,7 +27,8 @@ def required_agent(run: Run) -> str:
 
 def follow_group(run: Run) -> None:
     """Give the role to the first member of a group that has just formed, and report a change."""
-    group, progress = run.membership.group, run.progress
+    group = run.membership.group
+    progress = run.progress
     if run.job.script is None:
         return
     name = group.members[0]
@@ -55,7 +56,8 @@ def complete_output(run: Run) -> None:
 
 def summary_notes(run: Run) -> list[str]:
     """Say what a change of the script's main process may have cost."""
-    name, earlier = run.progress.main_agent, run.progress.earlier_main_agents
+    name = run.progress.main_agent
+    earlier = run.progress.earlier_main_agents
     notes = [*run.progress.script_notes]
     if run.job.script is None or not run.has_begun or not name:
         return []

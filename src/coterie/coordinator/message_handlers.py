@@ -111,8 +111,10 @@ def _handle_reply(run: Run, name: str, message: Any) -> None:
 
 
 def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> None:
-    member, measurements = run.membership.members[name], run.measurements
-    member.frozen_digest, member.frozen_bytes = profile.frozen_digest, profile.frozen_bytes
+    member = run.membership.members[name]
+    measurements = run.measurements
+    member.frozen_digest = profile.frozen_digest
+    member.frozen_bytes = profile.frozen_bytes
     member.data_s = profile.data_s
     if member.device is None:
         send_withheld_checkpoint(run, name)
@@ -173,13 +175,15 @@ def _handle_round_aborted(
     if message.group_version < membership.recovered_version or membership.is_aborted:
         return
     if membership.abort_reported_at_s is None:
-        membership.abort_reported_at_s, membership.first_to_abort = now_s, name
+        membership.abort_reported_at_s = now_s
+        membership.first_to_abort = name
     if message.unreachable != name and {name, message.unreachable} <= membership.members.keys():
         membership.broken_pairs.append((name, message.unreachable))
 
 
 def _handle_group_formed(run: Run, name: str, ack: messages.GroupFormed) -> None:
-    membership, outbox = run.membership, run.outbox
+    membership = run.membership
+    outbox = run.outbox
     if ack.group_version != membership.group.version:
         return
     last_issued = run.progress.ledger.next_round - 1
@@ -224,7 +228,8 @@ def _handle_round_skipped(run: Run, name: str, message: messages.RoundSkipped) -
 
 
 def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
-    membership, progress = run.membership, run.progress
+    membership = run.membership
+    progress = run.progress
     if not run.has_begun:
         raise BadMessage(f"{name} sent a report before the first round: {report!r:.80}")
     if name != SERVER and report.last_round < progress.ledger.next_round:
@@ -297,7 +302,8 @@ def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:
 
 def _handle_raised_while_ending(run: Run, name: str, raised: messages.CodeRaised) -> None:
     """Stop waiting for the final checkpoint if an agent raises an exception while saving it."""
-    membership, partial = run.membership, run.results.partial_checkpoint
+    membership = run.membership
+    partial = run.results.partial_checkpoint
     is_saving = partial is not None and partial.group_version == membership.group.version
     if membership.is_aborted or not is_saving or name not in run.results.missing_members:
         return  # It was raised before the run began to end.

@@ -139,7 +139,8 @@ def assign_owners(
     task = run.job.task
     if not isinstance(task, MultiSpec) or task.place == "everywhere":
         return option, ()
-    strategy, shares = parse(option.strategy), dict(option.shares)
+    strategy = parse(option.strategy)
+    shares = dict(option.shares)
     if not isinstance(task.place, str) and len(shares) < len(world.devices):
         shares = shares_for(world, layout, strategy)  # named owners keep tasks even if slow
     failure_counts = run.membership.failure_counts

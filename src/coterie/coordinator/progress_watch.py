@@ -43,8 +43,12 @@ class ProgressWatch:
     def __init__(
         self, run: RunRecorder, name: str, rescue: Rescue, signalled: threading.Event
     ) -> None:
-        self._run, self._name, self._rescue, self._signalled = run, name, rescue, signalled
-        self._watched, self._is_closed = threading.current_thread(), threading.Event()
+        self._run = run
+        self._name = name
+        self._rescue = rescue
+        self._signalled = signalled
+        self._watched = threading.current_thread()
+        self._is_closed = threading.Event()
         self._stalls, self._deadline = StallReporter(self._log), StopDeadline()
         self._meter = ActivityMeter()
         self._has_interrupted = False

@@ -32,7 +32,8 @@ def handle_heartbeat(run: Run, name: str, heartbeat: messages.Heartbeat) -> None
 
 def _resynchronize(run: Run, name: str, reason: str) -> None:
     membership = run.membership
-    member, is_in_group = membership.members[name], name in membership.group.members
+    member = membership.members[name]
+    is_in_group = name in membership.group.members
     if run.resume is not None and not run.has_begun:
         reason = "a part of the checkpoint may have been lost on the network"
         run.outbox.send(name, messages.Stop(reason=reason, at_once=True, should_rejoin=True))

@@ -16,7 +16,8 @@ def is_replaceable(run: Run, name: str) -> bool:
 
     Before the first plan, the run waits for the agents that it has started itself.
     """
-    membership, is_awaited = run.membership, not (run.has_begun or run.is_remote(name))
+    membership = run.membership
+    is_awaited = not (run.has_begun or run.is_remote(name))
     if name not in membership.group.members or is_awaited or run.is_ending:
         return False
     return any(
@@ -41,10 +42,12 @@ def suspend(run: Run, name: str, reason: str) -> None:
 def set_aside(run: Run, name: str, reason: str) -> None:
     """Continue without a connected agent, tell it why, and try it again later."""
     membership = run.membership
-    member, has_work = membership.members[name], run.has_work(name)
+    member = membership.members[name]
+    has_work = run.has_work(name)
     if has_work:
         run.remove_member(name)
-        membership.members[name], member.is_outdated = member, True
+        membership.members[name] = member
+        member.is_outdated = True
         membership.failure_counts[name] += 1
         membership.abort(f"{name} was set aside")
     membership.forget_links(name)
@@ -56,7 +59,8 @@ def resolve_abort(run: Run) -> None:
     """Have the group formed again after an abort that no lost or silent agent explains."""
     membership = run.membership
     broken, membership.broken_pairs = membership.broken_pairs, []
-    membership.is_aborted, membership.abort_reported_at_s = True, None
+    membership.is_aborted = True
+    membership.abort_reported_at_s = None
     num_samples, num_aborts = membership.fruitless_aborts
     num_aborts = num_aborts + 1 if num_samples == run.progress.ledger.num_samples else 1
     membership.fruitless_aborts = run.progress.ledger.num_samples, num_aborts

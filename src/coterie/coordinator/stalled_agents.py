@@ -25,13 +25,16 @@ class StalledAgents:
     """Follows the heartbeats of a run's agents. `lose` continues without an agent."""
 
     def __init__(self, run: BaseRun, lose: Callable[[str, str, float], None]) -> None:
-        self._run, self._lose = run, lose
+        self._run = run
+        self._lose = lose
         self._reporters = defaultdict[str, StallReporter](lambda: StallReporter(run.outbox.log))
-        self._deadline, self._computing_s = StopDeadline(), -BUSY_STOP_TIMEOUT_S
+        self._deadline = StopDeadline()
+        self._computing_s = -BUSY_STOP_TIMEOUT_S
 
     def record(self, name: str, message: object) -> None:
         """Record what a message shows about an agent's work."""
-        run, agent = self._run, self._run.membership.find(name)
+        run = self._run
+        agent = self._run.membership.find(name)
         if agent is None:
             return
         if isinstance(message, messages.StateChunk | FileOffer):
@@ -61,7 +64,8 @@ class StalledAgents:
 
     def enforce_deadline(self, progress: object, step_s: float = 0.0) -> None:
         """End a stopped run, or dismiss the agents that got SIGTERM, if nothing gets further."""
-        run, membership = self._run, self._run.membership
+        run = self._run
+        membership = self._run.membership
         if run.is_abandoned and not membership.members:
             run.is_done = True
         if run.is_done or not (run.stop_reason or membership.leaving_names):

@@ -40,7 +40,8 @@ class StallWatch:
         """Record that the run has got further. Nothing is due before the first call."""
         if self._step_s is not None and now_s - self._step_s > MIN_STALL_S / STALL_FACTOR:
             self._long_gaps.append((now_s - self._step_s, now_s))
-        self._step_s, self._reported_s = now_s, 0.0
+        self._step_s = now_s
+        self._reported_s = 0.0
 
     def due(self, now_s: float) -> float | None:
         """Return the seconds without a step if a report is due, and again whenever they double."""
@@ -55,7 +56,8 @@ class StallWatch:
     @property
     def usual_gap_s(self) -> float:
         """The longest gap that is recent or has occurred twice, or 0 if all gaps were short."""
-        step_s, gaps = self._step_s or 0.0, self._long_gaps
+        step_s = self._step_s or 0.0
+        gaps = self._long_gaps
         recent = [gap_s for gap_s, end_s in gaps if step_s - end_s < SINGLE_GAP_MEMORY * gap_s]
         return max([*recent, *sorted(gap_s for gap_s, _ in gaps)[:-1]], default=0.0)
 
@@ -64,9 +66,11 @@ class StallReporter:
     """Logs whom a stalled run is waiting for, and logs the end of a stall that it has reported."""
 
     def __init__(self, log: events.Log) -> None:
-        self._log, self._watch = log, StallWatch()
+        self._log = log
+        self._watch = StallWatch()
         self._progress: object = None
-        self._progress_s, self._is_reported = 0.0, False
+        self._progress_s = 0.0
+        self._is_reported = False
 
     @property
     def usual_gap_s(self) -> float:
@@ -86,7 +90,9 @@ class StallReporter:
             if self._is_reported:
                 text = f"The run continues after {format_duration(gap_s)}."
                 self._log(events.Waiting(text=text, members=[], seconds=gap_s, over=True))
-            self._progress, self._progress_s, self._is_reported = progress, now_s, False
+            self._progress = progress
+            self._progress_s = now_s
+            self._is_reported = False
             self._watch.record_step(now_s)
         elif gap_s > STALL_FACTOR * step_s and self._watch.due(now_s) and (awaited := places()):
             self._is_reported = True
@@ -118,7 +124,8 @@ class StopDeadline:
     ) -> bool:
         """Return whether to stop waiting. The time counts from the first call."""
         if is_saving or progress != self._progress:
-            self._progress, self._progress_s = progress, now_s
+            self._progress = progress
+            self._progress_s = now_s
         self._waited_s = now_s - self._progress_s
         return self._waited_s > max(timeout_s, STALL_FACTOR * usual_gap_s)
 

@@ -20,8 +20,10 @@ COPY_BYTES_PER_S = 1e9  # within an agent, which pauses meanwhile
 LOCAL_BYTES_PER_S = 2e8  # to a coordinator on the same machine
 NUM_QUEUED_CHUNKS = 3  # in the queues of an agent and of ZeroMQ
 IN_FLIGHT_BYTES = 1 << 16  # in socket buffers and link queues, or retransmitted
-CHUNK_S, MIN_CHUNK_BYTES = 0.05, 1 << 12  # on a slow link
-REQUEST_S, MAX_REQUEST_BYTES = 0.05, 4 << 20
+CHUNK_S = 0.05
+MIN_CHUNK_BYTES = 1 << 12  # on a slow link
+REQUEST_S = 0.05
+MAX_REQUEST_BYTES = 4 << 20
 
 
 class StateCost(NamedTuple):
@@ -52,7 +54,8 @@ def estimate_copy_cost(run: Run) -> StateCost:
     Links to the coordinator are not measured, so they are assumed to match those between the
     agents.
     """
-    trained_bytes, frozen_bytes = _trained_bytes(run), _frozen_bytes(run)
+    trained_bytes = _trained_bytes(run)
+    frozen_bytes = _frozen_bytes(run)
     remote = set(run.membership.group.members) - set(run.own_agents or ())
     rates = [link.bytes_per_s for pair, link in run.measurements.links.items() if pair & remote]
     sent_bytes = trained_bytes * max(1, len(remote)) + lacking_frozen_bytes(run)
@@ -90,7 +93,8 @@ def request_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:
 
 def weights_helpers(run: Run, sender: str) -> list[str]:
     """Return the agents that probably have a sender's weights, and can shorten their upload."""
-    strategy, group = run.planning.strategy, run.membership.group
+    strategy = run.planning.strategy
+    group = run.membership.group
     num_bytes = (4 * run.layout.size if run.layout else 0) + lacking_frozen_bytes(run)
     are_equal = strategy and strategy.exchange.has_consensus and not group.is_asynchronous
     if run.is_local(sender) or not are_equal or num_bytes < file_offers.MIN_OFFERED_BYTES:
@@ -110,7 +114,8 @@ def report_delay_s(run: Run, names: Collection[str]) -> float:
 
 def _upload_bytes_per_s(run: Run, names: Collection[str]) -> dict[str, float]:
     """Estimate each agent's bandwidth to the coordinator as that of its fastest link."""
-    remote, rates = set(names) - set(run.own_agents or ()), dict[str, float]()
+    remote = set(names) - set(run.own_agents or ())
+    rates = dict[str, float]()
     for pair, link in run.measurements.links.items():
         for name in pair & remote:
             rates[name] = max(rates.get(name, 0.0), link.bytes_per_s)
@@ -122,7 +127,8 @@ def handover_fraction(run: Run, names: Collection[str]) -> float:
     lacking = set(names) - run.membership.up_to_date
     if not (lacking and run.progress.ledger.committed):
         return 0.0
-    holders, links = run.membership.up_to_date, run.measurements.links
+    holders = run.membership.up_to_date
+    links = run.measurements.links
     rates = [link.bytes_per_s for pair, link in links.items() if pair & lacking and pair & holders]
     handover_s = len(lacking) * _trained_bytes(run) / min(rates, default=LOCAL_BYTES_PER_S)
     done = run.fraction()

@@ -180,7 +180,8 @@ def _deciding_agent(run: Run) -> str:
 
     An agent that is still joining comes last, because it may be waiting for the asking one's state.
     """
-    progress, membership = run.progress, run.membership
+    progress = run.progress
+    membership = run.membership
     joining = progress.late_members - membership.group_acks.keys()
     names = filter(membership.members.__contains__, membership.group.members)
     return min(names, key=lambda name: (name != progress.main_agent, name in joining), default="")
@@ -190,7 +191,8 @@ def _collect_value(
     run: Run, name: str, message: SharedValue, version: int, num_epochs: int
 ) -> None:
     """Respond with the values of all members, or with those so far if some may never be sent."""
-    membership, progress = run.membership, run.progress
+    membership = run.membership
+    progress = run.progress
     is_intact = version == membership.group.version and not membership.is_aborted
     has_passed = progress.num_script_epochs > num_epochs or progress.script_end_reason
     awaited = membership.members.keys() & membership.group.members
@@ -283,7 +285,8 @@ def log_script_output(run: Run, name: str, text: str) -> None:
 
 def stop_scripts(run: Run) -> None:
     """Stop all agents, and first send the final weights to idle ones whose scripts continue."""
-    membership, state = run.membership, run.results.final_state
+    membership = run.membership
+    state = run.results.final_state
     for name in [*membership.connected_names, *membership.suspects]:
         if state is not None and _needs_final_state(run, name):
             spare = sorted(file for file in state.files if file.startswith("state/"))[1:]

@@ -54,7 +54,8 @@ class WaitMonitor:
     """
 
     def __init__(self, agents: AgentRegistry, outbox: Outbox) -> None:
-        self._agents, self._outbox = agents, outbox
+        self._agents = agents
+        self._outbox = outbox
         self._wait = Wait(lambda: True, "the start")
         self._began_s = self._progress_s = self._step_s = 0.0
         self._is_reported = False
@@ -62,7 +63,8 @@ class WaitMonitor:
     def begin(self, wait: Wait, now_s: float) -> None:
         """End the current wait and start another one."""
         self.end(now_s)
-        self._wait, self._began_s = wait, now_s
+        self._wait = wait
+        self._began_s = now_s
 
     def end(self, now_s: float) -> None:
         """Log the end of the current wait if its start was logged."""
@@ -74,7 +76,8 @@ class WaitMonitor:
 
     def record_progress(self, now_s: float) -> None:
         """Record a step. A wait for many steps is reported only if they stop."""
-        self._step_s, self._progress_s = now_s - max(self._began_s, self._progress_s), now_s
+        self._step_s = now_s - max(self._began_s, self._progress_s)
+        self._progress_s = now_s
         if self._wait.is_group_work and not self._silent_names(now_s):
             self.end(now_s)
 

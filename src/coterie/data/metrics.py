@@ -31,7 +31,8 @@ def auroc(outputs_SK: NDArray[Any], labels_S: NDArray[Any]) -> float:
     negatives, positives = (np.sort(margins_S[labels_S == label]) for label in (0, 1))
     if not (num_pairs := len(negatives) * len(positives)) or np.isnan(margins_S).any():
         return math.nan
-    below, not_above = negatives.searchsorted(positives), negatives.searchsorted(positives, "right")
+    below = negatives.searchsorted(positives)
+    not_above = negatives.searchsorted(positives, "right")
     return float((below + not_above).sum() / (2 * num_pairs))
 
 
@@ -43,7 +44,8 @@ def rmse(outputs_S: NDArray[Any], labels_S: NDArray[Any]) -> float:
 
 def r2(outputs_S: NDArray[Any], labels_S: NDArray[Any]) -> float:
     """Return the coefficient of determination. Constant labels give 1 or 0, as in scikit-learn."""
-    error, spread = rmse(outputs_S, labels_S), trivial_rmse(labels_S)
+    error = rmse(outputs_S, labels_S)
+    spread = trivial_rmse(labels_S)
     if len(labels_S) < 2 or math.isnan(error):
         return math.nan
     return 1 - (error / spread) ** 2 if spread else float(error == 0)

@@ -9,14 +9,17 @@ from contextlib import contextmanager
 
 from coterie.runs.log.event_text import printable
 
-QUIET_S, TERMINAL_INTERVAL_S, LOG_INTERVAL_S = 2.0, 0.2, 10.0
+QUIET_S = 2.0
+TERMINAL_INTERVAL_S = 0.2
+LOG_INTERVAL_S = 10.0
 
 
 @contextmanager
 def progress(text: str, total: int) -> Iterator[Callable[[int], None]]:
     """Yield a function that counts finished work. Work that ends quickly prints nothing."""
     is_terminal = sys.stderr.isatty()
-    done, due_s, line = 0, time.monotonic() + QUIET_S, ""
+    done, due_s = 0, time.monotonic() + QUIET_S
+    line = ""
 
     def advance(amount: int) -> None:
         nonlocal done, due_s, line

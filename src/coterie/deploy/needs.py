@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from coterie.errors import JobError
 from coterie.runs.log.event_text import Event
 
-MIB, GIB = 1 << 20, 1 << 30
+MIB = 1 << 20
+GIB = 1 << 30
 FACTORS = {
     **{"n": 1e-9, "u": 1e-6, "m": 1e-3, "": 1.0},
     **{unit: 1e3**power for power, unit in enumerate("kMGTPE", 1)},
@@ -118,7 +119,8 @@ def needs_of_run(events: Iterable[Event], name: str) -> Needs | None:
             case "task":
                 num_parameters = event.get("num_parameters") or 0
             case "work" if "cpu_s" in event:
-                before, last_work[event["member"]] = last_work.get(event["member"]), event
+                before = last_work.get(event["member"])
+                last_work[event["member"]] = event
                 if before and event["cpu_s"] >= before["cpu_s"]:  # Otherwise it has restarted.
                     cpu_s += event["cpu_s"] - before["cpu_s"]
                     wall_s += event["time_s"] - before["time_s"]

@@ -11,7 +11,9 @@ from coterie.errors import JobError
 from coterie.transport.control.key_files import make_key_files, write_key_files
 from coterie.transport.control.keys import write_secret
 
-KEYS_FOLDER, SECRET_FILE, RECORD_FILE = "keys", "secret.yaml", ".written.json"
+KEYS_FOLDER = "keys"
+SECRET_FILE = "secret.yaml"
+RECORD_FILE = ".written.json"
 IGNORED = {".gitignore": f"/{KEYS_FOLDER}/\n/{SECRET_FILE}\n"}
 
 Files = Mapping[str, str]  # texts by path

@@ -53,7 +53,8 @@ def slurm_files(job: Job, needs: Needs, allocation: Allocation, places: Places) 
     """Return the batch script and its job file, by name."""
     if job.federation is not None:
         raise JobError(unsupported("federation/cluster"))
-    num_agents, limit_bytes = allocation.num_agents(job), memory_limit_bytes(needs)
+    num_agents = allocation.num_agents(job)
+    limit_bytes = memory_limit_bytes(needs)
     num_nodes = num_agents // max(1, allocation.gpus)
     directives = [f"--job-name={job.name}", *_directives(needs, allocation, num_nodes)]
     variables = {**vars(places), "code": job.root, "memory_bytes": limit_bytes or ""}

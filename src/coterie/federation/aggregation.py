@@ -59,7 +59,8 @@ class Aggregation:
         self, state: FederationState, updates: Mapping[str, CheckedUpdate], caps: Caps
     ) -> None:
         """Aggregate the updates and end the round. Their order of arrival does not matter."""
-        ordered, num = [updates[name] for name in sorted(updates)], self.layout.num_parameters
+        ordered = [updates[name] for name in sorted(updates)]
+        num = self.layout.num_parameters
         weight_M = [min(update.num_samples, caps.num_samples) for update in ordered]
         steps_M = [self.settings.num_steps(update.num_samples, self.batch) for update in ordered]
         rows = [self._row(update, caps, state.round + 1) for update in ordered]
@@ -98,7 +99,8 @@ class Aggregation:
         return row_P if factor == 1 else row_P * factor
 
     def _by_rule(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        rule, faulty = self.settings.rule, self.settings.faulty
+        rule = self.settings.rule
+        faulty = self.settings.faulty
         if rule == "mean":
             return combine.mean(rows, weight_M)
         equal_M = [1.0] * len(rows)  # a robust rule must not trust a guest's weight

@@ -104,14 +104,16 @@ class Compression:
         return torch.cat([values_P, from_bytes(payload[end:])])
 
     def _pack(self, values_P: Tensor, memory: Any, ctx: StepContext) -> tuple[bytes, Any]:
-        pack, codec = self.pack, without_feedback(self.pack)
+        pack = self.pack
+        codec = without_feedback(self.pack)
         assert pack is not None
         memory = pack.init(self.layout.parameters, values_P) if memory is None else memory
         if not isinstance(codec, Sketch):
             packet, memory = pack.update(values_P, memory, ctx)
             return packet.numpy().tobytes(), memory
         residual_P, memory = memory if isinstance(pack, ErrorFeedback) else (0.0, memory)
-        wanted_P, parts = values_P + residual_P, []
+        wanted_P = values_P + residual_P
+        parts = []
 
         def record(part: Tensor) -> Tensor:
             parts.append(to_bytes(part))
@@ -121,7 +123,8 @@ class Compression:
         return b"".join(parts), (wanted_P - sent_P, memory)
 
     def _unpack(self, packet: bytes, ctx: StepContext) -> Tensor:
-        codec, zeros_P = without_feedback(self.pack), torch.zeros(self.layout.num_parameters)
+        codec = without_feedback(self.pack)
+        zeros_P = torch.zeros(self.layout.num_parameters)
         if isinstance(codec, Codec):
             return codec.decode(torch.from_numpy(np.frombuffer(packet, "u1").copy()), zeros_P, ctx)
         assert isinstance(codec, Sketch)

@@ -41,7 +41,8 @@ class FederationConnection:
 
     def __init__(self, endpoint: str, key: JoinKey, say: Callable[[str], None]) -> None:
         self.run_id = hashlib.sha256(key.server_public).hexdigest()[:6]
-        self._endpoint, self._say = endpoint, say
+        self._endpoint = endpoint
+        self._say = say
         self._client = GuestClient(endpoint, key, messages.max_message_bytes(0))
         self._client.locator.tell = lambda text: None  # `_on_handshake` reports an outage.
         self._greeting: FederationMessage = AskTerms()

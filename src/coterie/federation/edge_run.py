@@ -28,7 +28,8 @@ from coterie.runs.log.event_text import format_number
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import state_file
 
-REQUEST_FILE, OFFLINE_FILE = "request.bin", state_file("offline")
+REQUEST_FILE = "request.bin"
+OFFLINE_FILE = state_file("offline")
 SAVE_EVERY_S = 5.0  # the least time between saves, since a server reloads each model
 PATIENCE_ROUNDS = 10  # without improvement, after which the pauses between rounds double
 MAX_PAUSE_DOUBLINGS = 12  # about an hour
@@ -74,7 +75,8 @@ class EdgeRun(GuestRun):
         return connection.receive(self._while_waiting)
 
     def _answer(self, request: FederationMessage) -> FederationMessage:
-        answer, guest = super()._answer(request), self._guest
+        answer = super()._answer(request)
+        guest = self._guest
         self._is_unsaved |= request is self._newest
         if isinstance(request, FinalModel):
             self._say("The federation has ended. This agent waits, in case it is resumed.")
@@ -84,7 +86,9 @@ class EdgeRun(GuestRun):
             text = f"the offline training of {self._name} {outcome}"
             self._run.log(events.Reconciled(member=self._name, used=is_used, text=text))
             self._say(text)
-        self._is_alone, self._num_without_gain, self._next_round_s = False, 0, -math.inf
+        self._is_alone = False
+        self._num_without_gain = 0
+        self._next_round_s = -math.inf
         return answer
 
     def _while_waiting(self, is_connected: bool) -> None:
@@ -97,8 +101,10 @@ class EdgeRun(GuestRun):
     def _learn_alone(self, guest: OfflineGuest, request: Train) -> None:
         self._is_alone = True
         if guest.learn_alone(request):
-            self._is_unsaved, self._num_without_gain = True, 0
-            number, loss = guest.num_rounds_alone, guest.held_out_loss
+            self._is_unsaved = True
+            self._num_without_gain = 0
+            number = guest.num_rounds_alone
+            loss = guest.held_out_loss
             text = f"offline round {number}: held-out loss {format_number(loss)}"
             self._run.log(
                 events.TrainedOffline(member=self._name, round=number, test_loss=loss, text=text)
@@ -155,7 +161,8 @@ class OfflineGuest(Guest):
         self._local_N = self._local_N - update_N
         self._recall(request)  # personal values change in rounds only
         if is_better := (loss := self._loss_at(self._local_N)) < self.held_out_loss:
-            self.change_N, self.held_out_loss = values_N - self._local_N, loss
+            self.change_N = values_N - self._local_N
+            self.held_out_loss = loss
             self._offered = (0, 0.0)
         return is_better
 
@@ -174,7 +181,8 @@ class OfflineGuest(Guest):
         self._offered = state["offered"]
 
     def _update(self, request: Train) -> Tensor:
-        update_N, self._local_N = super()._update(request), None
+        update_N = super()._update(request)
+        self._local_N = None
         self._forget_counted(*request.counted)
         if self.change_N is not None:
             self._fit_change(self._vectors(request)[0] - update_N)

@@ -59,7 +59,8 @@ class ExternalClient:
         self, arrays: Mapping[str, Array], proximal_mu: float | None = None
     ) -> tuple[dict[str, Array], dict[str, float]]:
         """Train for one round, and return the new arrays and the metrics that may be sent."""
-        trainer, names = self._trainer, self._load(arrays)
+        trainer = self._trainer
+        names = self._load(arrays)
         proximal = {"algorithm": "fedprox", "proximal_mu": proximal_mu} if proximal_mu else {}
         trainer.settings = self._settings.model_copy(update=proximal)
         values_N = trainer.values.read()

@@ -52,7 +52,8 @@ def differing(expected: Mapping[str, Sequence[float]], found: Mapping[str, Finge
 def _fingerprint(values: Tensor) -> Fingerprint:
     values = values.detach().to_dense()
     flat = (torch.view_as_real(values) if values.is_complex() else values).flatten()
-    squares, projections = 0.0, torch.zeros(2, dtype=torch.float64)
+    squares = 0.0
+    projections = torch.zeros(2, dtype=torch.float64)
     chunk_factors = np.random.RandomState(1)
     for chunk in torch.split(flat, _CHUNK):
         chunk = chunk.cpu().double().nan_to_num(0.0, 1.0, -1.0).clamp(-1e100, 1e100)

@@ -32,7 +32,10 @@ class Guest:
     """A guest with its data, and the state that it keeps between rounds."""
 
     def __init__(self, name: str, task: IndexedTask, has_test: bool, trainer: LocalTrainer) -> None:
-        self.name, self.task, self.trainer, self._has_test = name, task, trainer, has_test
+        self.name = name
+        self.task = task
+        self.trainer = trainer
+        self._has_test = has_test
         # Personal values, control variate and residual, by round. Only the next request tells
         # whether an update has counted, so the entry before it is kept as well.
         self.memory: dict[int, dict[str, Any]] = {}
@@ -75,7 +78,8 @@ class Guest:
 
     def _compress(self, request: Train, update_N: Tensor) -> bytes:
         """Encode an update together with the residual of the last update that counted."""
-        uploads, kept = self.trainer.uploads, self._kept(request)
+        uploads = self.trainer.uploads
+        kept = self._kept(request)
         key = repr(uploads.pack)  # a run may be resumed with another codec
         payload, feedback = uploads.encode(update_N, request.round, kept.get(key))
         if feedback is not None:
@@ -85,7 +89,8 @@ class Guest:
 
     def _update(self, request: Train) -> Tensor:
         """Train for one round, and return the global values minus the local ones."""
-        trainer, kept = self.trainer, self._recall(request)
+        trainer = self.trainer
+        kept = self._recall(request)
         values_N, correction_P = self._vectors(request)
         if correction_P is not None and "drift" in kept:
             # c − c_k, where c_k grew by what the federation has counted of its last update
@@ -126,7 +131,8 @@ class Guest:
 
     def _vectors(self, request: Train | FinalModel) -> tuple[Tensor, Tensor | None]:
         """Return the shared values of a request, and SCAFFOLD's control variate."""
-        layout, payload = self.trainer.values.layout, request.payload
+        layout = self.trainer.values.layout
+        payload = request.payload
         if isinstance(request, FinalModel):  # it is never compressed
             return Compression(layout).decode(payload, 0), None
         if self.trainer.settings.algorithm != "scaffold":

@@ -48,9 +48,13 @@ class GuestRun:
         folder: Path,
         say: Callable[[str], None],
     ) -> None:
-        job, terms = data.job, data.terms
+        job = data.job
+        terms = data.terms
         assert job.task is not None
-        self._name, self._data, self._folder, self._say = name, data, folder, say
+        self._name = name
+        self._data = data
+        self._folder = folder
+        self._say = say
         check_calls(job, terms.code, allowed)
         train, test = samples = data.load()
         self._has_test = test is not None
@@ -112,7 +116,8 @@ class GuestRun:
             raise KeyboardInterrupt
 
     def _begin(self) -> None:
-        job, file = self._data.job, self._data.file
+        job = self._data.job
+        file = self._data.file
         assert job.task is not None
         self._guest = self._make_guest()
         if checkpoint.run_checkpoints(self._folder):

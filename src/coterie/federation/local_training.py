@@ -48,7 +48,8 @@ class LocalTrainer:
     def __init__(self, job: Job, task: IndexedTask, optimizer: MakeOptimizer | None = None) -> None:
         assert job.federation is not None
         assert job.optimizer is not None
-        self.job, self.settings = job, job.federation
+        self.job = job
+        self.settings = job.federation
         with initial_seed(job.seed):
             model = task.build()
             self._device = device_for(model, best_device())
@@ -109,7 +110,8 @@ class LocalTrainer:
         is subtracted after each step.
         """
         self._begin(values_N)
-        parameters, losses = self.values.parameters, []
+        parameters = self.values.parameters
+        losses = []
         is_proximal = self.settings.algorithm == "fedprox"
         centres = self.values.like_parameters(values_N) if is_proximal else []
         corrections = [] if correction_P is None else self.values.like_parameters(correction_P)
@@ -151,7 +153,8 @@ class LocalTrainer:
         random.seed(number)
 
     def _check_optimizer(self) -> None:
-        optimizer, algorithm = self._optimizer, self.settings.algorithm
+        optimizer = self._optimizer
+        algorithm = self.settings.algorithm
         name = type(optimizer).__name__
         if needs_closure(optimizer):
             raise JobError(unsupported("federation/closure", name))

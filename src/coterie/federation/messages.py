@@ -22,8 +22,10 @@ class Refusal(CoterieError):
     """The reason for refusing a message. It is a strike unless an honest guest could cause it."""
 
     def __init__(self, field: str, expected: str, found: object, is_strike: bool = True) -> None:
-        self.field, self.expected = printable(field[:80]), expected
-        self.found, self.is_strike = printable(str(found)[:80]), is_strike
+        self.field = printable(field[:80])
+        self.expected = expected
+        self.found = printable(str(found)[:80])
+        self.is_strike = is_strike
         super().__init__(f"{self.field}: expected {expected}, found {self.found}")
 
 

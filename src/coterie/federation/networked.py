@@ -43,7 +43,10 @@ class NetworkLink:
         self, terms: Terms, names: Sequence[str], listen: str, given_keys: Path | None = None
     ) -> None:
         self._given_keys = given_keys
-        self._terms, self._digest, self._names, self._listen = terms, terms.digest, names, listen
+        self._terms = terms
+        self._digest = terms.digest
+        self._names = names
+        self._listen = listen
         self._max_bytes = messages.max_message_bytes(terms.num_values)
         self._connections: dict[str, bytes] = {}  # only guests that have consented
         # Only time spent listening counts: a busy or suspended coordinator loses no guests.
@@ -167,7 +170,8 @@ def load_or_make_guest_keys(
     if given is not None:
         pairs = read_key_files(given, names)
         return pairs[0].server_secret, {n: p.join_key for n, p in zip(names, pairs, strict=True)}
-    own_path, paths = folder / COORDINATOR_KEY_FILE, {n: folder / guest_key_file(n) for n in names}
+    own_path = folder / COORDINATOR_KEY_FILE
+    paths = {n: folder / guest_key_file(n) for n in names}
     keys = {
         n: JoinKey.read(path) for n, path in paths.items() if path.exists() and own_path.exists()
     }

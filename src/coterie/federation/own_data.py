@@ -120,7 +120,8 @@ class OwnData:
                 "This federation encodes the columns of a table itself. Name a CSV or Parquet "
                 "file, without a `transform`."
             )
-        own_names, values = self._own_names(spec.column_names), self.file.values
+        own_names = self._own_names(spec.column_names)
+        values = self.file.values
         known = [
             *known_values(spec.columns, spec.classes),
             *(v for m in values.values() for v in m),
@@ -141,7 +142,8 @@ class OwnData:
         return map_values(table, {self.file.columns.get(name, name): each for name, each in values})
 
     def _read_table(self, path: Path) -> MapStyle:
-        signature, use = self.terms.signature, getattr(self.job.task, "use", None)
+        signature = self.terms.signature
+        use = getattr(self.job.task, "use", None)
         if not signature.columns:
             raise _needs_python(path, "column names in the job's `task.use`")
         if use is not None and use.content == "record":
@@ -164,8 +166,11 @@ class OwnData:
         return TensorDataset(inputs, *(self._as_targets(each, path) for each in labels))
 
     def _read_images(self, folder: Path) -> MapStyle:
-        signature, paths, targets = self.terms.signature, find_images(folder), None
-        transform, shape = self._transform(), signature.inputs[0].shape
+        signature = self.terms.signature
+        paths = find_images(folder)
+        targets = None
+        transform = self._transform()
+        shape = signature.inputs[0].shape
         if transform is None and (len(shape) != 3 or shape[0] not in (1, 3)):
             raise _needs_python(folder, "an image model or `task.use.transform`")
         if self.terms.target is not None:

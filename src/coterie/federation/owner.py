@@ -43,8 +43,11 @@ class OwnerAgent:
         trusted: MapStyle | None = None,
         scheduler: MakeScheduler | None = None,
     ) -> None:
-        self.job, self.task, self.trainer = job, task, LocalTrainer(job, task, optimizer)
-        self.settings, self.layout = self.trainer.settings, self.trainer.values.layout
+        self.job = job
+        self.task = task
+        self.trainer = LocalTrainer(job, task, optimizer)
+        self.settings = self.trainer.settings
+        self.layout = self.trainer.values.layout
         self.personal = self.trainer.first_personal
         if scheduler is None and job.scheduler is not None:
             scheduler = functools.partial(instantiate, job.scheduler, job.root)
@@ -68,9 +71,11 @@ class OwnerAgent:
 
     def terms(self) -> Terms:
         """Return the terms that are offered to guests."""
-        terms, use = Terms.of(self.job), getattr(self.job.task, "use", None)
+        terms = Terms.of(self.job)
+        use = getattr(self.job.task, "use", None)
         names = {k: tuple(v) for k in ("columns", "classes") if (v := getattr(use, k, None))}
-        data, target = self.task.fetch([0]).data, None
+        data = self.task.fetch([0]).data
+        target = None
         is_pair = isinstance(data, tuple | list) and len(data) == 2
         if self.task.kind == "supervised" and is_pair and isinstance(data[1], Tensor):
             target = Target(is_integer=not data[1].is_floating_point(), shape=data[1].shape[1:])

@@ -44,7 +44,8 @@ class GuestNoise:
     """The mechanism of guest-level privacy, and the ledger that is charged before each release."""
 
     def __init__(self, job: Job, ledger_path: Path | None, committed: Any) -> None:
-        privacy, settings = job.privacy, job.federation
+        privacy = job.privacy
+        settings = job.federation
         assert privacy is not None
         assert settings is not None
         rate = settings.cohort_size / settings.num_guests
@@ -114,14 +115,17 @@ class NoisyRounds(_SummedRounds):
 
     def _learn(self) -> Waits[RoundResult | None]:
         assert self._noise is not None
-        mechanism, layout, roster = self._noise.mechanism, self.aggregation.layout, self.roster
+        mechanism = self._noise.mechanism
+        layout = self.aggregation.layout
+        roster = self.roster
         self._check_attendance()
         names = self.settings.names
         num_needed = math.ceil((self.settings.start_with or len(names)) / 2)
         yield Wait(
             lambda: len(roster.free()) >= num_needed, math.inf, lambda: {*names} - roster.free()
         )
-        sum_N, num_expected = np.zeros(layout.size, np.int64), mechanism.rate * len(roster.present)
+        sum_N = np.zeros(layout.size, np.int64)
+        num_expected = mechanism.rate * len(roster.present)
         missing = roster.present & set(mechanism.sample(names))
 
         def accept(name: str, update: Update) -> None:
@@ -167,7 +171,8 @@ class Suspects:
 
     def admit(self, candidates: Collection[str], num_needed: int) -> set[str]:
         """Return the candidates from whom the next cohort may be drawn."""
-        cleared, suspects = set(candidates) - self._names, sorted(self._names & set(candidates))
+        cleared = set(candidates) - self._names
+        suspects = sorted(self._names & set(candidates))
         # Admit no suspect after a corrupted sum, so that at least every second try succeeds.
         num = max(num_needed - len(cleared), 0 if self._was_spoiled else 1)
         return cleared.union(self._generator.sample(suspects, min(num, len(suspects))))
@@ -179,7 +184,8 @@ class Suspects:
 
     def accuse(self, members: Collection[str]) -> str | None:
         """Record a corrupted sum, and return the culprit if only one guest can have caused it."""
-        suspects, is_again = self._names & set(members), self._was_spoiled
+        suspects = self._names & set(members)
+        is_again = self._was_spoiled
         self._was_spoiled = True
         if len(suspects) == 1 and not is_again:
             return suspects.pop()

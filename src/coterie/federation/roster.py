@@ -87,8 +87,10 @@ class Roster:
         self.out_of_budget: set[str] = set()
         self.outbox: deque[tuple[str, FederationMessage]] = deque()
         self.pending: dict[str, tuple[FederationMessage, Expected]] = {}
-        self.num_refusals, self.last_refusal = 0, ""
-        self._log, self._has_quarantine = log, reputations is not None
+        self.num_refusals = 0
+        self.last_refusal = ""
+        self._log = log
+        self._has_quarantine = reputations is not None
         self._reputations = {} if reputations is None else reputations
         self._num_events: Counter[str] = Counter()
         self._bytes_up = self._bytes_down = 0
@@ -209,7 +211,9 @@ class Roster:
 
     def take_traffic(self) -> tuple[int, int]:
         """Return the payload bytes that were received and sent since the last call."""
-        traffic, self._bytes_up, self._bytes_down = (self._bytes_up, self._bytes_down), 0, 0
+        traffic = (self._bytes_up, self._bytes_down)
+        self._bytes_up = 0
+        self._bytes_down = 0
         return traffic
 
     def _post(self, name: str, request: FederationMessage) -> None:

@@ -54,7 +54,10 @@ class Rounds(abc.ABC):
         self, job: Job, aggregation: Aggregation, state: FederationState, log: events.Log
     ) -> None:
         assert job.task is not None
-        self.job, self.settings, self.state, self.log = job, aggregation.settings, state, log
+        self.job = job
+        self.settings = aggregation.settings
+        self.state = state
+        self.log = log
         self.aggregation = aggregation
         self.roster = Roster(log, state.reputations if self.has_quarantine else None)
         self._uploads = Compression.of_uploads(job, aggregation.layout)
@@ -138,7 +141,8 @@ class Rounds(abc.ABC):
         return generator.sample(sorted(candidates), max(0, num))
 
     def _orders(self, cohort: Collection[str]) -> dict[str, Train]:
-        state, schedule = self.state, self.aggregation.schedule
+        state = self.state
+        schedule = self.aggregation.schedule
         number = state.round + 1
         payload, _ = self._downloads.encode(state.values_N, number)
         if state.control_P is not None:
@@ -163,7 +167,9 @@ class PlainRounds(Rounds):
         return {}
 
     def _learn(self) -> Waits[RoundResult | None]:
-        roster, settings, updates = self.roster, self.settings, self._updates
+        roster = self.roster
+        settings = self.settings
+        updates = self._updates
         # Guests that missed a deadline hold no place in the cohort, and are not awaited again.
         at_work = set(roster.awaited)
         num_places = settings.cohort_size - len(updates) - len(at_work)
@@ -232,7 +238,8 @@ class PlainRounds(Rounds):
         self.aggregation.apply(self.state, updates, caps)
         losses = [update.loss for update in updates.values() if update.loss is not None]
         counts = [int(min(update.num_samples, caps.num_samples)) for update in updates.values()]
-        steps, epochs = self.settings.local_steps, self.settings.local_epochs
+        steps = self.settings.local_steps
+        epochs = self.settings.local_epochs
         return RoundResult(
             guests=updates.keys(),
             num_samples=sum(

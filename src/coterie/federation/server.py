@@ -40,7 +40,8 @@ from coterie.training.snapshot import MODEL_FILE, state_file
 T = TypeVar("T")
 
 LONG_WAIT_S = 10.0  # after this time, the run reports which guests it is waiting for
-STATE_FILE, PARTIES_FILE = state_file("federation"), state_file("parties")
+STATE_FILE = state_file("federation")
+PARTIES_FILE = state_file("parties")
 OWNER = "owner"
 MAX_PAUSE_S = 60  # between tries of a round
 MAX_SIMULATED_FAILURES = 20  # real guests can be fixed, so a real run never gives up
@@ -80,7 +81,10 @@ class FederatedRun:
     def __init__(
         self, owner: OwnerAgent, link: GuestLink, run: RunRecorder, saved: LoadedCheckpoint | None
     ) -> None:
-        self._owner, self._job, self._link, self._run = owner, owner.job, link, run
+        self._owner = owner
+        self._job = owner.job
+        self._link = link
+        self._run = run
         self._state, parties = _starting_point(owner, saved)
         owner.personal = parties.get("personal", owner.personal)
         ledger_file = run.folder / LEDGER_FILE
@@ -97,14 +101,17 @@ class FederatedRun:
             **link.open(run.folder, parties),
         )
         if saved is not None:
-            self._start.resumed_from, self._start.resumed_round = f"round {saved.step}", saved.step
-        self._is_resumed, self._is_over = saved is not None, False
+            self._start.resumed_from = f"round {saved.step}"
+            self._start.resumed_round = saved.step
+        self._is_resumed = saved is not None
+        self._is_over = False
         self._limits = Limits(owner.job.until)
         self._metrics: dict[str, float] = {}
         self._unwritten_best: tuple[BestScore, Mapping[str, Any]] | None = None
         self._loss: float | None = None
         self._own_rate = learning_rate_of(owner.trainer.new_optimizer())
-        self._num_samples, self._scored_round = 0, -1
+        self._num_samples = 0
+        self._scored_round = -1
 
     def train(self, warning: str = "") -> RunEnd:
         """Train until a limit is reached, and send the final model to the guests."""
@@ -142,7 +149,9 @@ class FederatedRun:
         self._link.admit(self._rounds.roster)
 
     def _finish(self) -> RunEnd:
-        run, rounds, link = self._run, self._rounds, self._link
+        run = self._run
+        rounds = self._rounds
+        link = self._link
         reason = INTERRUPTED if run.is_interrupted else self._stop_reason()
         if reason != INTERRUPTED and not self._state.round and self._left_s <= 0:
             waited_for = join_some(sorted(rounds.roster.awaited), ", ") or "enough updates"
@@ -185,7 +194,9 @@ class FederatedRun:
         )
 
     def _run_rounds(self) -> None:
-        run, rounds, state = self._run, self._rounds, self._state
+        run = self._run
+        rounds = self._rounds
+        state = self._state
         if state.round:
             self._evaluate()
         else:
@@ -216,7 +227,8 @@ class FederatedRun:
             self._save_best()
 
     def _after_failure(self) -> Waits[None]:
-        rounds, roster = self._rounds, self._rounds.roster
+        rounds = self._rounds
+        roster = self._rounds.roster
         if rounds.stop_reason():
             return
         text = f"Round {self._state.round + 1} got too few updates"
@@ -252,7 +264,8 @@ class FederatedRun:
                 raise _Stopped
 
     def _wait(self, wait: Wait, should_stop: Callable[[], bool]) -> None:
-        roster, link = self._rounds.roster, self._link
+        roster = self._rounds.roster
+        link = self._link
         first_s = min(wait.timeout_s, LONG_WAIT_S) if link.is_real else wait.timeout_s
         link.wait(roster, wait._replace(timeout_s=first_s), should_stop)
         if first_s == wait.timeout_s or wait.is_over() or should_stop():
@@ -283,10 +296,12 @@ class FederatedRun:
 
     def _evaluate(self) -> None:
         """Evaluate the model on the owner's test data, at most once per round."""
-        began_s, number = time.monotonic(), self._state.round
+        began_s = time.monotonic()
+        number = self._state.round
         if number == self._scored_round:
             return
-        self._metrics, self._scored_round = self._owner.score(self._state), number
+        self._metrics = self._owner.score(self._state)
+        self._scored_round = number
         scores = events.Scores(
             member=OWNER,
             round=number,
@@ -300,7 +315,9 @@ class FederatedRun:
             self._unwritten_best = best, self._owner.weights(self._state)
 
     def _log_progress(self) -> events.Progress:
-        elapsed_s, done, num_samples = self._run.elapsed_s, self._done(), self._num_samples
+        elapsed_s = self._run.elapsed_s
+        done = self._done()
+        num_samples = self._num_samples
         progress = events.Progress(
             round=self._state.round,
             steps=self._state.round,
@@ -330,7 +347,9 @@ class FederatedRun:
 
     def _save(self, is_logged: bool = True) -> None:
         """Commit the model, the state and the privacy ledger to disk as one checkpoint."""
-        began_s, state, owner = time.monotonic(), self._state, self._owner
+        began_s = time.monotonic()
+        state = self._state
+        owner = self._owner
         self._save_best()
         parties = {**self._link.state(self._rounds.roster), "personal": owner.personal}
         files = {
@@ -338,7 +357,8 @@ class FederatedRun:
             STATE_FILE: state.to_bytes(),
             PARTIES_FILE: pack_state(parties),
         }
-        job, ledger = self._job.model_dump(by_alias=True, mode="json"), self._rounds.ledger()
+        job = self._job.model_dump(by_alias=True, mode="json")
+        ledger = self._rounds.ledger()
         meta = {
             "round": state.round,
             "algorithm": owner.settings.algorithm,

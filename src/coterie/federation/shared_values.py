@@ -19,7 +19,8 @@ from coterie.errors import JobError
 from coterie.machine.torch_internals import foreach_copy_
 from coterie.types import Layout
 
-VARIANCE, STATISTICS = "running_var", ("running_mean", "running_var")
+VARIANCE = "running_var"
+STATISTICS = ("running_mean", "running_var")
 
 
 @dataclass(frozen=True)

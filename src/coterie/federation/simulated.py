@@ -40,7 +40,9 @@ STRENGTH = 10  # multiple of the honest update that does harm but is not refused
 
 def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[str, GuestData]:
     """Return each guest's data from `given`, `simulation.data` or a split of `task.train`."""
-    job, names, simulation = owner.job, owner.settings.names, owner.settings.simulation
+    job = owner.job
+    names = owner.settings.names
+    simulation = owner.settings.simulation
     if given is None and simulation.data is not None:
         given = {name: instantiate(simulation.data, job.root, n) for n, name in enumerate(names)}
     if given is None:
@@ -73,7 +75,9 @@ class SimulatedLink:
     is_real = False
 
     def __init__(self, owner: OwnerAgent, data: Mapping[str, GuestData]) -> None:
-        self._owner, self._data, self._simulation = owner, data, owner.settings.simulation
+        self._owner = owner
+        self._data = data
+        self._simulation = owner.settings.simulation
         self._at_work: list[tuple[float, int, str, FederationMessage]] = []  # a heap
         self._numbers = itertools.count()
         self.guests: dict[str, Guest] = {}
@@ -148,7 +152,8 @@ class SimulatedLink:
         return StateGuard(owner.trainer.model, *task_functions(owner.task))
 
     def _deliver(self, roster: Roster) -> None:
-        settings, batch = self._owner.settings, self._owner.job.batch
+        settings = self._owner.settings
+        batch = self._owner.job.batch
         while roster.outbox:
             name, request = roster.outbox.popleft()
             if isinstance(request, Notice):

@@ -187,7 +187,8 @@ class AcceptAll:
 
 
 def _try_parameters(student: Student, change: ParameterChange, judge: Judge) -> AcceptanceResult:
-    before_S, local_params_N = student.held_out(), student.vector()
+    before_S = student.held_out()
+    local_params_N = student.vector()
     change.apply(student)
     result = _judge_safely(judge, before_S, student.held_out)
     if not result.is_accepted:

@@ -20,7 +20,8 @@ from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
 from coterie.knowledge.transfer_method import LossChange, create_update
 
-LOGITS, FEATURES = "logits", "features"
+LOGITS = "logits"
+FEATURES = "features"
 
 
 @dataclass(frozen=True, eq=False)

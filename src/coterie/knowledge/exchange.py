@@ -120,7 +120,8 @@ class TeacherRecord:
     rejected: float = 0.0
 
 
-ACCEPTED, REJECTED = TeacherRecord(accepted=1.0), TeacherRecord(rejected=1.0)
+ACCEPTED = TeacherRecord(accepted=1.0)
+REJECTED = TeacherRecord(rejected=1.0)
 IGNORED = TeacherRecord()
 
 
@@ -245,9 +246,11 @@ class KnowledgeExchange:
         trust: TeacherTrust | None = None,
         kin: frozenset[str] | None = None,
     ) -> None:
-        self.pupil, self.kin = pupil, kin
+        self.pupil = pupil
+        self.kin = kin
         self.currencies = {method.name: method for method in currencies}
-        self.rules, self.trust = rules or ExchangeSettings(), trust or TeacherTrust()
+        self.rules = rules or ExchangeSettings()
+        self.trust = trust or TeacherTrust()
         self.taught_bytes = 0
         self.received_bytes = 0
         self.cursor = 0
@@ -331,7 +334,8 @@ class KnowledgeExchange:
         self, update: KnowledgeUpdate, received: Mapping[str, dict[str, KnowledgeUpdate]]
     ) -> list[KnowledgeEvent]:
         """Queue an update for testing, keeping only the newest one from each teacher."""
-        teacher, method = update.teacher, update.currency
+        teacher = update.teacher
+        method = update.currency
         if refusal := self._refusal(update):
             if teacher in self.trust.records:
                 self.trust = self.trust.after(teacher, IGNORED)
@@ -350,7 +354,8 @@ class KnowledgeExchange:
 
         `monitor.knowledge_report` groups these reasons by their first words.
         """
-        teacher, method = update.teacher, update.currency
+        teacher = update.teacher
+        method = update.currency
         newest_steps = self._newest_steps.get(teacher, {}).get(method, 0)
         if method not in self.currencies:
             return f"it uses none of this student's transfer methods, {', '.join(self.currencies)}"
@@ -389,7 +394,8 @@ class KnowledgeExchange:
 
     def _expire(self, method: TransferMethod, new: UpdatesByTeacher) -> UpdatesByTeacher:
         """Drop the active updates that have expired or that `new` replaces, and return the rest."""
-        previous, num_steps = self._active.get(method.name, {}), self.pupil.num_steps
+        previous = self._active.get(method.name, {})
+        num_steps = self.pupil.num_steps
         remaining = {
             teacher: active
             for teacher, active in previous.items()
@@ -429,7 +435,8 @@ class KnowledgeExchange:
     def _record_accepted(
         self, method: TransferMethod, selection: Selection
     ) -> list[KnowledgeEvent]:
-        num_steps, result = self.pupil.num_steps, selection.result
+        num_steps = self.pupil.num_steps
+        result = selection.result
         weights = {name: self._weight(update) for name, update in selection.accepted.items()}
         total = sum(weights.values()) or 1.0
         events: list[KnowledgeEvent] = []

@@ -23,9 +23,12 @@ from coterie.knowledge.transfer_method import (
     update_of_rows,
 )
 
-INPUTS, TARGETS, PRIORITY = "inputs", "targets", "priority"
+INPUTS = "inputs"
+TARGETS = "targets"
+PRIORITY = "priority"
 # The number of steps that a row stands for, stored in one byte.
-REPEATS, MAX_REPEATS = "num_repeats", 255
+REPEATS = "num_repeats"
+MAX_REPEATS = 255
 
 
 @dataclass(frozen=True)
@@ -65,7 +68,8 @@ class SampleSharing:
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject samples that have another shape or none of the student's classes."""
-        inputs, targets = lesson.arrays.get(INPUTS), lesson.arrays.get(TARGETS)
+        inputs = lesson.arrays.get(INPUTS)
+        targets = lesson.arrays.get(TARGETS)
         if inputs is None or targets is None or targets.dim() != 1 or len(inputs) != len(targets):
             raise KnowledgeUpdateError(
                 f"The update from {lesson.teacher} needs equally many {INPUTS} and {TARGETS}, but "

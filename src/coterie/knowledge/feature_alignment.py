@@ -44,7 +44,8 @@ def fit_linear_map(from_BD: Tensor, to_BE: Tensor, ridge: float = RIDGE) -> Line
     if not len(from_BD):
         raise KnowledgeUpdateError("Features cannot be aligned without samples.")
     x_BD, y_BE = from_BD.detach().cpu().double(), to_BE.detach().cpu().double()
-    mean_D, mean_E = x_BD.mean(0), y_BE.mean(0)
+    mean_D = x_BD.mean(0)
+    mean_E = y_BE.mean(0)
     x_BD, y_BE = x_BD - mean_D, y_BE - mean_E
     penalty = ridge * x_BD.square().sum() / x_BD.shape[1] + torch.finfo(torch.float64).eps
     is_wide = len(x_BD) < x_BD.shape[1]  # solve the smaller of two equivalent systems
@@ -74,7 +75,8 @@ def fit_procrustes(from_CE: Tensor, to_CD: Tensor) -> LinearMap:
             f"Aligning features needs at least two classes in common, but there are {len(from_CE)}."
         )
     x_CE, y_CD = from_CE.detach().cpu().double(), to_CD.detach().cpu().double()
-    mean_E, mean_D = x_CE.mean(0), y_CD.mean(0)
+    mean_E = x_CE.mean(0)
+    mean_D = y_CD.mean(0)
     x_CE, y_CD = x_CE - mean_E, y_CD - mean_D
     left_vectors, singular_values, right_vectors = torch.linalg.svd(
         x_CE.T @ y_CD, full_matrices=False

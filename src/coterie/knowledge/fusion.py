@@ -63,7 +63,8 @@ class FixedAlpha:
 
     def towards(self, mean_N: Tensor, pupil: Student) -> Tensor:
         """Return the new parameters, or raise KnowledgeUpdateError if no pattern matches any."""
-        names, local_params_N = pupil.layout.names, pupil.vector()
+        names = pupil.layout.names
+        local_params_N = pupil.vector()
         if not any(fnmatch.filter(names, pattern) for pattern in self.by_pattern):
             raise KnowledgeUpdateError(
                 f"No parameter matches {', '.join(self.by_pattern)}. Use a pattern for names such "
@@ -131,7 +132,8 @@ class LearnedAlpha:
                 trial_share_N[part] = share
             utility = _utility(student, local_params_N + trial_share_N * direction_N)
             if utility > best_utility:
-                best_share_N, best_utility = trial_share_N, utility
+                best_share_N = trial_share_N
+                best_utility = utility
         return best_share_N
 
 
@@ -192,7 +194,8 @@ class ParameterFusion:
     ) -> ParameterChange:
         """Return the student's new parameters as a change."""
         assert not isinstance(self.alpha, float | int | Mapping)
-        shared, local_params_N = self._shared_layout(pupil), pupil.vector()
+        shared = self._shared_layout(pupil)
+        local_params_N = pupil.vector()
         own_K = _flatten(pupil.layout.views(local_params_N), shared)
         rows = [own_K, *(_flatten(lesson.arrays, shared).to(own_K) for lesson in lessons)]
         counts = [float(pupil.num_samples), *weights]
@@ -222,7 +225,8 @@ def visited_mean(values: Sequence[Tensor], visits: Sequence[Tensor]) -> Tensor:
     >>> visited_mean([a, b], [torch.tensor([3.0, 1.0, 0.0]), torch.tensor([0.0, 1.0, 0.0])])
     tensor([4., 2., 3.])
     """
-    values_M, visits_M = torch.stack(list(values)), torch.stack(list(visits))
+    values_M = torch.stack(list(values))
+    visits_M = torch.stack(list(visits))
     total = visits_M.sum(0)
     weighted = (values_M * visits_M).sum(0) / total.clamp(min=1e-12)
     return torch.where(total > 0, weighted, values_M.mean(0))

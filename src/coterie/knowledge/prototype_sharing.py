@@ -20,7 +20,8 @@ from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
 from coterie.knowledge.transfer_method import LossChange, create_update
 
-MEANS, COUNTS = "means", "counts"
+MEANS = "means"
+COUNTS = "counts"
 
 
 @dataclass(frozen=True)
@@ -58,7 +59,8 @@ class PrototypeSharing:
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject an update that is malformed or has no class in common with the student."""
-        means, counts = lesson.arrays.get(MEANS), lesson.arrays.get(COUNTS)
+        means = lesson.arrays.get(MEANS)
+        counts = lesson.arrays.get(COUNTS)
         num = len(lesson.classes)
         if means is None or counts is None or means.dim() != 2 or not means.shape[1]:
             raise KnowledgeUpdateError(
@@ -127,8 +129,10 @@ def reorder_means(
     knowledge_update: KnowledgeUpdate, classes: Sequence[str]
 ) -> tuple[Tensor, Tensor]:
     """Return an update's means and counts in the given class order, with zeros for missing ones."""
-    means, counts = knowledge_update.arrays[MEANS].float(), knowledge_update.arrays[COUNTS].float()
-    mean_CE, count_C = means.new_zeros(len(classes), means.shape[1]), means.new_zeros(len(classes))
+    means = knowledge_update.arrays[MEANS].float()
+    counts = knowledge_update.arrays[COUNTS].float()
+    mean_CE = means.new_zeros(len(classes), means.shape[1])
+    count_C = means.new_zeros(len(classes))
     index_of = {name: index for index, name in enumerate(knowledge_update.classes)}
     for index, name in enumerate(classes):
         if name in index_of:

@@ -17,7 +17,9 @@ from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import ExperienceChange, check_rows, update_of_rows
 
-ENTRIES, VALUES, VISITS = "entries", "values", "visits"
+ENTRIES = "entries"
+VALUES = "values"
+VISITS = "visits"
 TIE_WEIGHT = 1e-3  # the weight of the student's own value, in visits
 
 
@@ -56,7 +58,8 @@ class TableFusion:
     def teach(self, teacher: Student) -> KnowledgeUpdate:
         """Create an update with the entries that the teacher has visited."""
         table = _with_table(teacher)
-        visits_E, order_E = table.visits(), table.surprises().argsort(descending=True, stable=True)
+        visits_E = table.visits()
+        order_E = table.surprises().argsort(descending=True, stable=True)
         known_K = order_E[visits_E[order_E] > 0]
         rows = {ENTRIES: known_K, VALUES: teacher.vector()[known_K], VISITS: visits_E[known_K]}
         return update_of_rows(teacher, self.name, rows, self.max_bytes)
@@ -65,7 +68,8 @@ class TableFusion:
         """Reject entries that do not belong to the student's table."""
         visits_E = _with_table(pupil).visits()
         check_rows(lesson, pupil, {ENTRIES: visits_E, VALUES: pupil.vector(), VISITS: visits_E})
-        entries_K, visits_K = lesson.arrays[ENTRIES], lesson.arrays[VISITS]
+        entries_K = lesson.arrays[ENTRIES]
+        visits_K = lesson.arrays[VISITS]
         if ((entries_K < 0) | (entries_K >= len(visits_E)) | (visits_K < 1)).any():
             raise KnowledgeUpdateError(
                 f"The update from {lesson.teacher} has entries that are unvisited or outside the "
@@ -76,7 +80,8 @@ class TableFusion:
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> ExperienceChange:
         """Return the fused table as a change. A teacher's visit never outweighs the student's."""
-        table, own_E = _with_table(pupil), pupil.vector()
+        table = _with_table(pupil)
+        own_E = pupil.vector()
         values_ME, visits_ME = torch.zeros(2, 1 + len(lessons), len(own_E), dtype=torch.float64)
         values_ME[0], visits_ME[0] = own_E, table.visits()
         for row, lesson in enumerate(lessons, 1):

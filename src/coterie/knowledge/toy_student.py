@@ -208,7 +208,8 @@ class ToyStudent:
     """
 
     def __init__(self, name: str, course: ToyTask, seed: int = 0) -> None:
-        self.name, self.course = name, course
+        self.name = name
+        self.course = course
         self.num_steps = 0
         with fork_random_state():
             torch.manual_seed(seed)

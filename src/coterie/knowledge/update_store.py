@@ -51,7 +51,8 @@ class RecentUpdates:
     def __init__(
         self, max_bytes: int, max_age_s: float, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.max_bytes, self.max_age_s = max_bytes, max_age_s
+        self.max_bytes = max_bytes
+        self.max_age_s = max_age_s
         self.last_number = 0
         self._clock = clock
         self._updates: dict[int, tuple[float, StoredUpdate]] = {}  # with the time it was added

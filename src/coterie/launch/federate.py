@@ -131,7 +131,8 @@ def run_federation(
     owner: OwnerAgent, link: GuestLink, runs: Path, resume: Path | None, show: EventCallback
 ) -> RunResult:
     """Run a federation in a new folder under `runs`, or resume one. Bad input raises an error."""
-    job, trackers = owner.job, installed_trackers(owner.job.track)
+    job = owner.job
+    trackers = installed_trackers(owner.job.track)
     if owner.personal and not owner.has_train_data:
         raise JobError(
             "With `federation.personal`, the owner needs training data to fit its own personal "

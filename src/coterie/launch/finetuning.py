@@ -41,7 +41,8 @@ def write_job(
     from coterie.launch.jobs.post_training_job import check_functions
 
     source = DataSource.of(data)
-    task, overrides = settings.task(model, names_in_job(source)), settings.overrides()
+    task = settings.task(model, names_in_job(source))
+    overrides = settings.overrides()
     for package in ("transformers", *([] if settings.full else ["peft"])):
         require_package(package, "coterie finetune")
     if earlier := find_earlier_run(model, runs):

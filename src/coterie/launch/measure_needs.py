@@ -59,7 +59,8 @@ def measure_training(job: Job) -> Needs:
 
 def measure_serving(model: OpenedModel) -> Needs:
     """Measure a full batch of the longest input, with room to reload the weights."""
-    longest, num_values = longest_input(model), 0
+    longest = longest_input(model)
+    num_values = 0
 
     def predict(num_samples: int) -> None:
         nonlocal num_values
@@ -106,11 +107,13 @@ def useful_cores(seconds_on: Callable[[int], float], max_cores: int) -> int:
     >>> useful_cores(lambda cores: 0.1 + 0.9 / cores, max_cores=64)
     8
     """
-    cores, seconds = 1, seconds_on(1)
+    cores = 1
+    seconds = seconds_on(1)
     while 2 * cores <= max_cores and seconds >= MIN_PARALLEL_S:
         if (faster_s := seconds_on(2 * cores)) * MIN_SPEEDUP > seconds:
             break
-        cores, seconds = 2 * cores, faster_s
+        cores = 2 * cores
+        seconds = faster_s
     return cores
 
 

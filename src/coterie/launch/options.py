@@ -37,7 +37,8 @@ def check_names(
 
 def checked_options(function: str, given: Mapping[str, Any], declared: type) -> dict[str, Any]:
     """Return the options that are not None. Raise JobError for a wrong name, type or value."""
-    hints, checked = get_type_hints(declared, include_extras=True), {}
+    hints = get_type_hints(declared, include_extras=True)
+    checked = {}
     check_names(function, given, hints)
     for name, value in given.items():
         if value is None:

@@ -169,7 +169,8 @@ def start_with_options(
     options: RunOptions,
 ) -> RunResult:
     """Call `start` with `runs`, `resume` and `show`. Without `show`, the screen shows the run."""
-    runs, resume = Path(options.get("runs") or "runs"), options.get("resume")
+    runs = Path(options.get("runs") or "runs")
+    resume = options.get("resume")
     resume_path = None if resume is None else Path(resume)
     if (show := options.get("show")) is not None:
         return start(runs, resume_path, show)
@@ -270,7 +271,8 @@ def describe_job(
         raise JobError("`priority` weighs several tasks, but there is only one. Remove it.")
     if "scheduler_every" in given and "scheduler" not in given:
         raise JobError("`scheduler_every` has no effect without `scheduler`. Add one or remove it.")
-    is_single, priority = len(tasks) == 1, given.get("priority", {})
+    is_single = len(tasks) == 1
+    priority = given.get("priority", {})
     data: dict[str, Any] = {
         "name": tasks[0].name if is_single else "apart",
         "task": _task_spec(tasks[0]) if is_single else _separate_spec(tasks, priority),
@@ -380,9 +382,11 @@ def reference_to(target: Any) -> dict[str, Any]:
     kwargs: dict[str, Any] = {}
     if isinstance(target, functools.partial) and not target.args:
         target, kwargs = target.func, dict(target.keywords)
-    name, module = getattr(target, "__qualname__", None), getattr(target, "__module__", None)
+    name = getattr(target, "__qualname__", None)
+    module = getattr(target, "__module__", None)
     if inspect.ismethod(target) and inspect.isclass(owner := target.__self__):  # may be inherited
-        name, module = f"{owner.__qualname__}.{target.__name__}", owner.__module__
+        name = f"{owner.__qualname__}.{target.__name__}"
+        module = owner.__module__
     if isinstance(target, nn.Module) or name is None or module is None or "<" in name:
         return {"call": f"{THIS_PROCESS}:{type(target).__name__}"}
     if (module == "__main__" and not _has_main_file()) or _is_misnamed(target, module, name):

@@ -25,7 +25,9 @@ class LocalFile:
     """An open file that threads can share. It stays readable when its path is replaced."""
 
     def __init__(self, file: io.BufferedIOBase, name: str) -> None:
-        self._file, self._name, self._lock = file, name, threading.Lock()
+        self._file = file
+        self._name = name
+        self._lock = threading.Lock()
         self._modified_ns = None if file.writable() else os.fstat(file.fileno()).st_mtime_ns
         weakref.finalize(self, file.close)
 
@@ -111,5 +113,6 @@ def split_ranges(ranges: Iterable[ByteRange], block_bytes: int) -> list[list[Byt
                 free_bytes = block_bytes
             num_bytes = min(free_bytes, stop - start)
             blocks[-1].append(ByteRange(each.source, start, num_bytes))
-            start, free_bytes = start + num_bytes, free_bytes - num_bytes
+            start = start + num_bytes
+            free_bytes = free_bytes - num_bytes
     return blocks

@@ -10,7 +10,8 @@ from coterie.machine.torch_device import device_time_s
 
 MEASURE_S = 0.4  # spans several periods of a CPU quota
 WEIGHT_SHAPE = (8, 1024, 2048)  # 67 MB, which exceeds most caches
-CPU_TOKENS, GPU_TOKENS = 128, 2048
+CPU_TOKENS = 128
+GPU_TOKENS = 2048
 
 
 def measure_speed(device: str) -> tuple[float, float]:
@@ -31,7 +32,8 @@ def measure_flops(device: str, duration_s: float) -> float:
 
 def _calls_per_s(call: Callable[[], object], duration_s: float) -> float:
     call()
-    num_calls, began_s = 0, device_time_s()
+    num_calls = 0
+    began_s = device_time_s()
     while not num_calls or device_time_s() < began_s + duration_s:
         call()
         num_calls += 1

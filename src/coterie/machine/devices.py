@@ -25,7 +25,8 @@ from coterie.machine.resources import Gpu, requested_device
 
 ANSWER_VARIABLE = "COTERIE_FOUND_DEVICES"
 # ROCm prefers its own variable, and both count among the GPUs that ROCR_VISIBLE_DEVICES leaves.
-CUDA_VARIABLE, HIP_VARIABLE = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
+CUDA_VARIABLE = "CUDA_VISIBLE_DEVICES"
+HIP_VARIABLE = "HIP_VISIBLE_DEVICES"
 HIDING_VARIABLES = (CUDA_VARIABLE, HIP_VARIABLE, "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 AMD_TOOLS = ("amd-smi", "rocm-smi")
 NVIDIA_FILES = ("/dev/nvidiactl", "/dev/nvhost-gpu", "/usr/lib/wsl/lib/libcuda.so")
@@ -153,11 +154,14 @@ def unused_gpu_problem(devices: Devices, nvidia_gpus: Sequence[Gpu]) -> tuple[st
     if (devices.gpus and not devices.problem) or is_hidden or requested_device() == "cpu":
         return None
     if devices.gpus:
-        gpu, platform_name = "a GPU", "CUDA"
+        gpu = "a GPU"
+        platform_name = "CUDA"
     elif nvidia_gpus:
-        gpu, platform_name = f"the GPU {nvidia_gpus[0].name}", "CUDA"
+        gpu = f"the GPU {nvidia_gpus[0].name}"
+        platform_name = "CUDA"
     elif devices.is_rocm or any(map(shutil.which, AMD_TOOLS)):
-        gpu, platform_name = "AMD's GPU", "ROCm"
+        gpu = "AMD's GPU"
+        platform_name = "ROCm"
     else:
         return None
     if not devices.problem and not devices.build.startswith(platform_name):

@@ -250,7 +250,8 @@ def _check_memory_and_cores(facts: MachineFacts) -> Iterator[HealthFinding]:
             f"of {_gib(machine.memory_limit_bytes)} granted",
             "stop other programs, or raise the container's memory limit",
         )
-    quota, seen = facts.machine.quota_cores, facts.machine.affinity_cores
+    quota = facts.machine.quota_cores
+    seen = facts.machine.affinity_cores
     if quota is not None and quota < seen:
         yield HealthFinding(
             "warning",

@@ -47,7 +47,8 @@ def start_copy_to_host(tensor: Tensor) -> HostCopy:
 
 def all_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Return many small tensors on the CPU, with one wait for each device and dtype."""
-    results, groups = list(tensors), defaultdict[object, list[int]](list)
+    results = list(tensors)
+    groups = defaultdict[object, list[int]](list)
     for index, tensor in enumerate(tensors):
         if not tensor.is_cpu:
             groups[tensor.device, tensor.dtype].append(index)

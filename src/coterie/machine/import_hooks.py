@@ -44,7 +44,9 @@ class _HookFinder(MetaPathFinder):
 
 class _HookLoader(Loader):
     def __init__(self, spec: ModuleSpec, inner: Loader, hooks: list[Hook]) -> None:
-        self._spec, self._inner, self._hooks = spec, inner, hooks
+        self._spec = spec
+        self._inner = inner
+        self._hooks = hooks
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)

@@ -65,7 +65,8 @@ def rank_addresses(addresses: Iterable[InterfaceAddress]) -> list[InterfaceAddre
         return not (ip.is_loopback or ip.is_unspecified or (ip.version == 6 and ip.is_link_local))
 
     def rank(address: InterfaceAddress) -> tuple[int, int, bool, bool]:
-        ip, kind = ip_address(address.host), get_args(NetworkKind).index(address.kind)
+        ip = ip_address(address.host)
+        kind = get_args(NetworkKind).index(address.kind)
         # Public IPv6 addresses are often temporary, and may expire during a run.
         return kind, ip.version, ip not in _PRIVATE_IPV6, not address.has_default_route
 

@@ -92,7 +92,8 @@ def releasing_above(resident_bytes: int, num_threads: int | None = None) -> Iter
     growth_bytes_per_s = MAX_GROWTH_BYTES_PER_S * (num_threads or os.cpu_count() or 1)
 
     def watch() -> None:
-        process, wait_s = psutil.Process(), CHECK_INTERVAL_S
+        process = psutil.Process()
+        wait_s = CHECK_INTERVAL_S
         while not has_ended.wait(wait_s):
             if (room_bytes := resident_bytes - process.memory_info().rss) < 0:
                 release_freed_memory()

@@ -57,8 +57,13 @@ class _WriteHook:
     def __init__(
         self, name: str, stream: Any, receive: Receive, pipe: _NativeOutput | None
     ) -> None:
-        self._name, self._stream, self._receive, self._pipe = name, stream, receive, pipe
-        self._pid, self._is_open, self._collecting_thread = os.getpid(), True, 0
+        self._name = name
+        self._stream = stream
+        self._receive = receive
+        self._pipe = pipe
+        self._pid = os.getpid()
+        self._is_open = True
+        self._collecting_thread = 0
         self._descriptor = _descriptor(stream)
         self._plain_write, stream.write = stream.write, self._write
         gc.callbacks.append(self._note_collection)
@@ -90,9 +95,11 @@ class _NativeOutput:
 
     def __init__(self, receive: Receive) -> None:
         _flush()
-        self._receive, self._originals = receive, {number: os.dup(number) for number in (1, 2)}
+        self._receive = receive
+        self._originals = {number: os.dup(number) for number in (1, 2)}
         read_end, self._write_end = os.pipe()
-        self._pipe_stat, self._is_closing = os.fstat(self._write_end), False
+        self._pipe_stat = os.fstat(self._write_end)
+        self._is_closing = False
         self._has_ended = threading.Event()
         command = [sys.executable, "-I", "-S", output_relay.__file__]
         relay = subprocess.Popen(

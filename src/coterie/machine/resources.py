@@ -165,7 +165,8 @@ def memory_group_id(root: Path = ROOT) -> int:
 
     Containers see their own groups under the same path, but with different inodes.
     """
-    group, limit_bytes = cgroup_of("memory", root), memory_limit_bytes(root)
+    group = cgroup_of("memory", root)
+    limit_bytes = memory_limit_bytes(root)
     downward = reversed(group.lineage() if group else ())
     return next((p.stat().st_ino for p in downward if _memory_limit_bytes(p) == limit_bytes), 0)
 

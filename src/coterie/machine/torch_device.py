@@ -66,7 +66,8 @@ def query_devices() -> Devices:
         return Devices(kind, (Gpu("Apple GPU" if kind == "mps" else kind, None),))
     backend = _backend(kind)
     cards = [*map(backend.get_device_properties, range(backend.device_count()))]
-    gpus, problem = tuple(Gpu(card.name, card.total_memory) for card in cards), ""
+    gpus = tuple(Gpu(card.name, card.total_memory) for card in cards)
+    problem = ""
     if build.startswith("CUDA") and (compiled := torch.cuda.get_arch_list()):
         lacking = [c for c in cards if not has_kernels((c.major, c.minor), compiled)]
         problem = f"Its build for {build} has no kernels for {lacking[0].name}" if lacking else ""
@@ -119,7 +120,8 @@ def free_bytes(device: str) -> int:
     >>> free_bytes("cpu") > 0
     True
     """
-    free, limit = device_free_bytes(device), own_limit_bytes()
+    free = device_free_bytes(device)
+    limit = own_limit_bytes()
     return free if limit is None else min(free, max(0, limit - used_bytes(device)))
 
 

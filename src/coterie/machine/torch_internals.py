@@ -195,7 +195,8 @@ def bind_gloo(address: str) -> None:
     class BoundGloo(gloo):  # type: ignore[misc]
         def __init__(self, store: Any, rank: int, size: int, timeout: Any) -> None:
             options = gloo._Options()
-            options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
+            options._devices = [gloo.create_device(hostname=address)]
+            options._timeout = timeout
             super().__init__(store, rank, size, options)
             # A group that is still in use stays recent, however many others the script creates.
             _recent_gloo_groups.append((self, *c10d._world.pg_map))

@@ -50,13 +50,15 @@ class Watchdog:
 
     def check(self) -> None:
         """Update `is_overdue`, `is_silent` and `is_hung`. Call it once every CHECK_S."""
-        call, cpu_s = self._call, self.read_cpu_s()
+        call = self._call
+        cpu_s = self.read_cpu_s()
         if call is None or call is not self._checked:
             self._running_s = self._silent_s = 0.0
         else:
             self._running_s += CHECK_S
             self._silent_s = 0.0 if cpu_s - self._cpu_s >= MIN_CPU_S else self._silent_s + CHECK_S
-        self._checked, self._cpu_s = call, cpu_s
+        self._checked = call
+        self._cpu_s = cpu_s
         expected_s = self.longest_s * max(1.0, call[0] / self._longest_size) if call else 0.0
         max_silence_s = max(self.min_silence_s, SILENT_FACTOR * expected_s)
         max_busy_s = max(MIN_BUSY_S, BUSY_FACTOR * expected_s, max_silence_s)

@@ -29,7 +29,11 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
     report: dict[str, float] = {}
     usage: list[Event] = []
     committed: list[CommittedRounds] = []
-    wanted, num_steps, epoch_size, seconds, last_s = None, 0, 0, 0.0, None
+    wanted = None
+    num_steps = 0
+    epoch_size = 0
+    seconds = 0.0
+    last_s = None
     for event in events:
         if (time_s := number_of(event, "time_s")) is not None:
             if last_s is not None and event["kind"] != "run":  # Skip the break before a resume.

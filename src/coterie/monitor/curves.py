@@ -100,7 +100,8 @@ class Position:
 
     def after(self, event: Event) -> Position:
         """Return the position at the next event."""
-        kind, time_s = text_of(event, "kind"), number_of(event, "time_s")
+        kind = text_of(event, "kind")
+        time_s = number_of(event, "time_s")
         if kind == "run":
             return replace(self, time_s=None)
         if time_s is None or (self.time_s is None and kind not in START_KINDS):
@@ -113,7 +114,8 @@ class Position:
         return Position(step, self.elapsed_s + passed_s, time_s, number)
 
     def _counts(self, event: Event) -> tuple[int, float]:
-        steps, number = number_of(event, "steps"), number_of(event, "round")
+        steps = number_of(event, "steps")
+        number = number_of(event, "round")
         if steps is None and number is not None:  # The first release logged no steps here.
             steps = number * (self.step / self.round if self.round else 1)
         return self.step if steps is None else round(steps), number or self.round

@@ -48,7 +48,8 @@ class KerasCallbacks:
     """
 
     def __init__(self, callbacks: Iterable[Any], show: EventCallback = lambda event: None) -> None:
-        self._callbacks, self._show = list(callbacks), show
+        self._callbacks = list(callbacks)
+        self._show = show
         self._reset()
 
     def _reset(self) -> None:
@@ -203,7 +204,8 @@ class LocalModel:
     stop_training = False
 
     def __init__(self, model: Any, optimizer: Optimizer) -> None:
-        self._model, self.optimizer = model, LocalOptimizer(optimizer)
+        self._model = model
+        self.optimizer = LocalOptimizer(optimizer)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__["_model"], name)
@@ -241,7 +243,8 @@ def check_callback(callback: Any, scores: Sequence[str], is_local: bool) -> None
 
     `scores` names the task's metrics, and `is_local` is whether this process trains the model.
     """
-    name, kinds = type(callback).__name__, set(_keras_kinds(callback))
+    name = type(callback).__name__
+    kinds = set(_keras_kinds(callback))
     known = ["loss", "val_loss", *(f"val_{score}" for score in scores)]
     if kinds & MONITORS and callback.monitor not in known:
         raise JobError(

@@ -53,7 +53,8 @@ class TransferEdge:
 
 def _measured_affinities(event: Event) -> Iterator[tuple[str, float, float]]:
     """Yield each teacher that a student evaluated, with the affinity and its standard error."""
-    student, row = text_of(event, "pupil"), event.get("row")
+    student = text_of(event, "pupil")
+    row = event.get("row")
     for teacher, affinity in row.items() if isinstance(row, Mapping) else ():
         if teacher != student and None not in affinity:  # None: the tasks cannot be compared
             yield str(teacher), float(affinity[0]), float(affinity[1])

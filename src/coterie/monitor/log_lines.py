@@ -61,7 +61,8 @@ def follow(
 ) -> Iterator[str]:
     """Yield the lines of a run as they are written, until the run ends."""
     _check_agent_name(run_folder, agent_name)
-    formatter, output_reader = _EventFormatter(agent_name), LogReader(run_folder, agent_name)
+    formatter = _EventFormatter(agent_name)
+    output_reader = LogReader(run_folder, agent_name)
     new_output: list[LogLine] = []
 
     def read_and_sleep(seconds: float) -> None:
@@ -81,7 +82,8 @@ class _EventFormatter:
     """Formats events in order, because some lines depend on earlier events."""
 
     def __init__(self, agent_name: str | None) -> None:
-        self._agent_name, self._screen_state = agent_name, ScreenState()
+        self._agent_name = agent_name
+        self._screen_state = ScreenState()
         self.is_over = False
 
     def lines(self, event: Event) -> list[str]:

@@ -34,7 +34,8 @@ DECAY_FACTOR = 0.9  # The weight that earlier work keeps at each new report.
 MAX_PROGRESS_MARKS = 20  # Rounds are counted over this many events, or about ten seconds.
 # The view depends only on the last events of these kinds.
 PASSING_KINDS = frozenset({"block", "checkpoint", "committed", "epoch", "pace", "said"})
-START_EVENTS, END_EVENT = frozenset({"run", "coordinator"}), "stopped"
+START_EVENTS = frozenset({"run", "coordinator"})
+END_EVENT = "stopped"
 
 
 @dataclass(frozen=True)
@@ -126,7 +127,8 @@ class RunView:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the view as JSON data."""
-        screen_state, progress = self.screen_state, self.screen_state.latest_event("progress")
+        screen_state = self.screen_state
+        progress = self.screen_state.latest_event("progress")
         agents = {
             name: {
                 "state": member.activity,
@@ -158,7 +160,8 @@ class RunView:
 
 def contribution_bytes(strategy: str, layout: Event) -> int | None:
     """Return the bytes that an agent sends per round for a `layout` event, or None if unknown."""
-    names, shapes = texts_of(layout, "names"), layout.get("shapes") or ()
+    names = texts_of(layout, "names")
+    shapes = layout.get("shapes") or ()
     try:
         return parse(strategy).num_bytes(Layout(tuple(names), tuple(map(tuple, shapes))))
     except (StrategyError, ValueError, TypeError):
@@ -183,7 +186,8 @@ def _updated_work(
 
 
 def _progress_mark(event: Event) -> Iterator[tuple[float, float]]:
-    time_s, rounds = number_of(event, "time_s"), number_of(event, "round")
+    time_s = number_of(event, "time_s")
+    rounds = number_of(event, "round")
     if event.get("kind") == "progress" and time_s is not None and rounds is not None:
         yield time_s, rounds
 
@@ -239,7 +243,8 @@ class LiveRunView:
     """Redraws a run four times a second while following its log."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._view = path, RunView()
+        self._path = path
+        self._view = RunView()
 
     def watch(self, console: Console) -> None:
         """Draw until the run ends or Ctrl-C is pressed, and leave the last view on the terminal."""

@@ -37,7 +37,8 @@ from coterie.runs.log.event_text import (
 from coterie.runs.log.shown_metrics import shown_metrics
 
 FREQUENT_KINDS = ("progress", "best", "serving")  # Plain output prints these only at intervals.
-INTERVAL_FRACTION, MAX_INTERVAL_S = 0.2, 600.0
+INTERVAL_FRACTION = 0.2
+MAX_INTERVAL_S = 600.0
 # The planner's measurements, which only `coterie logs` prints.
 DETAIL_KINDS = frozenset({"link", "measured", "outcome", "term", "window"})
 BAR_INTERVAL_S = 10.0  # between the states of a script's progress bar in plain output
@@ -55,7 +56,8 @@ def position(state: ScreenState) -> list[str]:
     >>> position(ScreenState().after(run).after({"kind": "progress", "epochs": 0, "steps": 5}))
     ['epoch 1/1', '0:00 of 1:12', 'step 5']
     """
-    run, progress = state.latest_event("run"), state.latest_event("progress")
+    run = state.latest_event("run")
+    progress = state.latest_event("progress")
     until = numbers_of(run, "until")
 
     def counter(word: str, value: float | None) -> str:
@@ -65,7 +67,8 @@ def position(state: ScreenState) -> list[str]:
         value = min(value or 0, limit) if word == "epoch" else value or 0
         return f"{word} {value:,.10g}/{limit:,.10g}"
 
-    epochs, clock = _epochs_done(run, progress), ""
+    epochs = _epochs_done(run, progress)
+    clock = ""
     if "minutes" in until:
         elapsed_s = number_of(progress, "elapsed_s") or 0.0
         clock = f"{_format_clock(elapsed_s)} of {_format_clock(60 * until['minutes'])}"
@@ -81,7 +84,8 @@ def _epochs_done(run: Event, progress: Event) -> float | None:
     if (epochs := number_of(progress, "epochs")) is not None:
         return epochs
     # Older logs count samples, and start from zero again after a resume.
-    samples, num_train = number_of(progress, "samples"), number_of(run, "num_train")
+    samples = number_of(progress, "samples")
+    num_train = number_of(run, "num_train")
     if samples and num_train and "resumed_from" not in run:
         return samples / num_train
     finished = number_of(progress, "data_epoch")
@@ -118,7 +122,8 @@ def speed(state: ScreenState) -> list[str]:
     ['121 tokens/s']
     """
     progress = state.latest_event("progress")
-    per_s, eta_s = number_of(progress, "per_s"), number_of(progress, "eta_s")
+    per_s = number_of(progress, "per_s")
+    eta_s = number_of(progress, "eta_s")
     num_tokens = number_of(state.latest_event("signature"), "tokens_per_sample")
     unit = "tokens" if num_tokens else "samples"
     texts = [f"{format_number(per_s * (num_tokens or 1))} {unit}/s"] if per_s else []
@@ -136,7 +141,8 @@ def efficiency(progress: Event) -> list[str]:
     >>> efficiency({"per_s": 900, "ideal_per_s": 1000, "vs_equal": 1.8})
     ['90% of ideal', '1.80x the speed of equal batch sizes (measured)']
     """
-    per_s, ideal_per_s = number_of(progress, "per_s"), number_of(progress, "ideal_per_s")
+    per_s = number_of(progress, "per_s")
+    ideal_per_s = number_of(progress, "ideal_per_s")
     texts = [f"{per_s / ideal_per_s:.0%} of ideal"] if per_s and ideal_per_s else []
     for name, source in (("vs_equal", "measured"), ("predicted_vs_equal", "predicted")):
         if (ratio := number_of(progress, name)) and progress.get("arm") not in BASELINE_TEXTS:
@@ -151,7 +157,8 @@ def plain_lines(state: ScreenState, event: Event) -> list[str]:
     >>> plain_lines(ScreenState().after({"kind": "run", "time_s": 1.0}), event)
     ['    2.5 s  warning     the disk is nearly full']
     """
-    kind, line = text_of(event, "kind"), describe_event(event)
+    kind = text_of(event, "kind")
+    line = describe_event(event)
     rows = [(line.label, line.text)] if line else []
     if kind == "decision" and (alternative := describe_alternative(event)):
         rows.append(("why", alternative))
@@ -167,7 +174,8 @@ def plain_lines(state: ScreenState, event: Event) -> list[str]:
 
 def render_screen(state: ScreenState, width: int) -> RenderableType:
     """Render the whole screen, `width` columns wide. A finished run shows its summary."""
-    run, summary = state.latest_event("run"), state.latest_event("summary")
+    run = state.latest_event("run")
+    summary = state.latest_event("summary")
     parts: list[RenderableType] = []
     lines = state.recent_lines
     if "url" in run:
@@ -191,7 +199,8 @@ def render_screen(state: ScreenState, width: int) -> RenderableType:
 
 def progress_table(state: ScreenState, width: int) -> Table:
     """Render the progress, the loss and metrics, the speed, and the current plan."""
-    progress, decision = state.latest_event("progress"), state.latest_event("decision")
+    progress = state.latest_event("progress")
+    decision = state.latest_event("decision")
     where: RenderableType = Text(", ".join(position(state)) if progress else "starting")
     if (fraction := number_of(progress, "fraction")) is not None:
         bar = ProgressBar(1.0, fraction, width // 5, complete_style="cyan", finished_style="green")
@@ -285,7 +294,8 @@ class LiveScreen:
 
     def __init__(self, console: Console) -> None:
         self._state = ScreenState()
-        self._output, self._output_lock = list[str](), threading.Lock()
+        self._output = list[str]()
+        self._output_lock = threading.Lock()
         self.header = ""  # At the top, it stays visible on a terminal that is too short.
         self._live = Live(console=console, get_renderable=lambda: self._render(console.width))
         self._live.start()
@@ -329,17 +339,20 @@ class PlainScreen:
     """
 
     def __init__(self, file: IO[str], every_s: float = 2.0) -> None:
-        self._file, self._state = file, ScreenState()
+        self._file = file
+        self._state = ScreenState()
         self._min_interval_s = dict.fromkeys(FREQUENT_KINDS, every_s)
         self._min_interval_s |= {"script_progress": BAR_INTERVAL_S, "checkpoint": 0.0}
-        self._first_s, self._next_s = dict[str, float](), dict[str, float]()
+        self._first_s = dict[str, float]()
+        self._next_s = dict[str, float]()
         self._unshown_checkpoint: Event | None = None
 
     def show(self, event: Event) -> None:
         self._state = self._state.after(event)
         kind = text_of(event, "kind")
         if kind == "run":  # The elapsed time starts again.
-            self._first_s, self._next_s = {}, {}
+            self._first_s = {}
+            self._next_s = {}
         if kind in DETAIL_KINDS or (kind == "script_progress" and not text_of(event, "text")):
             return
         time_s = number_of(event, "time_s") or 0.0
@@ -445,7 +458,8 @@ def describe_serving(event: Event) -> str:
     >>> describe_serving({"per_s": 412.3, "median_s": 0.0032, "p99_s": 0.012, "refused": 2})
     '412 requests/s, median 3.2 ms, 99% within 12.0 ms, 2 refused'
     """
-    refused, batch = number_of(event, "refused"), number_of(event, "batch")
+    refused = number_of(event, "refused")
+    batch = number_of(event, "batch")
     parts = [
         f"{format_number(number_of(event, 'per_s'))} requests/s",
         f"median {format_duration(number_of(event, 'median_s'))}",

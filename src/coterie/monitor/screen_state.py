@@ -86,7 +86,8 @@ class ScreenState:
 
     def after(self, event: Event) -> ScreenState:
         """Return the state after another event. A `run` event starts a new state."""
-        kind, line = text_of(event, "kind"), describe_event(event)
+        kind = text_of(event, "kind")
+        line = describe_event(event)
         before = ScreenState() if kind == "run" else self
         time_s = number_of(event, "time_s")
         if time_s is not None and time_s < before.latest_s:
@@ -122,7 +123,8 @@ class ScreenState:
 def _updated_members(
     members: Mapping[str, DeviceStatus], event: Event
 ) -> Mapping[str, DeviceStatus]:
-    kind, name = event.get("kind"), text_of(event, "member")
+    kind = event.get("kind")
+    name = text_of(event, "member")
     if kind in ("agent", "measured") and name:
         return {**members, name: _with_event_fields(members.get(name, DeviceStatus(name)), event)}
     if kind == "roles":
@@ -130,7 +132,8 @@ def _updated_members(
         return {n: replace(m, role=_other_role(texts_of(roles, n))) for n, m in members.items()}
     if kind != "decision":
         return members
-    world, shares = mapping_of(event, "world"), numbers_of(mapping_of(event, "chosen"), "shares")
+    world = mapping_of(event, "world")
+    shares = numbers_of(mapping_of(event, "chosen"), "shares")
     batch = number_of(world, "batch") or 0
     everyone = {**members, **{n: DeviceStatus(n, "ready") for n in shares if n not in members}}
     for device in world.get("devices") or ():

@@ -70,7 +70,8 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
 
 def _guest_texts(summary: Event) -> list[str]:
     """Describe the range of each metric on the guests' own data, and the refused messages."""
-    by_guest, values = mapping_of(summary, "guest_scores"), dict[str, list[float]]()
+    by_guest = mapping_of(summary, "guest_scores")
+    values = dict[str, list[float]]()
     for guest in by_guest:
         for name, value in shown_metrics(numbers_of(by_guest, guest)).items():
             values.setdefault(name, []).append(value)

@@ -134,7 +134,8 @@ def with_server_transport(strategy: Strategy) -> Strategy | None:
     >>> with_server_transport(recipes.noloco(8)) is None
     True
     """
-    exchange, is_streaming = strategy.exchange, strategy.num_fragments > 1 or strategy.overlap > 0
+    exchange = strategy.exchange
+    is_streaming = strategy.num_fragments > 1 or strategy.overlap > 0
     if is_streaming or strategy.worker_grouping is not None or not isinstance(exchange, Reduce):
         return None
     server_exchange = replace(exchange, transport="server")

@@ -241,7 +241,8 @@ def _price_cohort(
 
 def find_refusal(profile: StrategyProfile, cohort: Cohort) -> Refusal | None:
     """Return why a cohort cannot use a strategy, or None if it can."""
-    min_members, num_members = profile.min_members, cohort.num_members
+    min_members = profile.min_members
+    num_members = cohort.num_members
     if num_members < min_members:
         return Refusal(
             f"needs {min_members} agents, but has {num_members}",

@@ -124,13 +124,16 @@ def _decision_entry(event: Event) -> dict[str, Any]:
 
 
 def _slowdown(option: Event, chosen: Event) -> float | None:
-    goodput, chosen_goodput = option.get("goodput_per_s"), chosen.get("goodput_per_s")
+    goodput = option.get("goodput_per_s")
+    chosen_goodput = chosen.get("goodput_per_s")
     return None if goodput is None or not chosen_goodput else 1 - goodput / chosen_goodput
 
 
 def _decision_lines(decision: Event) -> Iterator[str]:
-    inputs, noise = decision.get("inputs") or {}, decision.get("noise") or {}
-    chosen, rejected = decision["chosen"], decision.get("rejected") or ()
+    inputs = decision.get("inputs") or {}
+    noise = decision.get("noise") or {}
+    chosen = decision["chosen"]
+    rejected = decision.get("rejected") or ()
     yield f"Decision {decision['number']}: {decision['cause'] or 'no cause was recorded'}."
     yield from _section("Observed before", decision.get("before"))
     strategy = str(chosen.get("strategy"))
@@ -250,7 +253,8 @@ def _describe_outcome(outcome: Event | None) -> str:
     predicted_s, achieved_s, per_s = map((outcome or {}).get, names)
     if not predicted_s or achieved_s is None:
         return f"it reached {format_number(per_s)} samples/s" if per_s else "not measured"
-    error, took = achieved_s / predicted_s - 1, f"a round took {format_duration(achieved_s)}"
+    error = achieved_s / predicted_s - 1
+    took = f"a round took {format_duration(achieved_s)}"
     if round(100 * error) == 0:
         return f"{took}, as predicted"
     difference = f"{abs(error):.0%} {'longer' if error > 0 else 'shorter'}"

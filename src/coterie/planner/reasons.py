@@ -45,7 +45,8 @@ def reasons(
 
 
 def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:
-    option, ideal = chosen.option, ideal_samples_per_s(world)
+    option = chosen.option
+    ideal = ideal_samples_per_s(world)
     subject = "one agent" if len(option.shares) == 1 else strategy_name(option.strategy)
     spends = f" It spends {_describe_round(option)}." if len(option.shares) > 1 else ""
     form = ",.0f" if option.throughput_per_s >= 1 else ".2g"
@@ -72,7 +73,9 @@ def _explain_data(world: World) -> Iterator[str]:
 
 
 def _explain_errors(world: World, chosen: PricedStrategy) -> Iterator[str]:
-    strategy, option, num_members = chosen.profile.strategy, chosen.option, len(chosen.members)
+    strategy = chosen.profile.strategy
+    option = chosen.option
+    num_members = len(chosen.members)
     waiting = waiting_fraction(world.fluctuation, num_members)
     if waiting >= MIN_EXPLAINED_WAITING and option.waiting_s:
         effect = f"they wait for each other for {option.waiting_s / option.round_s:.0%} of the time"

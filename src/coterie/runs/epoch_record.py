@@ -30,7 +30,10 @@ class EpochRecord:
 
     def __init__(self, job: Job, num_train: int, member: str, spent_s: float = 0.0) -> None:
         check_batch(job.batch, num_train)
-        self._job, self.num_train, self._member, self._spent_s = job, num_train, member, spent_s
+        self._job = job
+        self.num_train = num_train
+        self._member = member
+        self._spent_s = spent_s
         self.num_steps = self.num_epochs = 0  # including those before a resume
         self.num_samples = 0  # since the resume
         self.data_epoch = 0  # the epoch that was begun last
@@ -38,8 +41,10 @@ class EpochRecord:
         self._remaining: dict[int, tuple[Span, ...]] = {}  # the samples left in started epochs
         self._uncommitted: tuple[Span, ...] = ()
         self._loss_sum, self._num_summed = 0.0, 0  # in the current epoch
-        self._evaluated_epoch, self._evaluated_step = 0, -1
-        self._limits, self._recent_loss = Limits(job.until), RecentLoss()
+        self._evaluated_epoch = 0
+        self._evaluated_step = -1
+        self._limits = Limits(job.until)
+        self._recent_loss = RecentLoss()
         self._speed = RecentSpeed()
 
     def restore(self, meta: Mapping[str, Any]) -> None:
@@ -76,7 +81,8 @@ class EpochRecord:
 
     def later_leases(self) -> Iterator[tuple[int, Lease]]:
         """Return what `begin_epoch` will return from now on, with the number of each epoch."""
-        begun, whole = sorted(self._remaining.items()), ((0, self.num_train),)
+        begun = sorted(self._remaining.items())
+        whole = ((0, self.num_train),)
         later = ((epoch, whole) for epoch in count(self.num_epochs + len(begun)))
         return ((epoch, Lease(spans, self._job.batch)) for epoch, spans in chain(begun, later))
 
@@ -108,7 +114,8 @@ class EpochRecord:
         """
         if not self._uncommitted:
             return None
-        leases, self._uncommitted = {self._member: self._uncommitted}, ()
+        leases = {self._member: self._uncommitted}
+        self._uncommitted = ()
         return events.Committed(
             last_round=self.num_steps, data_epoch=self.data_epoch, leases=leases
         )
@@ -118,7 +125,8 @@ class EpochRecord:
         event = events.Epoch(data_epoch=self.data_epoch, loss=self.epoch_loss, steps=self.num_steps)
         del self._remaining[self.data_epoch]
         self.num_epochs += 1
-        self._loss_sum, self._num_summed = 0.0, 0
+        self._loss_sum = 0.0
+        self._num_summed = 0
         return event
 
     # -- evaluation -------------------------------------------------------------------------------

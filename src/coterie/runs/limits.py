@@ -14,7 +14,8 @@ INTERRUPTED = "interrupted"  # the reason of a run that the user has stopped
 PROGRESS_INTERVAL_S = 0.5
 SPEED_WINDOW_S = 10.0
 # The time left is estimated after this much of the remaining work, or after this long.
-MIN_OBSERVED_FRACTION, MIN_OBSERVED_S = 0.02, 10.0
+MIN_OBSERVED_FRACTION = 0.02
+MIN_OBSERVED_S = 10.0
 
 
 @dataclass
@@ -60,9 +61,11 @@ class Limits:
         The speed is measured from the first call, so work before a resume does not inflate it.
         """
         start_s, at_start = self._start = self._start or (now_s, dict(done))
-        spent_s, estimates_s = now_s - start_s, []
+        spent_s = now_s - start_s
+        estimates_s = []
         for key in self.until.keys() & done.keys():
-            left, gained = self.until[key] - done[key], done[key] - at_start[key]
+            left = self.until[key] - done[key]
+            gained = done[key] - at_start[key]
             is_observed = gained > MIN_OBSERVED_FRACTION * left or spent_s >= MIN_OBSERVED_S
             if left <= 0:
                 return 0.0
@@ -96,7 +99,9 @@ class RecentLoss:
         """Add the mean loss of some samples, which were trained up to a step or round."""
         # An agent that is late with its part of a reported step completes that step's mean.
         if self._is_reported and step != self._last_step:
-            self._loss_sum, self._num_samples, self._is_reported = 0.0, 0, False
+            self._loss_sum = 0.0
+            self._num_samples = 0
+            self._is_reported = False
         self._loss_sum += loss * num_samples
         self._num_samples += num_samples
         self._last_step = step

@@ -46,7 +46,8 @@ from coterie.runs.log.event_log import WARNING_PREFIX, BufferedEventLog
 from coterie.runs.log.event_text import EventCallback
 
 REQUEST_INTERVAL_S = 0.1  # between two checks for save and stop requests
-SPACE_TIMEOUT_S, SPACE_RETRY_S = 3600.0, 2.0
+SPACE_TIMEOUT_S = 3600.0
+SPACE_RETRY_S = 2.0
 KEPT_WITHOUT_JOB = 2  # checkpoints
 MIN_MEMORY_CHANGE = 0.05
 MEMORY_INTERVAL_S = 5.0  # memory use fluctuates within each step
@@ -91,7 +92,9 @@ class RunRecorder:
         show: EventCallback = lambda event: None,
         clock: Callable[[], float] | None = None,
     ) -> None:
-        self.folder, self.show, self._job = folder, show, job
+        self.folder = folder
+        self.show = show
+        self._job = job
         self._log = BufferedEventLog(folder / EVENTS_FILE, clock or time.time)
         num_kept = job.keep_checkpoints if job else KEPT_WITHOUT_JOB
         self._writer = CheckpointWriter(folder, num_kept, clock or time.perf_counter)
@@ -235,7 +238,8 @@ class RunRecorder:
         self._writer.add(data)
         self._log_checkpoints(wait or not is_logged, is_logged)
         if is_logged:
-            self._saved_s, self.is_save_requested = time.monotonic(), False
+            self._saved_s = time.monotonic()
+            self.is_save_requested = False
             self.save_cost_s = data.pause_s + (self._saved_s - began_s if wait else 0.0)
 
     def new_best(
@@ -404,10 +408,12 @@ class MemoryEvents:
         """Record a measurement, and log it if it differs enough from the last logged one."""
         if (limit_bytes := self.limits_bytes.get(name)) and used_bytes > limit_bytes:
             del self.limits_bytes[name]
-            used, limit = format_size(used_bytes, "GB"), format_size(limit_bytes, "GB")
+            used = format_size(used_bytes, "GB")
+            limit = format_size(limit_bytes, "GB")
             text = f"{name} uses {used} of memory, which exceeds its limit of {limit}."
             self.log(events.RunWarning(text=f"{text} Raise --memory, or use a smaller batch."))
-        now_s, (last_s, last_bytes) = self.clock(), self._logged.get(name, (-math.inf, 0))
+        now_s = self.clock()
+        (last_s, last_bytes) = self._logged.get(name, (-math.inf, 0))
         has_changed = abs(used_bytes - last_bytes) > MIN_MEMORY_CHANGE * last_bytes
         if has_changed and now_s - last_s >= MEMORY_INTERVAL_S:
             self._logged[name] = now_s, used_bytes

@@ -20,7 +20,8 @@ from coterie.runs.log.event_text import EventCallback, printable, texts_of
 
 # -P keeps a user's file such as mlflow.py from shadowing a package.
 COMMAND = (sys.executable, "-P", "-m", "coterie.monitor.trackers")
-RETRY_S, MAX_RETRY_S = 30.0, 600.0
+RETRY_S = 30.0
+MAX_RETRY_S = 600.0
 QUIET_WAIT_S = 5.0  # at the end, a longer wait is announced
 ERROR_PREFIX = "tracker failed: "  # marks the line in which a tracker's process reports its error
 
@@ -31,10 +32,13 @@ class TrackerProcesses:
     def __init__(
         self, folder: Path, names: Iterable[str] = (), command: Sequence[str] = COMMAND
     ) -> None:
-        self._folder, self._command, self._cwd = folder, command, Path.cwd()
+        self._folder = folder
+        self._command = command
+        self._cwd = Path.cwd()
         self._threads: dict[str, threading.Thread] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._has_ended, self._is_abandoned = threading.Event(), False
+        self._has_ended = threading.Event()
+        self._is_abandoned = False
         self._complete: set[str] = set()
         self.start(names)
 
@@ -76,7 +80,8 @@ class TrackerProcesses:
         return missing
 
     def _keep(self, name: str) -> None:
-        retry_s, known_reason = RETRY_S, ""
+        retry_s = RETRY_S
+        known_reason = ""
         while reason := self._run(name):
             was_last = self._has_ended.is_set()
             if reason != known_reason and not self._is_abandoned:
@@ -87,7 +92,8 @@ class TrackerProcesses:
             if was_last:
                 return
             self._has_ended.wait(retry_s)
-            retry_s, known_reason = min(2 * retry_s, MAX_RETRY_S), reason
+            retry_s = min(2 * retry_s, MAX_RETRY_S)
+            known_reason = reason
         self._complete.add(name)
 
     def _log(self, name: str) -> Path:

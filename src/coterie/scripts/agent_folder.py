@@ -60,7 +60,8 @@ class AgentFolder:
             if (files := self._local_files()) is None:
                 return list
             WriteWatcher(files).install()
-            root, since_s = files.folder.with_name(KEPT_FOLDER), first_step_s(files.folder.parent)
+            root = files.folder.with_name(KEPT_FOLDER)
+            since_s = first_step_s(files.folder.parent)
             return _guard_set_up(files, root / name, since_s, is_resumed)
         sync = FolderSync(self.connect(), Path.cwd(), is_main)
         script = os.getpid(), threading.get_ident()

@@ -37,7 +37,9 @@ from coterie.transport.fetch.shared_folder import Entries, Entry, FolderOrder, F
 POLL_S = 0.25
 ABSENCE_S = 15.0  # of the run, after which a transfer is given up until the next try
 RETRY_S = 3.0  # after the run has put off a file; it doubles each time
-MAX_OPEN_BLOCKS, MAX_OFFERED, MAX_ANNOUNCED = 16, 200, 1000
+MAX_OPEN_BLOCKS = 16
+MAX_OFFERED = 200
+MAX_ANNOUNCED = 1000
 
 
 class FolderSync:
@@ -49,16 +51,21 @@ class FolderSync:
     def __init__(
         self, client: FetchClient, project: Path, is_main: Callable[[], bool] | None = None
     ) -> None:
-        self._client, self._clock_offset_ns, self._order = client, 0, ""
+        self._client = client
+        self._clock_offset_ns = 0
+        self._order = ""
         run_id = self._report(FolderStatus(), wait_s=None).run_id
         self.files = WrittenFiles(project, project / JOINED_FOLDER / run_id)
         self._folder = shared.SharedFolder(self.files, client.name, is_hub=False)
         self.is_main = is_main
-        self._may_write, self._is_current, self._is_sending = is_main is None, False, False
+        self._may_write = is_main is None
+        self._is_current = False
+        self._is_sending = False
         self._has_failed = False
         self._done_order, self._notes = "", deque[str]()
         self._retries: dict[str, tuple[float, float]] = {}  # by version: the time and the delay
-        self._lock, self._closing, self._closed = threading.RLock(), threading.Lock(), False
+        self._lock, self._closing = threading.RLock(), threading.Lock()
+        self._closed = False
         self._left = threading.Event()
         self._threads = [
             threading.Thread(target=self._repeat, args=(step,), name="script files", daemon=True)
@@ -156,7 +163,8 @@ class FolderSync:
         response = self._client.request(shared.STATUS, status.encode(), wait_s)
         order = FolderOrder.decode(response.result())
         # The offset errs on the late side, so that no file seems older than a later deletion.
-        self._clock_offset_ns, self._order = order.now_ns - sent_ns, order.order
+        self._clock_offset_ns = order.now_ns - sent_ns
+        self._order = order.order
         with suppress(IndexError):
             for _ in status.notes:
                 self._notes.popleft()
@@ -246,13 +254,15 @@ class FolderSync:
 
     def _offer(self, entries: Sequence[Entry], is_last: bool) -> bool:
         """Upload what the run wants, and return whether all of that has arrived."""
-        entries, is_complete = shared.in_order(entries), True
+        entries = shared.in_order(entries)
+        is_complete = True
         for may_upload in (True, False):
             if not entries:
                 break
             offer = Entries(entries=[*entries], is_last_chance=is_last)
             response = self._client.request(shared.OFFERS, offer.encode(), ABSENCE_S).result()
-            verdicts, wanted = shared.Verdicts.decode(response).verdicts, []
+            verdicts = shared.Verdicts.decode(response).verdicts
+            wanted = []
             for entry, verdict in zip(entries, verdicts, strict=False):
                 if verdict == "done" and entry.state == "deleted":
                     self.files.exchanged.drop(entry.name)

@@ -28,7 +28,8 @@ class JoinCommand:
 
     def __init__(self, arguments: Sequence[str], key: Path | JoinKey) -> None:
         self._words = [sys.executable, "-P", "-m", "coterie.cli", "join", *arguments]
-        self._environment, self._folder = dict(os.environ), Path.cwd()
+        self._environment = dict(os.environ)
+        self._folder = Path.cwd()
         if isinstance(key, Path):
             self._words += ["--key", str(key)]
         else:

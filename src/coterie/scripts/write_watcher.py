@@ -109,11 +109,14 @@ class WriteWatcher:
         is_main: Callable[[], bool] = lambda: True,
         before_access: Callable[[], None] | None = None,
     ) -> None:
-        self.files, self._is_main, self._before_access = files, is_main, before_access
+        self.files = files
+        self._is_main = is_main
+        self._before_access = before_access
         self._prefix = os.path.join(files.project, "")
         self._writes: list[_Write] = []
         self._created: dict[str, None] = {}  # the newest absolute paths, also outside the project
-        self._counts, self._crowded = Counter[Path](), set[Path]()
+        self._counts = Counter[Path]()
+        self._crowded = set[Path]()
         self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
         self._open_logs = weakref.WeakKeyDictionary[Any, str]()
         self._poller: threading.Thread | None = None
@@ -196,7 +199,8 @@ class WriteWatcher:
     def _open(self, original: Any, file: Any, *args: Any, **options: Any) -> Any:
         if _thread.is_ignored:
             return original(file, *args, **options)
-        outer, writes = (_thread.opened, _thread.has_opener), list[_Write]()
+        outer = (_thread.opened, _thread.has_opener)
+        writes = list[_Write]()
         _thread.opened, _thread.has_opener = writes, bool(options.get("opener"))
         try:
             opened = original(file, *args, **options)
@@ -208,7 +212,8 @@ class WriteWatcher:
             _thread.opened, _thread.has_opener = outer
         if writes:
             self._end_on_close(opened, writes)
-            mode, name = str(args[0] if args else options.get("mode")), writes[-1].record.name
+            mode = str(args[0] if args else options.get("mode"))
+            name = writes[-1].record.name
             if "a" in mode:
                 self.add_log(name)
             if "a" in mode or mode in ("w", "wt"):
@@ -260,7 +265,8 @@ class WriteWatcher:
         path = os.path.realpath(given)
         if not given or (os.path.exists(path) and not os.path.isfile(path)):
             return None
-        stamp, name = stamp_of(path), self._name(path)
+        stamp = stamp_of(path)
+        name = self._name(path)
         own = self.files.own(name) if name else None
         if is_own := bool(truncates or own or path in self._created or stamp[:1] in ("", "0")):
             self._note_created(path)
@@ -318,7 +324,8 @@ class WriteWatcher:
     # -- changes of names -------------------------------------------------------------------------
 
     def _on_rename(self, src: object, dst: object, *fds: int, keeps_source: bool = False) -> None:
-        source, target = _entry(src, *fds[:1]), _entry(dst, *fds[1:])
+        source = _entry(src, *fds[:1])
+        target = _entry(dst, *fds[1:])
         if not (source and target and os.path.lexists(source)) or source == target:
             return
         self._on_access(target)
@@ -329,7 +336,8 @@ class WriteWatcher:
             self._forget(source, self._name(target) or None)
 
     def _copy_record(self, source: str, target: str, keeps_source: bool) -> None:
-        old_name, name = self._name(source), self._name(target)
+        old_name = self._name(source)
+        name = self._name(target)
         record = self.files.own(old_name) if old_name else None
         if record is None and source in self._created:
             record = new_record(name, "finished", stamp_of(source))
@@ -411,7 +419,8 @@ class _Open:
 
     def __init__(self, original: Any, call: Callable[..., Any]) -> None:
         functools.update_wrapper(self, original)
-        self._call, self.__module__ = functools.partial(call, original), "io"
+        self._call = functools.partial(call, original)
+        self.__module__ = "io"
 
     def __call__(self, file: Any, *args: Any, **options: Any) -> Any:
         return self._call(file, *args, **options)

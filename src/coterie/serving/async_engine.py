@@ -45,7 +45,9 @@ class AsyncEngine:
     def __init__(
         self, model: LanguageModel, max_wait_s: float, on_hang: Callable[[bool], object]
     ) -> None:
-        self.model, self._max_wait_s, self._on_hang = model, max_wait_s, on_hang
+        self.model = model
+        self._max_wait_s = max_wait_s
+        self._on_hang = on_hang
         self._thread = EngineThread(model.engine)
         weakref.finalize(self, self._thread.close).atexit = False
         self.figures = GenerationFigures()  # A server replaces it with its own.
@@ -63,7 +65,8 @@ class AsyncEngine:
             Unavailable: If the model is overloaded or hangs.
         """
         self._check_load()
-        client, loop = _Client(), asyncio.get_running_loop()
+        client = _Client()
+        loop = asyncio.get_running_loop()
         with ExitStack() as stack:
             for key, request in requests.items():
                 stack.callback(self._thread.submit(request, partial(client.deliver, loop, key)))

@@ -82,7 +82,9 @@ class Batcher:
         max_wait_s: float,
         on_hang: Callable[[bool], object] = lambda is_hung: None,
     ) -> None:
-        self._figures, self._max_rows, self._max_wait_s = figures, max_rows, max_wait_s
+        self._figures = figures
+        self._max_rows = max_rows
+        self._max_wait_s = max_wait_s
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[_Request] = deque()
         self._taking = threading.Lock()  # held while requests leave the queue
@@ -303,7 +305,8 @@ class Batcher:
         elif first.batch_key == self._quick_key:
             self._quick_rows = max(self._quick_rows, num_rows)
         else:
-            self._quick_key, self._quick_rows = first.batch_key, num_rows
+            self._quick_key = first.batch_key
+            self._quick_rows = num_rows
 
 
 def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:

@@ -30,7 +30,8 @@ from coterie.serving.models.torch_model import TorchModel, as_array
 NUM_ROWS = 4
 KEPT, REPLACED = [1, 2], [0, 3]  # rows of the batch
 OPEN_SIZES = (8, 11, 32, 64, 224, 299)  # sizes to try for dynamic axes
-LARGE_FLOAT, LARGE_INTEGER = 1e4, 100
+LARGE_FLOAT = 1e4
+LARGE_INTEGER = 100
 WORDS = ("good", "day", "not", "bad", "film")
 IMAGE_PIXELS = 64  # width and height
 

@@ -50,7 +50,8 @@ class GenerationFigures:
         >>> figures.num_prompt_tokens, figures.num_generated_tokens, figures.num_running
         (40, 2, 0)
         """
-        start_s, begun = time.perf_counter(), set[int]()
+        start_s = time.perf_counter()
+        begun = set[int]()
 
         def count(response: int, num_prompt: int, num_cached: int) -> None:
             if not begun:

@@ -64,7 +64,8 @@ class NewerModels(Generic[Model]):
                 newest = self.newest_version()
                 if newest not in ("", version):
                     use(self.open_newest())
-                    version, check_s = newest, CHECK_S
+                    version = newest
+                    check_s = CHECK_S
             except Exception as error:
                 check_s = min(2 * check_s, MAX_CHECK_S)
                 _LOGGER.warning(

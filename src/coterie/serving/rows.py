@@ -71,7 +71,8 @@ def split_outputs(
         axis = axes.get(name, 0)
         if axis is None or array.shape[axis : axis + 1] != (sum(sizes),):
             raise ValueError(f"the output {name!r} does not have a row for each sample")
-        start, before = 0, (slice(None),) * axis
+        start = 0
+        before = (slice(None),) * axis
         for part, size in zip(parts, sizes, strict=True):
             stop = start + size
             part[name] = array[(*before, slice(start, stop))] if axis else array[start:stop]
@@ -99,7 +100,8 @@ def predict_in_batches(
     and any other model that cannot share batches gets one row at a time.
     """
     num_samples = len(next(iter(inputs.values())))
-    batching, axes = batching_of(model), batch_axes(model)
+    batching = batching_of(model)
+    axes = batch_axes(model)
     if batching.obstacle and num_samples > 1:
         max_rows = num_samples if batching.is_coupled else 1
         how = "All samples run as one batch" if batching.is_coupled else "Each sample runs alone"

@@ -80,10 +80,13 @@ class CausalShard:
         options: ShardOptions,
         flow: Flow,
     ) -> None:
-        self.model, self.shard = model, shard
+        self.model = model
+        self.shard = shard
         self.blocks = all_blocks[shard.start : shard.stop]
-        self.device, self.dtype = torch.device(options.device), options.dtype
-        self.can_pack, self._num_blocks = is_packed(model), len(all_blocks)
+        self.device = torch.device(options.device)
+        self.dtype = options.dtype
+        self.can_pack = is_packed(model)
+        self._num_blocks = len(all_blocks)
         self._base: Any = base_model(model)
         self._arguments = inspect.signature(self._base.forward).parameters
         self._cache_name = cache_name(self._base) or "cache"
@@ -141,7 +144,8 @@ class CausalShard:
             # Models differ in whether a mask includes the cached tokens, but all accept none.
             mask = None if positions_T[0] else self._mask(len(positions_T))
             model_kwargs = {name: cache, "use_cache": True, "attention_mask": mask, **model_kwargs}
-        packed, columns = hidden.to(self._like), self.columns
+        packed = hidden.to(self._like)
+        columns = self.columns
         forward = self._forward(positions_T, columns.read_tokens(packed), **model_kwargs)
         sides = columns.read_sides(packed, self.shard.start)
         self._passes.own = self.shard.blocks
@@ -195,7 +199,8 @@ class CausalShard:
 
     def random_input(self, num_tokens: int) -> Tensor:
         """Return a valid input of `run_blocks` for a test. It is the same in every call."""
-        generator, width = torch.Generator().manual_seed(0), self.columns.width(self.shard.start)
+        generator = torch.Generator().manual_seed(0)
+        width = self.columns.width(self.shard.start)
         values = torch.randn(1, num_tokens, width, generator=generator)
         if num_digits := self.columns.num_digits:
             values[..., -num_digits:] = 0
@@ -240,7 +245,9 @@ class _SkippedEmbeddings:
     def __init__(
         self, model: Any, blocks: Sequence[nn.Module], passes: PartialPasses, like: Tensor
     ) -> None:
-        self._passes, self._like, self._computes = passes, like, False
+        self._passes = passes
+        self._like = like
+        self._computes = False
         embeddings = model.get_input_embeddings()
         width = embeddings.weight.shape[1]
         embeddings.forward = functools.partial(self._visit, embeddings.forward, None, width)

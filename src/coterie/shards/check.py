@@ -82,7 +82,8 @@ class _TensorsInMemory:
 
 def tiny_shards(tiny: ModelSource, whole: Any, trains_all: bool) -> list[CausalShard]:
     """Cut a tiny copy at its first and last valid cuts. Building more shards would be slow."""
-    cuts, options = (0, *traits_of(tiny).flow.cuts), ShardOptions(trains_all=trains_all)
+    cuts = (0, *traits_of(tiny).flow.cuts)
+    options = ShardOptions(trains_all=trains_all)
     weights: Any = _TensorsInMemory(whole.state_dict())
     return [
         build_shard(tiny, Shard(start, stop, stop == cuts[-1]), weights, options)
@@ -91,7 +92,8 @@ def tiny_shards(tiny: ModelSource, whole: Any, trains_all: bool) -> list[CausalS
 
 
 def _find_difference(tiny: ModelSource, whole: Any, generates: bool) -> str | None:
-    shards, cuts = tiny_shards(tiny, whole, not generates), (0, *traits_of(tiny).flow.cuts)
+    shards = tiny_shards(tiny, whole, not generates)
+    cuts = (0, *traits_of(tiny).flow.cuts)
     parts = [
         shard.part(start, stop)
         for shard in shards
@@ -112,7 +114,8 @@ def _compare_training(
     whole: Any, shards: Sequence[CausalShard], tokens_T: Tensor
 ) -> Iterator[_Comparison]:
     lengths = [2, NUM_TOKENS - 2] if shards[0].can_pack else [NUM_TOKENS]
-    positions_T, labels_T = torch.cat([torch.arange(n) for n in lengths]), tokens_T.roll(-1)
+    positions_T = torch.cat([torch.arange(n) for n in lengths])
+    labels_T = tokens_T.roll(-1)
     examples = torch.split(tokens_T, lengths)
     logits = torch.cat([whole(**row_arguments(each, [len(each)])).logits for each in examples], 1)
     hidden = shards[-1].embed(tokens_T, positions_T)

@@ -127,7 +127,8 @@ class Columns:
 
     def repack(self, hidden: Tensor, packed_1TW: Tensor, cut: int) -> Tensor:
         """Return what crosses a cut, given its hidden state and what crossed an earlier cut."""
-        flat_1TW, num_others = self.hidden.flatten(hidden), self.width(cut) - self.hidden.width
+        flat_1TW = self.hidden.flatten(hidden)
+        num_others = self.width(cut) - self.hidden.width
         return torch.cat([flat_1TW, packed_1TW[..., -num_others:]], -1) if num_others else flat_1TW
 
     def _after(self, cut: int) -> list[Field]:

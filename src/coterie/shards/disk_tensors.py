@@ -63,7 +63,8 @@ class DiskTensors(TorchFunctionMode):
     def _write(self, tensor: Tensor) -> Tensor:
         if not self._mappings or self._end_bytes + tensor.nbytes > len(self._mappings[-1]):
             self._close_file()
-            self._file, self._end_bytes = tempfile.TemporaryFile(dir=_folder()), 0  # noqa: SIM115
+            self._file = tempfile.TemporaryFile(dir=_folder())  # noqa: SIM115
+            self._end_bytes = 0
             self._file.truncate(max(FILE_BYTES, tensor.nbytes))
             self._mappings.append(mmap.mmap(self._file.fileno(), 0))
         start = self._file.seek(self._end_bytes)

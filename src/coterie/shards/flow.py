@@ -41,7 +41,8 @@ class Flow:
 
 def trace_flow(model: Any, blocks: Sequence[nn.Module]) -> Flow:
     """Run a model whose parameters all require gradients, and return what its blocks have read."""
-    tokens_T, tracer = torch.arange(1, NUM_TOKENS + 1), _Tracer(len(blocks))
+    tokens_T = torch.arange(1, NUM_TOKENS + 1)
+    tracer = _Tracer(len(blocks))
     tracer.label(tokens_T, {TOKENS})
     for index, block in enumerate(blocks):
         for tensor in tensors_of(block):
@@ -95,8 +96,10 @@ class _Tracer(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
-        result, name = func(*args, **(kwargs or {})), getattr(func, "__name__", "")
-        inputs, outputs = [*_tensors([args, kwargs])], [*_tensors(result)]
+        result = func(*args, **(kwargs or {}))
+        name = getattr(func, "__name__", "")
+        inputs = [*_tensors([args, kwargs])]
+        outputs = [*_tensors(result)]
         writes = name in WRITE or (name.endswith("_") and not name.endswith("__"))
         if not (outputs or writes or name in READ_VALUES):
             return result

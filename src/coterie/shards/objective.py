@@ -24,7 +24,9 @@ class ObjectiveShard:
     """
 
     def __init__(self, shard: CausalShard, loss: Callable[..., Tensor] | None) -> None:
-        self._shard, self._loss, self._uses_adapter = shard, loss, True
+        self._shard = shard
+        self._loss = loss
+        self._uses_adapter = True
         self.model: nn.Module = shard.model
         self.num_exact_channels = shard.num_exact_channels
 
@@ -52,7 +54,8 @@ class ObjectiveShard:
 
     def run_blocks(self, hidden: Tensor, positions_T: Tensor, **options: Any) -> Tensor:
         """Run the shard's blocks on a row."""
-        run, lengths = self._shard.run_blocks, _lengths(positions_T)
+        run = self._shard.run_blocks
+        lengths = _lengths(positions_T)
         if not self._shard.can_pack:
             parts = torch.split(hidden, lengths, 1), torch.split(positions_T, lengths)
             return torch.cat([run(*each, **options) for each in zip(*parts, strict=True)], 1)
@@ -71,7 +74,8 @@ class ObjectiveShard:
 
     def logprobs(self, hidden: Tensor, positions_L: Tensor, labels: Tensor) -> Tensor:
         """Return the log-probabilities of the labels, in their shape."""
-        shard, tokens_LK = self._shard, labels.view(len(labels), -1)
+        shard = self._shard
+        tokens_LK = labels.view(len(labels), -1)
         hidden = hidden.to(shard.device)
         found_LK = token_logprobs(shard.logits, hidden, positions_L, tokens_LK, shard.logit_tokens)
         return found_LK.view(labels.shape)
@@ -80,7 +84,8 @@ class ObjectiveShard:
         self, hidden: Tensor, positions_L: Tensor, num_top: int, limit: int
     ) -> tuple[Tensor, Tensor]:
         """Return the log-probabilities and the ids of the most likely tokens below `limit`."""
-        shard, hidden = self._shard, hidden.to(self._shard.device)
+        shard = self._shard
+        hidden = hidden.to(self._shard.device)
         return top_logprobs(shard.logits, hidden, positions_L, num_top, limit, shard.logit_tokens)
 
 

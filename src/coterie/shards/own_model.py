@@ -44,7 +44,8 @@ class OwnShard:
     num_exact_channels = 0
 
     def __init__(self, whole: ModelOnDisk, shard: Shard, task: Supervised, device: str) -> None:
-        self.model, self.device = whole.model, torch.device(device)
+        self.model = whole.model
+        self.device = torch.device(device)
         self._task = task
         own = own_tensors(self.model, whole.blocks, shard)
         with whole.disk:
@@ -57,7 +58,8 @@ class OwnShard:
                     tensor.requires_grad_(False).data = placeholder(tensor, self.device)
         self._passes = PartialPasses(self.model, whole.blocks, shard.blocks)
         self._always_evaluated = [each for each in self.model.modules() if not each.training]
-        self._has_run, self._seed = False, 0
+        self._has_run = False
+        self._seed = 0
 
     def embed(self, inputs: Tensor, _positions: Tensor, /, *, seed: int = 0) -> Tensor:
         """Return the input of the model's first block."""

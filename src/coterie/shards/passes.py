@@ -48,7 +48,9 @@ class PartialPasses:
     """Takes over a model's blocks, which must run once each and pass on a hidden state."""
 
     def __init__(self, model: nn.Module, blocks: Sequence[nn.Module], own: range) -> None:
-        self._model, self.own, self._num_blocks = model, own, len(blocks)
+        self._model = model
+        self.own = own
+        self._num_blocks = len(blocks)
         # A server interleaves the passes of several sequences, each in its own context.
         self._pass: ContextVar[_Pass | None] = ContextVar("pass", default=None)
         self._tuple_length = 0
@@ -165,7 +167,8 @@ class PartialPasses:
 
     def _compute(self, index: int, block: Callable[[Tensor], Any], current: _Pass) -> Any:
         """Return the outputs of a block as a tuple."""
-        seed, is_training = current.seed, self._model.training
+        seed = current.seed
+        is_training = self._model.training
         recomputes = current.recomputes and torch.is_grad_enabled()
 
         def compute(hidden: Tensor) -> Any:

@@ -26,7 +26,8 @@ def split_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
     """
     size = model_size(source, lora, generates)
     check_architecture(source, generates)
-    model, flow = empty_model(source), traits_of(source).flow
+    model = empty_model(source)
+    flow = traits_of(source).flow
     replace_tensors(model, _without_values)
     blocks = blocks_of(model)
     with refusing_failures(source, "a shard of it"):

@@ -41,7 +41,8 @@ class ReplicaAdmission:
         self.endpoint = self._control.endpoint
         self.local_fetch_endpoint = self.broker.address
         self._waiting: dict[bytes, tuple[str, float]] = {}  # name and deadline, by identity
-        self._welcome, self._is_taken = welcome, is_taken
+        self._welcome = welcome
+        self._is_taken = is_taken
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._run, name="admission", daemon=True)
         self._thread.start()

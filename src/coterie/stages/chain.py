@@ -37,7 +37,8 @@ class Hop:
 
 async def run_chain(routes: Routes, hops: Sequence[Hop], first: Message) -> list[Message]:
     """Return all responses. Only the last one is sure to have its tensors."""
-    responses, previous = list[Message](), first
+    responses = list[Message]()
+    previous = first
     for is_local, group in itertools.groupby(hops, lambda hop: hop.agent.is_local):
         run = list(group)
         if not is_local and len({hop.agent for hop in run}) > 1:
@@ -53,7 +54,8 @@ async def run_chain(routes: Routes, hops: Sequence[Hop], first: Message) -> list
 
 
 async def _run_joined(routes: Routes, hops: Sequence[Hop], first: Message) -> list[Message]:
-    outcome, tasks = asyncio.Future[list[Message]](), list[asyncio.Task[Any]]()
+    outcome = asyncio.Future[list[Message]]()
+    tasks = list[asyncio.Task[Any]]()
     responses: dict[int, Message] = {}
 
     def start(work: Coroutine[Any, Any, Any]) -> None:

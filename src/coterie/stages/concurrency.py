@@ -28,7 +28,8 @@ class Window(Generic[Result]):
     def __init__(
         self, max_bytes: int, on_result: Callable[[Result], Awaitable[object]] | None = None
     ) -> None:
-        self._max_bytes, self._on_result = max_bytes, on_result
+        self._max_bytes = max_bytes
+        self._on_result = on_result
         self._open = deque[tuple[asyncio.Future[Result], int]]()
 
     async def add(self, call: Awaitable[Result], num_bytes: int) -> None:

@@ -29,7 +29,8 @@ class DirectLinks:
         self._contacts: dict[str, str] = {}
 
     def listen(self, on_output: Callable[[int, Sequence[Any]], object]) -> str:
-        endpoint, loop = current_endpoint(self._run_endpoint), asyncio.get_running_loop()
+        endpoint = current_endpoint(self._run_endpoint)
+        loop = asyncio.get_running_loop()
         address = address_towards(endpoint)
 
         def on_post(key: str, buffers: list[memoryview]) -> None:

@@ -43,7 +43,8 @@ class LinkService:
     """Sends outputs to other agents, and returns them to the coordinator if that is impossible."""
 
     def __init__(self, peers: Peers | None) -> None:
-        self.mailbox, self._peers = Mailbox(), peers
+        self.mailbox = Mailbox()
+        self._peers = peers
         self._num_open = Counter[str]()  # the transfers to each peer
 
     async def run(self, name: str, values: Mapping[str, Any], frames: Frames) -> list[Any]:
@@ -89,7 +90,8 @@ class LinkService:
         output = await self.mailbox.take(ticket)
         if self._peers is None:
             return None, output
-        is_alone, began_s = not self._num_open[peer], time.perf_counter()
+        is_alone = not self._num_open[peer]
+        began_s = time.perf_counter()
         self._num_open[peer] += 1
         try:
             await self._peers.send(peer, ticket, output)

@@ -43,7 +43,8 @@ class AgentService:
     @command
     def measure(self, request: Message) -> Message:
         """Respond with an `AgentReport`."""
-        device, duty = self._context.device, self._context.duty.fraction
+        device = self._context.device
+        duty = self._context.duty.fraction
         flops_per_s, read_bytes_per_s = measure_speed(device)
         gpu_bits = default_gpu_bits(device)
         release_freed_memory()

@@ -37,7 +37,8 @@ from coterie.transport.fetch.messages import WEIGHT_BLOCKS
 # With -P, files in the user's folder cannot shadow installed modules.
 AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.processes.stage_agent")
 # A local process that stays disconnected for this many checks is frozen, and gets restarted.
-NUM_FROZEN_CHECKS, CHECK_S = 20, 1.0
+NUM_FROZEN_CHECKS = 20
+CHECK_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -105,7 +106,9 @@ class _Members:
     def __init__(
         self, settings: PoolSettings, throttles: Mapping[str, Throttle], on_change: OnChange
     ) -> None:
-        self._settings, self._throttles, self._on_change = settings, throttles, on_change
+        self._settings = settings
+        self._throttles = throttles
+        self._on_change = on_change
         admission = Admission(frozenset([settings.keys.join_key.agent_public]))
         self.server = CallServer(admission, self._on_ready, self._on_gone, settings.keys)
         self.pool, self.pool_id = AgentPool(settings.service, on_change), secrets.token_hex(8)

@@ -45,7 +45,8 @@ def in_process_agent(
     from coterie.stages.measure import AgentService
     from coterie.stages.worker import StageContext, StageWorker
 
-    offers, thread = Offers(), ThreadPoolExecutor(1)
+    offers = Offers()
+    thread = ThreadPoolExecutor(1)
     context = replace(
         context or StageContext(),
         fetch=lambda service, block: thread.submit(offers.respond, name, block),
@@ -67,7 +68,8 @@ class AgentPool:
         self.endpoint = ""  # where other machines join
         self.routes = Routes(self.changed.set)
         self.measure_device: Callable[[RemoteAgent], Awaitable[None]] = self._measure_device
-        self._service, self._on_change = service, on_change
+        self._service = service
+        self._on_change = on_change
         self._described: dict[str, StageMachine] = {}
         self._reports: dict[str, AgentReport] = {}
         self._measured: dict[str, RemoteAgent] = {}  # the last connection that was usable
@@ -83,7 +85,8 @@ class AgentPool:
         self.remove(agent.name)
         self.agents[agent.name], earlier = agent, self._measured.get(agent.name)
         if machine is not None:
-            self._described[agent.name], self._measured[agent.name] = machine, agent
+            self._described[agent.name] = machine
+            self._measured[agent.name] = agent
         elif earlier and agent.is_local:  # It restarts as it was.
             self._measured[agent.name] = agent
         else:
@@ -132,7 +135,8 @@ class AgentPool:
     def usable(self) -> dict[str, RemoteAgent]:
         """Return the agents that a plan may use now, and start to measure the new ones."""
         if self._new:
-            new, self._new = sorted(self._new, key=lambda each: each.name), set()
+            new = sorted(self._new, key=lambda each: each.name)
+            self._new = set()
             self._measuring.add(task := self.start(self._measure(new)))
             task.add_done_callback(self._measuring.discard)
         return {
@@ -149,7 +153,8 @@ class AgentPool:
         for name, agent in usable.items():
             machine = self._described.get(name) or describe_machine(name, self._reports, present)
             if link := agent.link:
-                latency_s, bytes_per_s = link.round_trip_s / 2, link.bytes_per_s
+                latency_s = link.round_trip_s / 2
+                bytes_per_s = link.bytes_per_s
                 machine = replace(machine, latency_s=latency_s, link_bytes_per_s=bytes_per_s)
             direct_links = self.routes.direct_links(agent, usable.values())
             machines.append(replace(machine, direct_links=direct_links))
@@ -211,7 +216,8 @@ class AgentPool:
         if (agent := self.agents.get(failure.name)) is None or agent in self._failures:
             return
         now_s = asyncio.get_running_loop().time()
-        back_off, self._failures[agent] = self._back_offs[agent.name], failure
+        back_off = self._back_offs[agent.name]
+        self._failures[agent] = failure
         pause_s = back_off.add_failure(now_s, failure.reason, is_lasting=True)
         # The next attempt may fail only after a long download, which must not count as work.
         back_off.working_since_s = now_s + pause_s + MAX_WAIT_S

@@ -70,7 +70,8 @@ def share_machine(
     commands: Mapping[str, ReplicaCommand], device: str = ""
 ) -> dict[str, ReplicaCommand]:
     """Give each process an equal share of the CPU cores, and a GPU unless `device` names one."""
-    gpus, num_threads = visible_gpus(), max(1, int(granted_cores()) // max(1, len(commands)))
+    gpus = visible_gpus()
+    num_threads = max(1, int(granted_cores()) // max(1, len(commands)))
     shared = {}
     for index, (name, command) in enumerate(commands.items()):
         environment = {"OMP_NUM_THREADS": str(num_threads)}

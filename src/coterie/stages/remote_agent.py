@@ -26,7 +26,9 @@ class StageFailed(CoterieError):
 
     def __init__(self, name: str, reason: str, is_out_of_memory: bool = False) -> None:
         super().__init__(f"{name}: {reason}")
-        self.name, self.reason, self.is_out_of_memory = name, reason, is_out_of_memory
+        self.name = name
+        self.reason = reason
+        self.is_out_of_memory = is_out_of_memory
 
 
 @dataclass(eq=False)
@@ -93,7 +95,8 @@ class RemoteAgent:
 
     async def measure_link(self) -> None:
         """Measure the round trip and the bandwidth of the link to the coordinator."""
-        probe, echoes = LinkProbe(), deque[asyncio.Task[object]]()
+        probe = LinkProbe()
+        echoes = deque[asyncio.Task[object]]()
         try:
             while not probe.is_done:
                 for num_bytes in probe.next_sizes(time.perf_counter()):

@@ -35,7 +35,8 @@ class Routes:
     """The route of each pair of agents. `on_change` is called when plans should be reviewed."""
 
     def __init__(self, on_change: Callable[[], object]) -> None:
-        self.num_changes, self.last_change = 0, ""
+        self.num_changes = 0
+        self.last_change = ""
         self._on_change = on_change
         self._reporting: asyncio.TimerHandle | None = None
         self._contacts: dict[RemoteAgent, str] = {}
@@ -107,7 +108,8 @@ class Routes:
                 self._report(f"the link between {names} is {'faster' if ratio > 1 else 'slower'}")
 
     def _report(self, change: str) -> None:
-        self.num_changes, self.last_change = self.num_changes + 1, change
+        self.num_changes = self.num_changes + 1
+        self.last_change = change
         if self._reporting is not None:
             self._reporting.cancel()
         self._reporting = asyncio.get_running_loop().call_later(SETTLE_S, self._on_change)

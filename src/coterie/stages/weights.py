@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from coterie.stages.pool import RemoteAgent
 
 # Each tensor is a request to the Hub. Small ones share round trips, and large ones take the memory.
-NUM_DOWNLOADS, SMALL_TENSOR_BYTES = 8, 4 << 20
+NUM_DOWNLOADS = 8
+SMALL_TENSOR_BYTES = 4 << 20
 
 
 class WeightsService:
@@ -52,7 +53,8 @@ class WeightsService:
     @command
     async def download(self, request: Message) -> Message:
         """Try to download tensors from the Hub, and return the names of those that have arrived."""
-        source, names = ModelSource.from_json(request.values["source"]), request.values["names"]
+        source = ModelSource.from_json(request.values["source"])
+        names = request.values["names"]
         return Message({"names": await in_background(lambda: _download(source, names))})
 
     @command
@@ -63,7 +65,8 @@ class WeightsService:
 
 
 def _download(source: ModelSource, names: list[str]) -> list[str]:
-    tensors, what = cached_tensors(source), f"the weights of {source.name} from the Hub"
+    tensors = cached_tensors(source)
+    what = f"the weights of {source.name} from the Hub"
     num_bytes = sum(tensors[name].info.num_bytes for name in names)
     if (origin := tensors[names[0]].origin) is not None and origin.is_reachable():
         check_free_space(source.cache.folder, num_bytes, what, DISK_REMEDY)

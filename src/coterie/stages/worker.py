@@ -75,11 +75,13 @@ class StageWorker:
     """Dispatches commands such as `train.forward` to services, which are created on first use."""
 
     def __init__(self, services: Services, context: StageContext) -> None:
-        self._factories, self._context = services, context
+        self._factories = services
+        self._context = context
         self.services: dict[str, Any] = {}
         self._links = LinkService(context.peers)
         self._waiting = PriorityQueue[tuple[float, int, str, Parts, Future[Any]]]()
-        self._is_closed, self._has_device_failed = threading.Event(), False
+        self._is_closed = threading.Event()
+        self._has_device_failed = False
         self._arrivals = itertools.count()
         self._thread = ThreadPoolExecutor(
             1, "stage", _set_up_thread, (torch.get_num_threads(), torch.device(context.device))
@@ -90,7 +92,8 @@ class StageWorker:
 
     def watch(self, on_hang: Callable[[], object]) -> None:
         """Call `on_hang` from another thread once this agent hangs, which its connection hides."""
-        loop, responded = asyncio.get_running_loop(), threading.Event()
+        loop = asyncio.get_running_loop()
+        responded = threading.Event()
         # A replica computes a quick model on the event loop, so the loop itself can hang.
         loop_watchdog = Watchdog(MIN_LOOP_SILENCE_S, cpu_clock(threading.get_ident()))
 

@@ -346,7 +346,8 @@ class Reduce(Exchange):
         >>> Reduce().price_at(Payload(90, summable=False), 2, link_speed)
         0.6
         """
-        latency_s, num_others = link_speed.latency_s, num_members - 1
+        latency_s = link_speed.latency_s
+        num_others = num_members - 1
         if self.transport == "server":
             return 2 * (latency_s + payload.num_bytes / link_speed.bytes_per_s)
         bytes_per_s = P2P_BANDWIDTH_SHARE * link_speed.bytes_per_s
@@ -582,7 +583,8 @@ def _split_payload(payload: Tensor, context: RoundContext) -> list[Tensor]:
     num_members = len(context.members)
     if context.codec is None:
         return [_padded_part(payload, owner, context) for owner in range(num_members)]
-    size, part_length = context.like_K.numel(), part_size(context)
+    size = context.like_K.numel()
+    part_length = part_size(context)
     part_slices = [
         slice(owner * part_length, (owner + 1) * part_length) for owner in range(num_members)
     ]
@@ -622,5 +624,6 @@ def _join_parts(packets: Sequence[Tensor], context: RoundContext) -> Tensor:
 
 def _part_slice(owner: int, context: RoundContext) -> slice:
     """Return the position of an agent's part. The last parts may be short or empty."""
-    size, num = part_size(context), context.like_K.numel()
+    size = part_size(context)
+    num = context.like_K.numel()
     return slice(min(owner * size, num), min((owner + 1) * size, num))

@@ -88,10 +88,8 @@ def matching_slices(layout: Layout, part: Layout) -> tuple[tuple[slice, slice], 
         inner = part_slices[name]
         if runs and runs[-1][0].stop == where.start and runs[-1][1].stop == inner.start:
             previous, previous_inner = runs.pop()
-            where, inner = (
-                slice(previous.start, where.stop),
-                slice(previous_inner.start, inner.stop),
-            )
+            where = slice(previous.start, where.stop)
+            inner = slice(previous_inner.start, inner.stop)
         runs.append((where, inner))
     return tuple(runs)
 

@@ -81,7 +81,8 @@ class NeighbourExchange(Exchange):
     ) -> Collective[SyncResult]:
         """Send to and receive from each peer, ignoring payloads with a weight of zero."""
         ordered_members = self.member_order(context.members, context.ctx.round)
-        position, received = ordered_members.index(context.own_name), []
+        position = ordered_members.index(context.own_name)
+        received = []
         weights = {context.own_name: own_message.weight}
         for offset in self.peer_offsets(len(ordered_members), context.ctx.round):
             to = ordered_members[(position + offset) % len(ordered_members)]
@@ -187,7 +188,8 @@ class Pairs(NeighbourExchange):
     def to_payload(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
         """Return the update, followed by the parameters that it started from."""
         both = delta_K.new_empty(2 * delta_K.numel())
-        both[: delta_K.numel()], both[delta_K.numel() :] = delta_K, global_params_K
+        both[: delta_K.numel()] = delta_K
+        both[delta_K.numel() :] = global_params_K
         return both
 
     def payload_layout(self, layout: Layout) -> Layout:

@@ -161,7 +161,8 @@ class Pipeline(WorkerGrouping):
         >>> Pipeline(("2",)).effective_weights({"a": 1.0, "b": 2.0, "c": 4.0})
         {'a': 7.0, 'b': 7.0, 'c': 0.0}
         """
-        members, effective = sorted(weights), dict.fromkeys(weights, 0.0)
+        members = sorted(weights)
+        effective = dict.fromkeys(weights, 0.0)
         for name in members:
             pipeline, sample_sources = self.pipeline_of(name, members)
             if name in pipeline:

@@ -34,7 +34,8 @@ def reduces_whole(strategy: Strategy, layout: Layout) -> bool:
     """
     if not is_large(layout.size):
         return False
-    exchange, codec = strategy.exchange, strategy.codec
+    exchange = strategy.exchange
+    codec = strategy.codec
     return (
         type(exchange) is Reduce
         and exchange.transport == "peer-to-peer"
@@ -72,13 +73,17 @@ def synchronize(
     >>> next(synchronize(recipes.all_reduce(), own, (None,), context))
     AllReduce(vector_N=tensor([0.5000, 0.5000, 1.0000, 0.0000]), among=())
     """
-    exchange, codec, index = strategy.exchange, strategy.codec, strategy.exchange_index
-    payload, size = own_message.payload, context.like_K.numel()
+    exchange = strategy.exchange
+    codec = strategy.codec
+    index = strategy.exchange_index
+    payload = own_message.payload
+    size = context.like_K.numel()
     # A single sum, which is computed in the memory of its result.
     if codec is None and exchange.linear:
         result = yield from exchange.synchronize(own_message, memory[index], context)
         return result, memory
-    agreed_N, residual_N = context.like_K.new_empty(size), cast("Tensor | None", memory[index])
+    agreed_N = context.like_K.new_empty(size)
+    residual_N = cast("Tensor | None", memory[index])
     next_residual_N: Tensor | None = None  # the old one is needed again if the round is aborted
     weights: Mapping[str, float] = {}
     for where in slices(size, codec.block if codec else 1):
@@ -135,7 +140,8 @@ def apply_in_place(
     >>> params_N
     tensor([0., 1.])
     """
-    outer, momentum_N = strategy.transforms[-1], cast("Tensor | None", memory[-1])
+    outer = strategy.transforms[-1]
+    momentum_N = cast("Tensor | None", memory[-1])
     for where in split_range(agreed_N.numel(), SUM_BLOCK_COLUMNS):
         momentum_S = None if momentum_N is None else momentum_N[where]
         step_S, next_momentum_S = outer.update(agreed_N[where], momentum_S, ctx)

@@ -249,7 +249,8 @@ class DelayedNesterov(OuterOptimizer):
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
         momentum_N, sum_N, count = cast("tuple[Tensor, Tensor, Tensor]", memory)
-        sum_N, count = sum_N + delta_N, count + 1
+        sum_N = sum_N + delta_N
+        count = count + 1
         step_N = delta_N * (self.lr / self.every)
         if int(count) < self.every:
             return step_N, (momentum_N, sum_N, count)

@@ -76,7 +76,9 @@ def settle(
     >>> settle(queues, tallies, {"fast": 4, "slow": 4})[1]
     {'fast': ((12, 16), (16, 40), (60, 80)), 'slow': ((44, 48), (48, 60))}
     """
-    trained, reserved, movable = {}, {}, {}
+    trained = {}
+    reserved = {}
+    movable = {}
     for name, tally in tallies.items():
         trained[name], rest = split_spans(queues[name], tally.num_trained)
         reserved[name], movable[name] = split_spans(rest, tally.num_reserved)
@@ -100,7 +102,8 @@ def _movable_sizes(
     agents must reach the same result.
     """
     fastest = max(tallies, key=lambda name: tallies[name].samples_per_s)
-    top_per_s, first_s = tallies[fastest].samples_per_s, min(t.ended_s for t in tallies.values())
+    top_per_s = tallies[fastest].samples_per_s
+    first_s = min(t.ended_s for t in tallies.values())
     speeds = {name: round(1e6 * t.samples_per_s / top_per_s) for name, t in tallies.items()}
     busy = {  # An agent that ended its round late has less time left.
         name: t.num_reserved + round(t.samples_per_s * (t.ended_s - first_s))

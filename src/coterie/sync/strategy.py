@@ -376,7 +376,8 @@ class Strategy:
         """Encode the fragment that is due in `ctx.round`, and return its payload and the next
         memory.
         """
-        part_memory, stop = self._part_memory(memory, ctx), self.exchange_index
+        part_memory = self._part_memory(memory, ctx)
+        stop = self.exchange_index
         update_K = fragments.take(delta_N, layout, self.part(layout, ctx.round))
         payload, next_memory = apply_transforms(
             self.transforms[:stop], update_K, part_memory[:stop], ctx
@@ -395,11 +396,13 @@ class Strategy:
         Returns:
             The result, and the memory to keep if the round counts.
         """
-        part_memory, index = self._part_memory(memory, context.ctx), self.exchange_index
+        part_memory = self._part_memory(memory, context.ctx)
+        index = self.exchange_index
         if self.sketch is None:
             result = yield from self.exchange.synchronize(own_message, part_memory[index], context)
             return result, self._with_transform_memory(result.memory, index, memory, context.ctx)
-        pack_memory, has_feedback = part_memory[index - 1], isinstance(self.pack, ErrorFeedback)
+        pack_memory = part_memory[index - 1]
+        has_feedback = isinstance(self.pack, ErrorFeedback)
         residual, sketch_memory = (
             cast("tuple[Memory, Memory]", pack_memory) if has_feedback else (None, pack_memory)
         )
@@ -443,7 +446,8 @@ class Strategy:
             The update of the round's parameters, and the next memory. Private parameters keep the
                 agent's own update.
         """
-        part_memory, part = self._part_memory(memory, ctx), self.part(layout, ctx.round)
+        part_memory = self._part_memory(memory, ctx)
+        part = self.part(layout, ctx.round)
         if contribution.is_counted and self.sketch and isinstance(self.pack, ErrorFeedback):
             index = self.exchange_index - 1
             pack_memory = self.pack.update_residual(
@@ -475,7 +479,8 @@ class Strategy:
         The transforms before the exchange keep their old memory, because the update is still
         unsent. The other transforms advance, as they do on every agent.
         """
-        memory_before, memory_after = self._part_memory(before, ctx), self._part_memory(after, ctx)
+        memory_before = self._part_memory(before, ctx)
+        memory_after = self._part_memory(after, ctx)
         index = self.exchange_index
         return self._with_part_memory((*memory_before[:index], *memory_after[index:]), before, ctx)
 
@@ -485,7 +490,8 @@ class Strategy:
         The memory after the exchange is equal on all agents, so it is copied. The memory before it,
         such as a residual, belongs to the existing agent, so it starts afresh.
         """
-        fresh, num_own = self.init(layout, like), self.exchange_index + 1
+        fresh = self.init(layout, like)
+        num_own = self.exchange_index + 1
         if self.num_fragments == 1:
             return (*fresh[:num_own], *memory[num_own:])
         pairs = zip(

@@ -24,7 +24,9 @@ Memory: TypeAlias = "Tensor | tuple[Memory, ...] | None"  # transforms have no o
 
 TINY = 2.0**-126  # smallest normal float32: dividing by it keeps a vector of zeros at zero
 LOCAL_STEPS_COST, COST_PER_DOUBLING = 0.15, 0.02  # priors; see Every.progress_cost
-LONG_INTERVAL_COST, FLAT_DOUBLINGS, OVERLAP_COST = 0.05, 5, 0.6
+LONG_INTERVAL_COST = 0.05
+FLAT_DOUBLINGS = 5
+OVERLAP_COST = 0.6
 
 
 @with_former_attributes

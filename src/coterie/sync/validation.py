@@ -158,7 +158,8 @@ def _conflicts(transforms: Transforms) -> Iterator[Conflict]:
 
 
 def _exchange_conflicts(transforms: Transforms, exchange: Exchange) -> Iterator[Conflict]:
-    has_local_steps, is_push = _find(transforms, Every) is not None, isinstance(exchange, Push)
+    has_local_steps = _find(transforms, Every) is not None
+    is_push = isinstance(exchange, Push)
     yield Conflict(
         not exchange.has_consensus and not has_local_steps,
         f"{exchange} needs local steps, because agents with different parameters cannot average "
@@ -202,7 +203,8 @@ def _pack_conflicts(transforms: Transforms, exchange: Exchange) -> Iterator[Conf
 
 
 def _local_steps_conflicts(transforms: Transforms, exchange: Exchange) -> Iterator[Conflict]:
-    local_steps, grouping = _find(transforms, Every), _find(transforms, WorkerGrouping)
+    local_steps = _find(transforms, Every)
+    grouping = _find(transforms, WorkerGrouping)
     is_p2p_consensus = exchange.transport == "peer-to-peer" and exchange.has_consensus
     is_streaming = local_steps is not None and (
         local_steps.fragments > 1 or local_steps.overlap > 0

@@ -75,11 +75,14 @@ class LanguageModel:
     def __init__(self, name: str, spec: LanguageModelSpec, root: str) -> None:
         if spec.objective is not None:
             raise JobError(unsupported("post-training/commands"))
-        self.name, self.spec, self.root = name, spec, root
+        self.name = name
+        self.spec = spec
+        self.root = root
         self.limiter = RowLimiter()
         data = load_data(", ".join(listed(spec.train)), self._read)
         self.train, self._validation = data.datasets
-        self._summary, self._notes = data.summary, data.notes
+        self._summary = data.summary
+        self._notes = data.notes
         self.has_images: bool = data.summary["has_images"]
         # Agents compare this hash of the tokenized examples.
         self.examples_digest: str = data.summary["digest"]
@@ -93,7 +96,8 @@ class LanguageModel:
         )
 
     def _read(self) -> LoadedData:
-        spec, root = self.spec, self.root
+        spec = self.spec
+        root = self.root
         tokenizer = load_base_tokenizer(spec, root)
         self.examples = examples = load_job_examples(spec, root, tokenizer, max_length(spec, root))
         summary = _summarize(examples) | {
@@ -176,7 +180,8 @@ class LanguageModel:
 
     def _planned_limits(self, device: str) -> RowLimits:
         """Choose micro-batches for this agent's part of a GPU, as the planner has assumed."""
-        spec, gpu_bits = self.spec, 8 * self.dtype.itemsize
+        spec = self.spec
+        gpu_bits = 8 * self.dtype.itemsize
         size = model_size(ModelSource.of(spec, self.root), spec.lora)
         work = Training(MAX_EXAMPLE_TOKENS, spec.max_length, 1, trains_all=spec.lora is None)
         total_bytes = device_free_bytes(device) + used_bytes(device)
@@ -265,7 +270,8 @@ def _sendable(examples: Sequence[Example]) -> Any:
 
 def _summarize(examples: ChatExamples) -> dict[str, Any]:
     """Compute everything that needs all examples, for agents that receive only some of them."""
-    train, digest = examples.train, hashlib.sha256()
+    train = examples.train
+    digest = hashlib.sha256()
     for example in train:
         digest.update(example["input_ids"].tobytes() + example["labels"].tobytes())
         digest.update(example.get("images_digest", "").encode())

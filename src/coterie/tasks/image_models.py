@@ -31,7 +31,8 @@ DEFAULT_SIDE_PIXELS = 224
 def build_image_model(spec: ImagesSpec, root: str, is_pretrained: bool = True) -> nn.Module:
     """Build the model of a job. Without `is_pretrained`, no weights are downloaded or read."""
     if spec.model is not None:
-        given, create = resolve(spec.model, root), partial(instantiate, spec.model, root)
+        given = resolve(spec.model, root)
+        create = partial(instantiate, spec.model, root)
         return built("model", given if isinstance(given, nn.Module) else create)
     if spec.pretrained is None:
         return small_network(spec.shape, len(spec.classes))
@@ -52,7 +53,9 @@ def small_network(shape: Sequence[int], num_classes: int) -> nn.Sequential:
         wider = WIDTHS[min(len(blocks), len(WIDTHS) - 1)]
         layers = (*_convolution(channels, wider), *_convolution(wider, wider))
         blocks.append(nn.Sequential(*layers, nn.MaxPool2d(2, ceil_mode=True)))
-        channels, height, width = wider, (height + 1) // 2, (width + 1) // 2
+        channels = wider
+        height = (height + 1) // 2
+        width = (width + 1) // 2
     head = nn.Linear(channels * height * width, num_classes)
     _start_at_zero(head)
     return nn.Sequential(*blocks, nn.Flatten(), nn.Dropout(0.2), head)

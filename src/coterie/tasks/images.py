@@ -97,8 +97,11 @@ class ImageSet:
     def __init__(
         self, pixels: MapStyle, labels: Sequence[int], digest: str, spec: ImagesSpec, augments: bool
     ) -> None:
-        self.pixels, self.labels, self.digest = pixels, labels, digest
-        self.classes, self._spec = spec.classes, spec
+        self.pixels = pixels
+        self.labels = labels
+        self.digest = digest
+        self.classes = spec.classes
+        self._spec = spec
         self._augments = augments and bool(spec.jitter or spec.flip)
 
     def __len__(self) -> int:
@@ -118,7 +121,8 @@ class ResizedImages:
     """The bytes of image files at the model's size, which are kept for later epochs."""
 
     def __init__(self, images: Sequence[LabelledImage], spec: ImagesSpec) -> None:
-        self._paths, self._spec = [image.path for image in images], spec
+        self._paths = [image.path for image in images]
+        self._spec = spec
         self._cache: dict[int, Tensor] = {}
 
     def __len__(self) -> int:
@@ -146,7 +150,8 @@ class ImagesTask(Supervised):
 
 
 def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
-    train_folder, test_folder = Path(root, spec.train), Path(root, spec.test or spec.train)
+    train_folder = Path(root, spec.train)
+    test_folder = Path(root, spec.test or spec.train)
     train = list_labelled(train_folder)[0]
     split = hold_out_distinct if spec.split == "distinct" else hold_out
     train, test = (

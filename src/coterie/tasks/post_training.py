@@ -45,9 +45,11 @@ class PostTrainingData:
         cls, spec: LanguageModelSpec, root: str | Path, tools: Tools = None
     ) -> PostTrainingData:
         """Read and tokenize the data, or raise JobError if the objective cannot use it."""
-        tokenizer, model = load_base_tokenizer(spec, root), locate(spec, root)
+        tokenizer = load_base_tokenizer(spec, root)
+        model = locate(spec, root)
         add_processor_template(tokenizer, *model)
-        length, stop_ids = max_length(spec, root), stop_token_ids(*model)
+        length = max_length(spec, root)
+        stop_ids = stop_token_ids(*model)
         records: Pairs | Prompts
         if spec.dpo:
             records = load_pairs(spec, root, tokenizer, length, stop_ids)
@@ -73,7 +75,8 @@ class PostTrainingData:
     @property
     def signature(self) -> Signature:
         """What commands need to know to use the trained model."""
-        is_chat, options = bool(self.tokenizer.chat_template), dict(self.records.template_options)
+        is_chat = bool(self.tokenizer.chat_template)
+        options = dict(self.records.template_options)
         return Signature(inputs=TOKEN_INPUTS, is_chat=is_chat, template_options=options)
 
     def held_out_examples(self, num: int) -> list[Example]:

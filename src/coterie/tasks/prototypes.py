@@ -163,8 +163,10 @@ class Prototypes(DatasetTask):
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """Return `accuracy` and `test_loss` over all classes."""
-        device, labels = device_of(model), torch.tensor(self.labels)
-        num_correct, losses = 0, []
+        device = device_of(model)
+        labels = torch.tensor(self.labels)
+        num_correct = 0
+        losses = []
         with eval_mode(model):
             features = [
                 model(x.to(device)).flatten(1) for x, _ in self._batches(self.train_samples)

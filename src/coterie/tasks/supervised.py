@@ -164,7 +164,8 @@ class Supervised(DatasetTask):
                 "collate, predict, weight and use."
             )
         metrics = dict(options.get("metrics") or {})
-        collate, predict = options.get("collate"), options.get("predict")
+        collate = options.get("collate")
+        predict = options.get("predict")
         args: dict[str, Any] = {"model": model, "train": train, "test": test, "loss": loss}
         args["metrics"] = metrics
         args |= {key: options.get(key) for key in ("collate", "predict", "weight", "use")}
@@ -265,7 +266,8 @@ class Supervised(DatasetTask):
         self, model: nn.Module, bounds: Sequence[int] = ()
     ) -> Iterator[tuple[int, Any]]:
         """Yield each test batch's size with its summed loss, its weight and the metrics' inputs."""
-        test, keras_parts = ScoreBatches(self.test, self.collate), KerasParts(model)
+        test = ScoreBatches(self.test, self.collate)
+        keras_parts = KerasParts(model)
         ranges = starmap(range, pairwise(bounds))
         selected = ((len(rows), gather(self.test, rows, self.collate)) for rows in ranges)
         for num, data in selected if bounds else test:

@@ -61,7 +61,9 @@ class TableFeatures(nn.Module):
         rules = [(place, *rule) for place, code in enumerate(codes) for rule in _rules(code)]
         # As a buffer, these constants would be averaged and compressed along with the weights.
         self.rules = torch.tensor(rules, device="cpu").reshape(-1, 4).T.contiguous()
-        self.encoder, self.bags, self.num_features = encoder, nn.ModuleDict(), len(rules)
+        self.encoder = encoder
+        self.bags = nn.ModuleDict()
+        self.num_features = len(rules)
         self.spans: list[tuple[int, int]] = []
         start = len(codes)
         for column in filter(num_tokens, columns):

@@ -53,14 +53,16 @@ class BatchParts:
     def partial_losses(self, batch: Batch) -> Iterator[Tensor]:
         """Yield each micro-batch's part of the mean loss."""
         assert self.max_samples is not None
-        task, model = self._task, self._model
+        task = self._task
+        model = self._model
         total = task.weight(model, batch)
         for data in zip(*(each.split(self.max_samples) for each in batch.data), strict=True):
             if weight := task.weight(model, part := Batch(data, len(data[0]))):
                 yield task.loss(model, part) * (weight / total)
 
     def _is_divisible(self, batch: Batch) -> bool:
-        task, model = self._task, self._model
+        task = self._task
+        model = self._model
         if not (isinstance(task, Supervised) and task.is_pipeline_safe):
             return False
         is_standard = getattr(task.criterion, "__module__", "").startswith("torch.nn.")

@@ -57,7 +57,8 @@ class Checksums:
             other._sums = on_host[num_own:]
         checksums = [b""] * self._num_tensors
         for num_blocks, sums in zip(self._num_blocks, self._sums, strict=True):
-            sums_KW, start = sums.numpy(), 0
+            sums_KW = sums.numpy()
+            start = 0
             for index, num in num_blocks.items():
                 checksums[index] = sums_KW[start : start + num].tobytes()
                 start += num
@@ -78,7 +79,8 @@ def _flat(tensor: Tensor) -> Tensor:
 
 
 def _block_sums(vectors: Sequence[Tensor], dtype: torch.dtype | None) -> Tensor:
-    factors_B, sums = _factors(vectors[0].device), []
+    factors_B = _factors(vectors[0].device)
+    sums = []
     for slab_S in _slabs(vectors):
         slab_S = slab_S.to(dtype or slab_S.dtype)
         words_KBW = slab_S.view(_INTEGERS[slab_S.itemsize]).view(len(slab_S) // BLOCK, BLOCK, -1)
@@ -89,12 +91,14 @@ def _block_sums(vectors: Sequence[Tensor], dtype: torch.dtype | None) -> Tensor:
 def _slabs(vectors: Sequence[Tensor]) -> Iterator[Tensor]:
     """Yield the vectors in new tensors of whole blocks. Zeros fill each vector's last block."""
     limit = CPU_SLAB if vectors[0].is_cpu else GPU_SLAB
-    zeros_B, size = vectors[0].new_zeros(BLOCK), 0
+    zeros_B = vectors[0].new_zeros(BLOCK)
+    size = 0
     parts: list[Tensor] = []
     for part in (part for vector in vectors for part in torch.split(vector, limit)):
         if size + len(part) > limit:
             yield torch.cat(parts)
-            parts, size = [], 0
+            parts = []
+            size = 0
         padding = zeros_B[: -len(part) % BLOCK]
         parts += part, padding
         size += len(part) + len(padding)

@@ -32,9 +32,13 @@ class BucketSender:
         emit: Emit,
         original_N: Tensor | None = None,
     ) -> None:
-        self._vector, self._views = vector, list(vector.layout.views(sent_N).values())
-        self._sent_N, self._factor, self._original_N = sent_N, factor, original_N
-        self._buckets, self._emit = list(bucket_spans), emit
+        self._vector = vector
+        self._views = list(vector.layout.views(sent_N).values())
+        self._sent_N = sent_N
+        self._factor = factor
+        self._original_N = original_N
+        self._buckets = list(bucket_spans)
+        self._emit = emit
         self._ready: set[int] = set()  # parameters, counted from the last
         self._num_ready = self._num_sent = 0
         self._has_late_gradient = False  # for a parameter that was sent already
@@ -74,7 +78,8 @@ class BucketSender:
             return True
         if self._original_N is None:
             return False
-        vector, original_N = self._vector, self._original_N
+        vector = self._vector
+        original_N = self._original_N
         first = len(self._views) - self._num_sent
         if not self._num_sent:
             return False

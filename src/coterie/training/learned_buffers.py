@@ -35,7 +35,8 @@ class LearnedBuffers:
 
     def start_group(self, committed_round: int) -> None:
         """Forget which buffers change, because a new group determines that together."""
-        self.learned, self.first_round = [], committed_round
+        self.learned = []
+        self.first_round = committed_round
         self._norms_B = self._measure()
 
     def have_changed(self) -> Tensor:
@@ -59,7 +60,8 @@ class LearnedBuffers:
 
     def load_means(self, total: Tensor) -> None:
         """Set the learned buffers to their means, given the sum of all `weighted` vectors."""
-        num, buffers = len(self.learned), [self._tensor(index) for index in self.learned]
+        num = len(self.learned)
+        buffers = [self._tensor(index) for index in self.learned]
         parts = torch.split(total[num:], [buffer.numel() for buffer in buffers])
         for buffer, weight, sum_N in zip(buffers, total[:num].tolist(), parts, strict=True):
             if weight > 0:
@@ -83,7 +85,8 @@ class LearnedBuffers:
 
     def load_late_means(self, total: Tensor, sent: list[Tensor]) -> None:
         """Load the means like `load_means`, and keep the changes made since `sent` was copied."""
-        current, norms_B = self.copies(), self._norms_B
+        current = self.copies()
+        norms_B = self._norms_B
         self.load_means(total)
         weights = total[: len(current)].tolist()
         for index, weight, before, now in zip(self.learned, weights, sent, current, strict=True):

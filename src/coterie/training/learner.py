@@ -106,7 +106,8 @@ class ModelLearner:
             if frozen_of is not None:
                 share_frozen(model, frozen_of)
             self.model = model.to(setup.device)
-        self.setup, self.task = setup, setup.task
+        self.setup = setup
+        self.task = setup.task
         self.progress = Progress(batch=setup.batch, until=setup.until)
         self.hooks = hooks_of(setup.task, self.model, self.progress)
         trainable = [p for p in self.model.parameters() if p.requires_grad]
@@ -185,7 +186,8 @@ class ModelLearner:
     @property
     def sample_order(self) -> SampleOrder:
         """The mapping from leased positions to the indices that this learner takes."""
-        loop, seed = self.setup.user_loop, self.setup.seed
+        loop = self.setup.user_loop
+        seed = self.setup.seed
         if loop is not None and loop.num_positions is not None:
             return PositionOrder(loop.num_positions, seed)
         return sample_order_of(self.task, seed)
@@ -283,7 +285,8 @@ class ModelLearner:
         weights the batch by something other than its samples, or unfreezes parameters. In the first
         two cases, `edits_gradients` is True from then on.
         """
-        has_user_loop, trained = self.setup.user_loop is not None, self.trained
+        has_user_loop = self.setup.user_loop is not None
+        trained = self.trained
         if has_user_loop and self._original_N is None:
             self._original_N = torch.empty_like(sent_N)
 
@@ -315,7 +318,8 @@ class ModelLearner:
 
     def abandon_send_buffers(self) -> None:
         """Stop using these buffers, since an aborted sum resumes if a silent peer responds."""
-        self._send_buffers, self._original_N = [], None
+        self._send_buffers = []
+        self._original_N = None
 
     def release_gradients(self) -> None:
         """Free the gradients of a large model, unless a user's loop may still read them."""
@@ -482,7 +486,8 @@ class ModelLearner:
         """
         while self.data_epoch < data_epoch:
             self.hooks.after_epoch(scores or {})
-            self.progress.data_epoch, self.progress.num_epoch_steps = self.data_epoch + 1, 0
+            self.progress.data_epoch = self.data_epoch + 1
+            self.progress.num_epoch_steps = 0
             if self.scheduler is not None and self.setup.scheduler_every == "epoch":
                 step_after_epoch(self.scheduler, loss)
 
@@ -593,7 +598,8 @@ class Remarks:
 
     def new_remarks(self) -> list[str]:
         """Return the warnings that have appeared since the last call."""
-        task, collector = self._learner.task, self._learner.collector
+        task = self._learner.task
+        collector = self._learner.collector
         texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
         texts += collector.remarks() if collector is not None else []
         texts += [*self._learner.batch_parts.warnings, self._precision_warning]

@@ -18,7 +18,9 @@ from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_internals import foreach_mul_
 
 # Powers of two change no digit of a gradient that stays within the range of its type.
-FIRST_SCALE, MIN_SCALE, MAX_SCALE = 2.0**16, 2.0**-8, 2.0**24
+FIRST_SCALE = 2.0**16
+MIN_SCALE = 2.0**-8
+MAX_SCALE = 2.0**24
 BACKOFF = 4
 GROWTH_STEPS = 50  # With the backoff, at most 1% of the steps are repeated in the long run.
 
@@ -47,7 +49,8 @@ class LossScale:
         """Continue with a scale that gave a finite gradient, and double it from time to time."""
         self.value, self.num_steps = value, self.num_steps + 1 if value == self.value else 0
         if self.num_steps >= GROWTH_STEPS:
-            self.value, self.num_steps = min(2 * value, MAX_SCALE), 0
+            self.value = min(2 * value, MAX_SCALE)
+            self.num_steps = 0
 
     def backward(
         self, parameters: Sequence[nn.Parameter], scaled_backward: Callable[[float], float]

@@ -31,7 +31,8 @@ def model_digest(model: nn.Module) -> int | None:
     >>> model_digest(model) == before
     False
     """
-    digest, tensors = 0, list[Tensor]()
+    digest = 0
+    tensors = list[Tensor]()
     for num_seen, value in enumerate(_reachable(model)):
         if num_seen == MAX_OBJECTS or _is_opaque(value):
             return None
@@ -56,7 +57,8 @@ def _is_opaque(value: object) -> bool:
 
 
 def _reachable(root: object) -> Iterator[object]:
-    pending, seen = [root], dict[int, object]()
+    pending = [root]
+    seen = dict[int, object]()
     while pending:
         value = pending.pop()
         if isinstance(value, Number):

@@ -97,7 +97,8 @@ def check_optimizer_kind(optimizer: Optimizer, state: Mapping[str, Any]) -> None
 
     torch would load it, and then fail or compute wrong values at the next step.
     """
-    own_kind, saved_kind = type(optimizer).__name__, state["optimizer_kind"]
+    own_kind = type(optimizer).__name__
+    saved_kind = state["optimizer_kind"]
     if own_kind != saved_kind:
         raise CheckpointError(
             f"The checkpoint was written with the optimizer {saved_kind}, but the job uses "

@@ -176,7 +176,8 @@ class ParameterVector:
 
     def value_parts(self) -> list[Tensor]:
         """Return each parameter's flat values. Where possible, these are views, not copies."""
-        dtype, values = self.dtype, [p.detach() for p in self.parameters]
+        dtype = self.dtype
+        values = [p.detach() for p in self.parameters]
         if self._is_large and not all(v.dtype == dtype and v.is_contiguous() for v in values):
             return [as_real(each.cpu()).reshape(-1).to(dtype) for each in values]
         return [as_real(each).reshape(-1).to(dtype) for each in values]
@@ -218,7 +219,8 @@ class ParameterVector:
 
         On a GPU, small neighbours are joined. Missing gradients are left out.
         """
-        limit, dtype = 0 if self.device.type == "cpu" else RUN_VALUES, self.dtype
+        limit = 0 if self.device.type == "cpu" else RUN_VALUES
+        dtype = self.dtype
         parts: list[Tensor] = []
         start = stop = 0
         for index, span in enumerate(self.spans[first:], first):
@@ -255,7 +257,10 @@ class ParameterVector:
 
     def copy_gradients(self, views: Sequence[Tensor], which: range) -> list[int]:
         """Copy some parameters' gradients into views, and return the indices of missing ones."""
-        present, targets, gradients, missing = [], [], [], []
+        present = []
+        targets = []
+        gradients = []
+        missing = []
         for index, view in zip(which, views, strict=True):
             gradient = self.parameters[index].grad
             if gradient is None:
@@ -361,12 +366,14 @@ class TrainedParameters:
     vector: ParameterVector
 
     def __init__(self, model: nn.Module, optimizer: Optimizer) -> None:
-        self._model, self._optimizer = model, optimizer
+        self._model = model
+        self._optimizer = optimizer
         self.share([name for name, p in named_parameters(model, optimizer) if p.requires_grad])
 
     def share(self, names: Collection[str]) -> None:
         """Share the parameters with these names."""
-        named, shared = named_parameters(self._model, self._optimizer), set(names)
+        named = named_parameters(self._model, self._optimizer)
+        shared = set(names)
         tables = [m for m in self._model.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag)]
         self.vector = ParameterVector(
             [(name, p) for name, p in named if name in shared],
@@ -384,7 +391,8 @@ class TrainedParameters:
         if is_unchanged and not any(p.requires_grad for p in self._frozen):
             return None
         old_layout = self.vector.layout
-        shared, named = set(old_layout.names), named_parameters(self._model, self._optimizer)
+        shared = set(old_layout.names)
+        named = named_parameters(self._model, self._optimizer)
         self.share([name for name, p in named if p.requires_grad or name in shared])
         return None if self.vector.layout == old_layout else old_layout
 

@@ -138,7 +138,8 @@ def _stage_by_node(graph: fx.Graph, model: nn.Module, cuts: Sequence[str]) -> di
             f"The cuts {', '.join(cuts)} are not in the order in which they run. Write "
             f"{', '.join(ordered)}."
         )
-    stage_by_node, stage = {}, 0
+    stage_by_node = {}
+    stage = 0
     for node in graph.nodes:
         stage += node.op == "call_module" and _without_prefix(node.target) in cuts
         stage_by_node[node] = stage

@@ -47,7 +47,8 @@ class RecordGradients:
     """Computes the gradients of a task's records, and leaves no trace of them in the model."""
 
     def __init__(self, task: IndexedTask) -> None:
-        self._task, self._weighted = task, as_weighted(task)
+        self._task = task
+        self._weighted = as_weighted(task)
         self._functions = task_functions(task)
         self._fetching_functions = task_functions(task, "collate", "weight")
         self.is_vectorized = True  # until that has failed once
@@ -106,7 +107,8 @@ class RecordGradients:
             yield record
 
     def _in_loop(self, model: nn.Module, records: Sequence[_Record], guard: StateGuard) -> Tensor:
-        keras_states, rows = KerasParts(model).generator_states, []
+        keras_states = KerasParts(model).generator_states
+        rows = []
         for record in records:
             with guard:
                 for state in keras_states:  # restored states would repeat the same dropout mask
@@ -119,7 +121,8 @@ class RecordGradients:
         has_hooks = any(map(has_gradient_hooks, trained_parameters(model)))
         if has_hooks or KerasParts(model).generator_states:
             return None
-        caller, device = _Caller(model, self._summed_loss), device_of(model)
+        caller = _Caller(model, self._summed_loss)
+        device = device_of(model)
         values = {name: p.detach() for name, p in caller.named_parameters() if p.requires_grad}
         columns = zip(*(record.leaves for record in records), strict=True)
 
@@ -156,7 +159,8 @@ class _Caller(nn.Module):
 
     def __init__(self, model: nn.Module, loss: Callable[..., Tensor]) -> None:
         super().__init__()
-        self.model, self.loss = model, loss
+        self.model = model
+        self.loss = loss
 
     def forward(self, batch: Batch, weight: Tensor) -> Tensor:
         return self.loss(self.model, batch, weight, is_vectorized=True)
@@ -171,7 +175,8 @@ class _RecordMode(TorchFunctionMode):
 
     def __init__(self, keeps_weights: bool, is_vectorized: bool) -> None:
         super().__init__()
-        self._keeps_weights, self._is_vectorized = keeps_weights, is_vectorized
+        self._keeps_weights = keeps_weights
+        self._is_vectorized = is_vectorized
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         options = kwargs or {}
@@ -184,7 +189,8 @@ class _RecordMode(TorchFunctionMode):
         is_mean = is_loss and options.get("reduction") == "mean"
         if not (self._keeps_weights and is_mean and options.get("weight") is not None):
             return func(*args, **options)
-        losses, targets = func(*args, **{**options, "reduction": "none"}), args[1]
+        losses = func(*args, **{**options, "reduction": "none"})
+        targets = args[1]
         if not is_classification or targets.is_floating_point():
             return losses.mean()
         return losses.sum() / (targets != options.get("ignore_index", IGNORED)).sum().clamp(min=1)

@@ -45,7 +45,8 @@ class RecordPrivacy:
         planned_steps: int,
         ledger_path: Path | None = None,
     ) -> None:
-        self._task, self._clip = task, privacy.clip
+        self._task = task
+        self._clip = privacy.clip
         self._record_gradients = RecordGradients(task)
         self._batch = min(batch, task.num_train)
         self._rate = self._batch / task.num_train
@@ -89,7 +90,8 @@ def batch_dependence_warning(task: IndexedTask, model: nn.Module, batch: int) ->
     The guarantee does not depend on this check. It tells the user that another loss is minimised.
     """
     indices = range(0, task.num_train, math.ceil(task.num_train / _NUM_COMPARED))
-    gradients, size = RecordGradients(task), max(2, min(batch, _MAX_COMPARED_BATCH))
+    gradients = RecordGradients(task)
+    size = max(2, min(batch, _MAX_COMPARED_BATCH))
     # cuDNN cannot differentiate a recurrent layer in evaluation mode.
     with eval_mode(model), torch.enable_grad(), torch.backends.cudnn.flags(enabled=False):
         for start in range(0, len(indices), size):

@@ -65,7 +65,8 @@ def check_per_parameter(create: OptimizerFactory, layout: Layout) -> float:
         for name, shape in zip(layout.names, shapes, strict=True)
     }
     part = {name: copy.deepcopy(whole[name]) for name in layout.names[::2]}
-    optimizer, state = whole_optimizer(create, small, whole), dict[Any, Any]()
+    optimizer = whole_optimizer(create, small, whole)
+    state = dict[Any, Any]()
     problem = f"{type(optimizer).__name__} cannot train a split model"
     if needs_closure(optimizer):
         raise JobError(f"{problem}, because it evaluates the loss several times. {_REMEDY}")

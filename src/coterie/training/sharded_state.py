@@ -78,7 +78,8 @@ class ShardedState:
     @classmethod
     def _open_whole(cls, folder: Path, states: list[str], meta: Mapping[str, Any]) -> ShardedState:
         private = open_state(folder / states[0])["private"]
-        names, (group, *others) = meta["layout"]["names"], private["optimizer"]["param_groups"]
+        names = meta["layout"]["names"]
+        (group, *others) = private["optimizer"]["param_groups"]
         if others or len(group["params"]) != len(names):
             raise CheckpointError(
                 f"The optimizer in {folder} does not keep all parameters in one group, so its "
@@ -96,7 +97,8 @@ class ShardedState:
 
     def add_weight(self, shard_number: int, name: str, weight: Tensor) -> None:
         """Store a parameter. Raise CheckpointError if the disk fails."""
-        self._weights[name], self._shard_of[name] = self._append(weight), shard_number
+        self._weights[name] = self._append(weight)
+        self._shard_of[name] = shard_number
 
     def add_optimizer_value(self, name: str, key: str, value: Any) -> None:
         """Store one entry of a parameter's optimizer state, such as `exp_avg`."""

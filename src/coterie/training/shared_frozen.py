@@ -87,7 +87,8 @@ class SharedFrozen(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
-        name, kwargs = getattr(func, "__name__", "").partition(".")[0], kwargs or {}
+        name = getattr(func, "__name__", "").partition(".")[0]
+        kwargs = kwargs or {}
         is_in_place = (name.endswith("_") and not name.endswith("__")) or name in _WRITES
         if is_in_place or kwargs.get("inplace"):
             self._check([*args, *kwargs.values()][:1])

@@ -11,7 +11,8 @@ class StepSchedule:
     """Advances a learner's schedule, and can return to the step at which it was created."""
 
     def __init__(self, learner: ModelLearner) -> None:
-        self._learner, self._first_step = learner, learner.num_steps
+        self._learner = learner
+        self._first_step = learner.num_steps
         self._scheduler = learner.scheduler if learner.setup.scheduler_every == "step" else None
         if self._scheduler is not None:
             groups = learner.optimizer.param_groups

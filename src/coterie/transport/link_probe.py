@@ -25,7 +25,9 @@ MIN_WINDOW_BYTES = 1 << 15
 MESSAGES_PER_WINDOW = 16
 MIN_MESSAGE_BYTES, MAX_MESSAGE_BYTES = 1 << 12, 1 << 18
 # A fast link gets this many bytes, plus those that it carries in `BUDGET_ROUND_TRIPS`.
-BUDGET_BYTES, BUDGET_ROUND_TRIPS, MAX_BUDGET_BYTES = 1 << 21, 12, 1 << 26
+BUDGET_BYTES = 1 << 21
+BUDGET_ROUND_TRIPS = 12
+MAX_BUDGET_BYTES = 1 << 26
 MAX_STREAM_S, MAX_STREAM_INTERVALS = 5.0, 16  # The longer of these limits applies.
 FIRST_WINDOW_BYTES = 14_600  # TCP sends ten segments in its first round trip (RFC 6928).
 MIN_TRANSFER_S = 0.1  # A shorter transfer says too little about the bandwidth.
@@ -143,7 +145,9 @@ class LinkProbe:
         bytes_per_s = self._rate_since(self._interval)
         self._interval = len(self._echoes) - 1
         if bytes_per_s > GROWTH * self._best_bytes_per_s:
-            self._best_bytes_per_s, self._steady, self._num_steady = bytes_per_s, self._interval, 0
+            self._best_bytes_per_s = bytes_per_s
+            self._steady = self._interval
+            self._num_steady = 0
         else:
             self._num_steady += 1
 
@@ -169,7 +173,8 @@ def probe_link(echo: Callable[[int], Future[Any]]) -> LinkEstimate:
     `echo(num_bytes)` sends a message of this size, which the other side returns. It must not
     block. Its future has to fail if the other side is lost, and that error is raised here.
     """
-    probe, ended = LinkProbe(), SimpleQueue[tuple[float, Future[Any]]]()
+    probe = LinkProbe()
+    ended = SimpleQueue[tuple[float, Future[Any]]]()
     while not probe.is_done:
         for num_bytes in probe.next_sizes(time.perf_counter()):
             echo(num_bytes).add_done_callback(lambda done: ended.put((time.perf_counter(), done)))

@@ -56,8 +56,11 @@ class BackupCopy:
         accepted: AcceptedJob,
         folder: BackupFolder,
     ) -> None:
-        self._client, self._models, self.folder = client, models, folder
-        self._job, self._code = accepted.job, accepted.shipped_code
+        self._client = client
+        self._models = models
+        self.folder = folder
+        self._job = accepted.job
+        self._code = accepted.shipped_code
         self._request_block = functools.partial(client.request, messages.BACKUP_BLOCKS)
         self._kept_models: set[tuple[Path, Path]] = set()
 
@@ -75,17 +78,20 @@ class BackupCopy:
             similar_files=folder.previous_files,
             shows_progress=False,
         ).run(listing.files)
-        step, command = folder.commit(job, list(listing.files)), folder.resume_command
+        step = folder.commit(job, list(listing.files))
+        command = folder.resume_command
         return BackupReport(version=listing.version, step=step, command=command, missing=missing)
 
     @functools.cached_property
     def inputs(self) -> tuple[Job, str]:
         """Copy what does not change during a run. Return the new job, and what it still lacks."""
-        job, inputs = self._job, self.folder.inputs
+        job = self._job
+        inputs = self.folder.inputs
         inputs.mkdir(exist_ok=True)
         if self._code:
             write_sources(self._code, inputs)
-        model, data = self._copy_base_model(), self._copy_data()
+        model = self._copy_base_model()
+        data = self._copy_data()
         needs_own_files = read_sources(job) or None in model.values() or not data
         root = Path(job.root) if needs_own_files and not self._code else inputs
 
@@ -101,14 +107,15 @@ class BackupCopy:
     def _copy_base_model(self) -> dict[str, Path | None]:
         task = self._job.task
         if isinstance(task, LanguageModelSpec):
-            key, name, revision, runs_code = (
-                "model",
-                task.model,
-                task.revision,
-                task.trust_remote_code,
-            )
+            key = "model"
+            name = task.model
+            revision = task.revision
+            runs_code = task.trust_remote_code
         elif isinstance(task, ImagesSpec | TableSpec) and task.pretrained:
-            key, name, revision, runs_code = "pretrained", task.pretrained, None, False
+            key = "pretrained"
+            name = task.pretrained
+            revision = None
+            runs_code = False
         else:
             return {}
         if os.path.isdir(own := Path(self._job.root, os.path.expanduser(name))):
@@ -132,8 +139,10 @@ class BackupCopy:
     def _copy_data(self) -> dict[str, list[Path]]:
         if not (self._job.share_data and (keys := data_paths(self._job))):
             return {}
-        listing, folder = self._listing(messages.DATA_LISTING), self.folder.inputs / DATA
-        files, names = listing.files, [n for own in listing.data_names.values() for n in own]
+        listing = self._listing(messages.DATA_LISTING)
+        folder = self.folder.inputs / DATA
+        files = listing.files
+        names = [n for own in listing.data_names.values() for n in own]
         _refuse([n for n in names if ".." in Path(n).parts or not {n, split_part(n)[0]} & {*files}])
         _refuse([n for n in files if CODE_FILES.fullmatch(n) or n.partition("/")[0] not in keys])
         Download(self._request_block, folder, "the data for the backup", DISK_REMEDY).run(files)

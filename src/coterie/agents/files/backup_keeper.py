@@ -29,10 +29,12 @@ class BackupKeeper:
     """
 
     def __init__(self, client: FetchClient, open_copy: Callable[[str], BackupCopy]) -> None:
-        self._client, self._open_copy = client, open_copy
+        self._client = client
+        self._open_copy = open_copy
         self._copy: BackupCopy | None = None
         self._report = BackupReport()
-        self._next_copy_s, self._leave_s = 0.0, math.inf
+        self._next_copy_s = 0.0
+        self._leave_s = math.inf
         self._is_stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="backup", daemon=True)
         self._thread.start()
@@ -54,7 +56,8 @@ class BackupKeeper:
         return self._client.request(BACKUP_STATUS, report.encode(), wait_s=wait_s)
 
     def _run(self) -> None:
-        copying, is_last = threading.Thread(), False
+        copying = threading.Thread()
+        is_last = False
         while not self._is_stopped.wait(POLL_S):
             status = None
             with suppress(FetchError):
@@ -73,7 +76,8 @@ class BackupKeeper:
                 copying.start()
 
     def _update(self, run_id: str) -> None:
-        before, began_s = self._report, time.monotonic()
+        before = self._report
+        began_s = time.monotonic()
         try:
             if self._copy is None or self._copy.folder.is_resumed:
                 self._copy = self._open_copy(run_id)

@@ -34,7 +34,8 @@ class ModelReceiver:
     """Gets each model once, for all threads of an agent."""
 
     def __init__(self, client: FetchClient) -> None:
-        self._client, self._pid = client, os.getpid()
+        self._client = client
+        self._pid = os.getpid()
         self._models: dict[ModelRequest, Future[Path | None]] = {}
         source = os.environ.get(SOURCE_VARIABLE) or "run"
         if source not in ("run", "hub"):
@@ -93,7 +94,8 @@ class ModelReceiver:
 
     def _receive(self, request: ModelRequest) -> Path | None:
         response = self._client.request(messages.MODEL_LISTING, request.encode())
-        listing, name = ModelListing.decode(response.result()), request.name
+        listing = ModelListing.decode(response.result())
+        name = request.name
         if listing.reason:
             text = f"The run does not send the model {name}, because {listing.reason}."
             print(printable(f"{text} This machine has to load it itself."), flush=True)
@@ -115,7 +117,8 @@ class ModelReceiver:
         return folder
 
     def _download(self, request: ModelRequest, listing: ModelListing, own: Path | None) -> Path:
-        models, files = model_cache.writable_models_folder(), listing.files
+        models = model_cache.writable_models_folder()
+        files = listing.files
         folder = models / block_hash(ModelListing(files=files).encode())[:32]
 
         def similar_files(file: str) -> list[Path]:

@@ -30,7 +30,9 @@ class RunFiles(ExitStack):
         super().__init__()
         key = key if isinstance(key, JoinKey) else JoinKey.read(key)
         self._client = self.enter_context(closing(FetchClient(endpoint, key, name)))
-        self._models, self._runs, self._is_keeping = ModelReceiver(self._client), runs, False
+        self._models = ModelReceiver(self._client)
+        self._runs = runs
+        self._is_keeping = False
         self.enter_context(models_from(self._models.find))
         redirect_from_pretrained()
         self._models.prefetch(root)
@@ -39,7 +41,8 @@ class RunFiles(ExitStack):
         """Start copying the run if the job, which the agent has accepted, names this machine."""
         if job.get("backup_on") != self._client.name or self._is_keeping:
             return
-        accepted, self._is_keeping = AcceptedJob(parse_job(job), shipped_code), True
+        accepted = AcceptedJob(parse_job(job), shipped_code)
+        self._is_keeping = True
         runs = self._runs.absolute()  # A script may change the working directory.
 
         def open_copy(run_id: str) -> BackupCopy:

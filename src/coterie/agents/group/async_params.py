@@ -93,7 +93,8 @@ class AsyncParams:
 
     def _is_valid(self, offer: Mapping[str, Any]) -> bool:
         """Return whether an offer is plausible. It cannot contain more pushes than rounds exist."""
-        vector_N, size = offer["vector"], self._group.layout.size
+        vector_N = offer["vector"]
+        size = self._group.layout.size
         fits = isinstance(vector_N, Tensor) and vector_N.shape == (size,)
         is_possible = offer["version"] <= self._group.newest_round
         return fits and bool(vector_N.isfinite().all()) and is_possible
@@ -135,7 +136,8 @@ class AsyncParams:
         return is_valid and staleness <= exchange.max_staleness
 
     def _apply_push(self, row_K: Tensor, round_number: int, staleness: int, num_steps: int) -> None:
-        strategy, layout = self._group.active_strategy, self._group.layout
+        strategy = self._group.active_strategy
+        layout = self._group.layout
         assert self.params_N is not None
         if not self._memory:
             self._memory = strategy.init(layout, self.params_N)
@@ -171,7 +173,8 @@ class AsyncParams:
         If a response was lost, the parameters are sent in full.
         """
         answer_number, member_copy_N = self._member_copies.get(origin, (0, None))
-        fields, codec = self._full_params(origin), self._group.active_strategy.downlink_codec
+        fields = self._full_params(origin)
+        codec = self._group.active_strategy.downlink_codec
         if codec is None or member_copy_N is None or answer_number != last_answer:
             return fields
         ctx = StepContext(round=self.version)

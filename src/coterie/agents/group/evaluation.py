@@ -54,7 +54,10 @@ def evaluate(member: GroupMember, order: Evaluate) -> effects.EffectGenerator[Ev
 
 def _alone(member: GroupMember) -> Evaluation:
     """Evaluate all batches, and record them so that later evaluations can be divided."""
-    learner, task, bounds, sizes_bytes = member.learner, member.learner.task, [0], list[int]()
+    learner = member.learner
+    task = member.learner.task
+    bounds = [0]
+    sizes_bytes = list[int]()
     if not (isinstance(task, DivisibleTask) and task.is_divisible):
         with _global_model(member):
             return learner.score(), None
@@ -72,7 +75,8 @@ def _alone(member: GroupMember) -> Evaluation:
 
 def _part(member: GroupMember, bounds: tuple[int, ...]) -> tuple[int | None, list[Any]]:
     """Return a digest of the model, and its outputs for the batches between these indices."""
-    task, model = member.learner.task, member.learner.model
+    task = member.learner.task
+    model = member.learner.model
     assert isinstance(task, DivisibleTask)
     with _global_model(member), eval_mode(model):
         return model_digest(model), [output for _, output in task.score_batches(model, bounds)]
@@ -93,7 +97,8 @@ def _combine(member: GroupMember, outputs: list[Any]) -> dict[str, float]:
 @contextmanager
 def _global_model(member: GroupMember) -> Iterator[None]:
     """Load the global parameters temporarily, since the local ones may differ."""
-    learner, global_params_N = member.learner, member.constrained_params()
+    learner = member.learner
+    global_params_N = member.constrained_params()
     learner.random_state.release()
     if global_params_N is None:
         yield

@@ -26,7 +26,8 @@ from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control.messages import SERVER
 from coterie.types import Layout, StepContext
 
-MIN_PATIENCE, PATIENCE_STEP = 1 / 64, 0.125
+MIN_PATIENCE = 1 / 64
+PATIENCE_STEP = 0.125
 
 
 @dataclass
@@ -102,7 +103,8 @@ def merges_fragments(member: GroupMember) -> bool:
 def known_fragments(member: GroupMember) -> ServerFragments:
     """Return what an agent knows about the server, starting from its own parameters."""
     if not isinstance(member.server_params, ServerFragments):
-        layout, params_N = member.layout, member.global_params()
+        layout = member.layout
+        params_N = member.global_params()
         layouts = fragments.split(layout, parse(member.membership.strategy).num_fragments)
         parts = [KnownFragment(part, fragments.take(params_N, layout, part)) for part in layouts]
         member.server_params = ServerFragments(parts=parts)
@@ -114,7 +116,9 @@ def known_fragments(member: GroupMember) -> ServerFragments:
 
 def queue_push(member: GroupMember, contribution: Contribution) -> None:
     """Encode the fragment whose turn it is, and queue it for sending."""
-    known, layout, work = known_fragments(member), member.layout, contribution.work
+    known = known_fragments(member)
+    layout = member.layout
+    work = contribution.work
     known.adapt_patience()
     turn = known.next_turn()
     fragment = known.parts[(turn - 1) % len(known.parts)]
@@ -122,7 +126,8 @@ def queue_push(member: GroupMember, contribution: Contribution) -> None:
     if contribution.weight > 0:
         for each in known.parts:
             each.unsent_weight += contribution.weight
-        base_N, local_N = member.global_params(), member.learner.vector()
+        base_N = member.global_params()
+        local_N = member.learner.vector()
         fields["payload"], member.memory = member.active_strategy.encode_fragment(
             base_N - local_N, base_N, member.memory, layout, replace(contribution.ctx, round=turn)
         )
@@ -202,8 +207,10 @@ def _load_fragments(
     member: GroupMember, answers: list[tuple[KnownFragment, Mapping[str, Any]]]
 ) -> None:
     """Continue from the server's fragments, with the local steps that were not pushed yet."""
-    strategy, layout = parse(member.membership.strategy), member.layout
-    base_N, local_N = member.global_params(), member.learner.vector()
+    strategy = parse(member.membership.strategy)
+    layout = member.layout
+    base_N = member.global_params()
+    local_N = member.learner.vector()
     for fragment, answer in answers:
         params_F = answer["payload"]
         if not params_F.is_floating_point():  # the change since the last response
@@ -229,7 +236,8 @@ def pull_fragments(member: GroupMember) -> effects.EffectGenerator[bool]:
     A new server is first offered this agent's fragments, and then receives the pushes that the
     previous server did not respond to.
     """
-    known, address = known_fragments(member), member.membership.server_address
+    known = known_fragments(member)
+    address = member.membership.server_address
     is_new = known.address != address
     if not is_new:
         yield from exchange_until(member, lambda: not known.pushes)
@@ -242,7 +250,8 @@ def pull_fragments(member: GroupMember) -> effects.EffectGenerator[bool]:
     pairs = list(zip(known.parts, answer["fragments"], strict=True))
     is_newer = any(new["version"] > max(0, old.version) for old, new in pairs)
     _load_fragments(member, pairs)
-    known.merged_turn, known.pulled_round = answer["merged_turn"], member.committed_round
+    known.merged_turn = answer["merged_turn"]
+    known.pulled_round = member.committed_round
     for push in known.pushes:
         push.is_sent = False
     yield from _send_pushes(member)

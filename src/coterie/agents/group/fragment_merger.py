@@ -50,7 +50,8 @@ class HeldFragment:
     """One fragment of the global parameters, with its pushes and each agent's copy of it."""
 
     def __init__(self, strategy: Strategy, layout: Layout, offer: Offer) -> None:
-        self.params_F, self.verdicts = offer.params_F, offer.verdicts
+        self.params_F = offer.params_F
+        self.verdicts = offer.verdicts
         self.version = max(0, offer.version)
         self._strategy = strategy
         self._outer = strategy.transforms[strategy.post_exchange_index :]
@@ -83,7 +84,8 @@ class HeldFragment:
     def answer(self, name: str, last_answer: int = 0) -> dict[str, Any]:
         """Return the compressed change since the agent's last response, or else all values."""
         self._num_answers += 1
-        payload, codec = self.params_F, self._strategy.downlink_codec
+        payload = self.params_F
+        codec = self._strategy.downlink_codec
         if codec is not None:
             number, copy_F = self._member_copies.get(name, (0, None))
             if copy_F is not None and number == last_answer:
@@ -185,7 +187,8 @@ class FragmentMerger:
 
     def _is_valid(self, pull: Mapping[str, Any]) -> bool:
         """Return whether offers are plausible. Merges cannot outnumber the leased rounds."""
-        offers, layouts = pull["offers"], self._layouts()
+        offers = pull["offers"]
+        layouts = self._layouts()
         return len(offers) in (0, len(layouts)) and all(
             isinstance(offer["vector"], Tensor)
             and offer["vector"].shape == (layout.size,)
@@ -225,7 +228,8 @@ class FragmentMerger:
 
     def handle_push(self, origin: str, packet: Mapping[str, Any]) -> effects.EffectGenerator[None]:
         """Add an agent's update to its turn, unless it is void, too old or known already."""
-        round_number, turn = int(packet["round"]), int(packet["turn"])
+        round_number = int(packet["round"])
+        turn = int(packet["turn"])
         if not self.parts or any(a.member == origin for a in self._arrivals_like(turn)):
             return  # it is sent again, or its response is still to come
         newest_answered, was_counted = self._part(turn).verdicts.get(origin, [(0, False)])[-1]
@@ -247,7 +251,8 @@ class FragmentMerger:
     def _check_push(
         self, origin: str, packet: Mapping[str, Any]
     ) -> effects.EffectGenerator[Arrival]:
-        round_number, turn = int(packet["round"]), int(packet["turn"])
+        round_number = int(packet["round"])
+        turn = int(packet["turn"])
         weight = float(packet["weight"])
         row_F, rejection = self._group.decode_row(packet["payload"], turn, weight)
         if rejection:

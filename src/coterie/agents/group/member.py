@@ -134,7 +134,8 @@ class GroupMember:
     waited_s: float = 0.0  # for other agents, within the current computation
 
     def __post_init__(self) -> None:
-        task, seed = self.learner.task, self.learner.setup.seed
+        task = self.learner.task
+        seed = self.learner.setup.seed
         self.sample_order = self.learner.sample_order
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
         self.receives_samples = is_remote(task)
@@ -159,13 +160,16 @@ class GroupMember:
     @property
     def path(self) -> RoundPath:
         """The path that rounds take. It is chosen again when the plan or the parameters change."""
-        strategy, members, layout = self.active_strategy, self.membership.members, self.layout
+        strategy = self.active_strategy
+        members = self.membership.members
+        layout = self.layout
         known = self._path
         if not (known and known[0] is strategy and known[1] is members and known[2] is layout):
             has_private = self.owned_task is not None and (
                 strategy.narrowed(layout) != layout or bool(self.head_buffers())
             )
-            is_alone, has_loop = members == (self.name,), self.learner.setup.user_loop is not None
+            is_alone = members == (self.name,)
+            has_loop = self.learner.setup.user_loop is not None
             has_loop = has_loop and not self._is_only_gpu
             path = choose_path(strategy, layout, is_alone, has_loop, has_private)
             self._path = known = strategy, members, layout, path
@@ -221,7 +225,9 @@ class GroupMember:
             return
         if self.global_params_N is not None:
             self.learner.load_vector(self.global_params_N)
-        self.strategy, self.memory, self.global_params_N = strategy, (), None
+        self.strategy = strategy
+        self.memory = ()
+        self.global_params_N = None
         self.learner.abandon_send_buffers()
         self.learner.release_gradients()
         vector_N = self.learner.vector()
@@ -281,7 +287,8 @@ class GroupMember:
         They differ after an overlapped or partial synchronisation. Changes that a script makes to
         the parameters meanwhile are kept.
         """
-        global_params_N, trained = self.global_params_N, self.learner.trained
+        global_params_N = self.global_params_N
+        trained = self.learner.trained
         if global_params_N is None or self.has_global_params():
             yield
             return
@@ -304,7 +311,8 @@ class GroupMember:
         Every local step satisfies the constraints, but a mean or an outer step may not. If
         gradients are exchanged, the learner holds the global parameters, and the result is None.
         """
-        learner, keras_parts = self.learner, self.learner.keras_parts
+        learner = self.learner
+        keras_parts = self.learner.keras_parts
         if self.global_params_N is None or not keras_parts.has_constraints:
             return self.global_params_N
         local_params_N = learner.vector()

@@ -43,7 +43,8 @@ class ParameterServer:
     def __init__(self, hello: Hello | None = None) -> None:
         self.hello = hello  # as first sent to the coordinator
         self.group = ServedGroup()
-        self.rounds, self.async_params = RoundAggregator(self.group), AsyncParams(self.group)
+        self.rounds = RoundAggregator(self.group)
+        self.async_params = AsyncParams(self.group)
         self.merger = FragmentMerger(self.group)
         self._early_packets: list[tuple[str, bytes]] = []  # of later memberships or rounds
 
@@ -116,7 +117,9 @@ class ParameterServer:
         group = self.group
         try:
             packet = unpack_state(data)
-            kind, version, round_number = packet["kind"], packet["group_version"], packet["round"]
+            kind = packet["kind"]
+            version = packet["group_version"]
+            round_number = packet["round"]
             is_early = version > group.membership.version or round_number > group.newest_round
             if kind == "pull":
                 has_strategy = group.strategy is not None or "offers" not in packet
@@ -159,7 +162,8 @@ class RoundAggregator:
         self, origin: str, packet: Mapping[str, Any]
     ) -> effects.EffectGenerator[None]:
         """Add an agent's contribution, and close the round if enough have arrived."""
-        round_number, weight = packet["round"], float(packet["weight"])
+        round_number = packet["round"]
+        weight = float(packet["weight"])
         if origin not in self._group.membership.members:
             return
         row, rejection = self._group.decode_row(packet["payload"], round_number, weight)
@@ -198,9 +202,11 @@ class RoundAggregator:
     ) -> effects.EffectGenerator[None]:
         """Combine the contributions and send the result. Later contributions are ignored."""
         weights = {message.member: message.weight for message in counted}
-        error, payload = "No agent produced a finite update.", torch.zeros(0)
+        error = "No agent produced a finite update."
+        payload = torch.zeros(0)
         if counted:
-            error, payload = "", self._combine(counted, round_number)
+            error = ""
+            payload = self._combine(counted, round_number)
         values_by_member = self._private_values.get(round_number, {})
         missing = [self._missing.get(round_number, {}).get(name, set()) for name in weights]
         rows = [values_by_member[name] for name in sorted(weights) if name in values_by_member]
@@ -237,7 +243,8 @@ class RoundAggregator:
             return agreed_K
         if self._residual_K is None or self._residual_K.shape != agreed_K.shape:
             self._residual_K = torch.zeros_like(agreed_K)
-        wanted_K, ctx = agreed_K + self._residual_K, StepContext(round=round_number)
+        wanted_K = agreed_K + self._residual_K
+        ctx = StepContext(round=round_number)
         packet = codec.encode(wanted_K, ctx)
         self._residual_K = wanted_K - codec.decode(packet, wanted_K, ctx)
         return packet

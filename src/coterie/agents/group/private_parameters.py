@@ -67,7 +67,8 @@ def gradient_scales(
 
     An agent's batch holds only samples of its own tasks, so each of them would count too much.
     """
-    task, own_lease = member.owned_task, leases.get(member.name)
+    task = member.owned_task
+    own_lease = leases.get(member.name)
     if task is None or own_lease is None or not own_lease.num_samples:
         return {}
     num_samples = sum(lease.num_samples for lease in leases.values())
@@ -114,7 +115,9 @@ def merge_private_values(
     """Return this agent's update with the summed private values in it, and set the buffers."""
     assert member.owned_task is not None
     num_fractions = 1 + len(member.owned_task.source_sizes)
-    fractions, at, merged = private_P[-num_fractions:].tolist(), 0, []
+    fractions = private_P[-num_fractions:].tolist()
+    at = 0
+    merged = []
     own_fractions = (
         [0.0] * num_fractions
         if contribution.private_P is None
@@ -125,7 +128,9 @@ def merge_private_values(
         member, contribution.work.round, contribution.update_N
     ):
         index, end = _fraction_index(member, name, is_buffer), at + values.numel()
-        fraction, values_sum, at = fractions[index], private_P[at:end], end
+        fraction = fractions[index]
+        values_sum = private_P[at:end]
+        at = end
         if is_buffer and fraction != own_fractions[index]:  # otherwise its own values may be newer
             buffers[name].copy_((values_sum / fraction).view_as(buffers[name]))
         elif not is_buffer:  # without a counted owner it stays as it is

@@ -181,8 +181,10 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
     newest_round = max(each.committed_round for each in progress)
     member.last_valid_round = max(newest_round, *(each.held_round for each in progress))
     _cancel_invalid_round(member)  # before the script's state is sent
-    members, donor_index = member.membership.members, _choose_donor(progress, newest_round)
-    donor, donor_name = progress[donor_index], members[donor_index]
+    members = member.membership.members
+    donor_index = _choose_donor(progress, newest_round)
+    donor = progress[donor_index]
+    donor_name = members[donor_index]
     has_agreement = member.strategy is None or member.strategy.exchange.has_consensus
     has_restored_state = False
     for name, each in zip(members, progress, strict=True):

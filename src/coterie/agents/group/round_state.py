@@ -105,7 +105,9 @@ class RoundShares:
     def __init__(
         self, members: tuple[str, ...], leases: Mapping[str, Lease], trust: Mapping[str, float]
     ) -> None:
-        self.members, self.leases, self.trust = members, leases, trust
+        self.members = members
+        self.leases = leases
+        self.trust = trust
         self.cohort = tuple(filter(leases.__contains__, members))
         self.ranks: dict[str, int] = {}
         self.num_steps: dict[str, int] = {}
@@ -114,7 +116,8 @@ class RoundShares:
         self.has_samples = False  # whether any agent of the cohort has samples
         for rank, name in enumerate(sorted(leases)):  # one pass, since it runs in every round
             samples, steps = leases[name].num_samples, leases[name].num_steps
-            self.ranks[name], self.num_steps[name] = rank, steps
+            self.ranks[name] = rank
+            self.num_steps[name] = steps
             self.sample_weights[name] = samples * trust.get(name, 1.0)
             self.num_with_samples += samples > 0
             self.has_samples = self.has_samples or (samples > 0 and name in members)
@@ -321,7 +324,8 @@ class PendingReport:
     def add_empty_round(self, round_number: int, cohort: tuple[str, ...]) -> None:
         """Add a round in which this agent trained on nothing."""
         self.first_round = self.first_round or round_number
-        self.last_round, self.cohort = round_number, cohort
+        self.last_round = round_number
+        self.cohort = cohort
 
     def to_message(
         self, group_version: int, get_granted_cores: Callable[[], float | None] = lambda: None

@@ -57,7 +57,8 @@ def decode_result(member: GroupMember, result: Mapping[str, Any], ctx: StepConte
     """Decode the server's result, or raise NoContributions if no agent was counted."""
     if result["error"]:
         raise NoContributions(result["error"])
-    strategy, layout = member.active_strategy, member.layout
+    strategy = member.active_strategy
+    layout = member.layout
     like_K = member.learner.vector()[: strategy.shared(layout, ctx.round).size]
     vector_K = result["payload"]
     if not vector_K.is_floating_point():
@@ -87,7 +88,8 @@ def pull_params(member: GroupMember) -> effects.EffectGenerator[bool]:
     """
     if merges_fragments(member):
         return (yield from pull_fragments(member))
-    known, server_address = member.server_params, member.membership.server_address
+    known = member.server_params
+    server_address = member.membership.server_address
     request: dict[str, Any] = {
         "kind": "pull",
         "group_version": member.membership.version,

@@ -143,7 +143,8 @@ def begin_round(
         count_round(round_number, member.name, leases)
     member.learner.stated_weight = None
     work = RoundWork(round_number, lease.num_samples, len(batches), data_epoch=data_epoch)
-    work.shares, work.batches = member.shares(leases), batches
+    work.shares = member.shares(leases)
+    work.batches = batches
     work.excess_cost = member.learner.excess_cost(index for batch in batches for index in batch)
     member.batch_in_progress = min(lease.batch, work.num_samples)
     return work
@@ -181,7 +182,8 @@ def compute(
         if not (math.isfinite(update_N.detach().sum()) or update_N.isfinite().all()):
             raise NonFiniteError(f"The update of round {work.round} contains NaN or infinity.")
     except StepSkipped:  # as gradient scalers do, which is not a failure
-        work.loss_sum, work.is_step_skipped = math.nan, True
+        work.loss_sum = math.nan
+        work.is_step_skipped = True
         update_N = member.learner.trained.no_gradient(member.vector_device)
     except (NonFiniteError, LoopEnded) as error:
         # No other agent waits for an asynchronous one, so the server has to be told.
@@ -262,7 +264,8 @@ def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[T
 def _run_steps(
     member: GroupMember, work: RoundWork, batches: Batches, gradient_scales: Mapping[str, float]
 ) -> EffectGenerator[float]:
-    learner, proximal_mu = member.learner, member.active_strategy.proximal_mu
+    learner = member.learner
+    proximal_mu = member.active_strategy.proximal_mu
     global_params_N = member.global_params().to(learner.trained.device) if proximal_mu else None
 
     def step(batch: list[int]) -> float:
@@ -274,7 +277,8 @@ def _run_steps(
     def run(some: Batches) -> float:
         return sum(map(step, some))
 
-    loss_sum, middle = 0.0, -(-len(batches) // 2)  # two timings reveal a change of speed
+    loss_sum = 0.0
+    middle = -(-len(batches) // 2)  # two timings reveal a change of speed
     for half in (batches[:middle], batches[middle:]):
         if half:
             loss_sum += yield from member.timed(work, partial(run, half), half)
@@ -325,7 +329,8 @@ def _next_batches(
     """Guess the next round's batches by assuming that all shares stay the same."""
     if member.active_strategy.exchange.asynchronous:
         return iter(())  # the others take an unknown number of samples meanwhile
-    lease, stop = leases.get(member.name, NO_LEASE), member.sample_order.num_train
+    lease = leases.get(member.name, NO_LEASE)
+    stop = member.sample_order.num_train
     num = sum(other.num_samples for other in leases.values())
     spans = tuple((min(a + num, stop), min(b + num, stop)) for a, b in lease.spans)
     return member.sample_order.batches(data_epoch, replace(lease, spans=spans))
@@ -336,7 +341,8 @@ def _next_batches(
 
 def encode(member: GroupMember, work: RoundWork, update_N: Tensor) -> EffectGenerator[Contribution]:
     """Apply the transforms that precede the exchange, and weigh the update."""
-    strategy, path = member.active_strategy, member.path
+    strategy = member.active_strategy
+    path = member.path
     began_s = yield HOST_TIME
     update_N = update_N.to(member.vector_device)
     global_params_N = update_N if member.global_params_N is None else member.global_params_N
@@ -348,7 +354,9 @@ def encode(member: GroupMember, work: RoundWork, update_N: Tensor) -> EffectGene
     payload, memory = strategy.encode(update_N, global_params_N, member.memory, member.layout, ctx)
     if strategy.codec is not None:  # Packets are cut and exchanged in main memory.
         payload = payload.cpu()
-    weight, private_P, missing = _weight(member, work), None, None
+    weight = _weight(member, work)
+    private_P = None
+    missing = None
     if path.has_private_values:
         private_P = private_parameters.weigh_private_values(member, work, update_N, weight > 0)
     work.exchange_s += (yield HOST_TIME) - began_s
@@ -399,7 +407,8 @@ def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agree
 
 def build_collective(member: GroupMember, contribution: Contribution) -> Collective[Agreement]:
     """Build the peer-to-peer exchange. It may run in a thread, so the cohort is read beforehand."""
-    grouping, weight = member.active_strategy.worker_grouping, contribution.weight
+    grouping = member.active_strategy.worker_grouping
+    weight = contribution.weight
     weights = contribution.work.shares.weights_of(member.cohort)
     among = partial(_strategy_collective, member, contribution)
     if isinstance(grouping, Pipeline) and len(member.cohort) >= grouping.min_members:
@@ -423,8 +432,10 @@ def _strategy_collective(
     weights: Mapping[str, float],
     weight: float,
 ) -> Collective[Agreement]:
-    strategy, layout = member.active_strategy, member.layout
-    like_N, ctx = contribution.update_N, contribution.ctx
+    strategy = member.active_strategy
+    layout = member.layout
+    like_N = contribution.update_N
+    ctx = contribution.ctx
     message = Message(member.name, contribution.payload, weight)
     if member.path.is_sliced:
         context = RoundContext(member.name, members, weights, like_N, strategy.pack, ctx)
@@ -489,7 +500,9 @@ def apply(
     member: GroupMember, contribution: Contribution, agreed: SyncResult, memory: Memories
 ) -> None:
     """Step the optimizer on an agreed gradient, or move the global parameters by an update."""
-    strategy, layout, ctx = member.active_strategy, member.layout, contribution.ctx
+    strategy = member.active_strategy
+    layout = member.layout
+    ctx = contribution.ctx
     if member.global_params_N is None and not any(agreed.weights.values()):
         return  # every user's loop skipped its batch
     update_N = contribution.update_N
@@ -523,13 +536,16 @@ def _step_on(member: GroupMember, gradient_N: Tensor, has_all: bool) -> None:
 
 def _load_global_params(member: GroupMember, global_params_F: Tensor, round_layout: Layout) -> None:
     """Load the new global parameters. After an overlap, mix them with the local ones."""
-    learner, layout, every = member.learner, member.layout, member.active_strategy.local_steps
+    learner = member.learner
+    layout = member.layout
+    every = member.active_strategy.local_steps
     assert every is not None
     if round_layout == layout and not every.overlap:
         learner.load_vector(global_params_F)
         return
     learner.release_gradients()
-    local_params_N, local_params_F = learner.vector(), global_params_F
+    local_params_N = learner.vector()
+    local_params_F = global_params_F
     if every.overlap:
         local_params_F = fragments.take(local_params_N, layout, round_layout)
         torch.lerp(global_params_F, local_params_F, every.mix, out=local_params_F)
@@ -542,14 +558,16 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
     """Record a round whose result was applied from `began_s` on, and send a report if it is due."""
     now_s = yield effects.Now()
     report = member.pending_report
-    member.committed_round, member.pending = work.round, None
+    member.committed_round = work.round
+    member.pending = None
     if member.active_strategy.has_local_steps:
         report.exchange_s += now_s - began_s
     else:
         report.add_step_time(now_s - began_s)
     if member.aborted_at_s is not None and member.committed_at_s is not None:
         report.gap_s = now_s - member.committed_at_s
-    member.committed_at_s, member.aborted_at_s = now_s, None
+    member.committed_at_s = now_s
+    member.aborted_at_s = None
     report.add_round(work, member.cohort)
     if work.round == member.digest_round:
         report.digest = member.digest()
@@ -575,14 +593,16 @@ def _after_commit(
 
 def _step_alone(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
     """Take the step of a plain loop, without copying the gradient unless it is not finite."""
-    learner, (batch,) = member.learner, work.batches
+    learner = member.learner
+    (batch,) = work.batches
     yield from member.report_if_separate(work.round, member.cohort)
     loss = yield from member.timed(work, partial(learner.backward, batch), [batch])
     work.loss_sum = loss * len(batch)
     began_s = yield HOST_TIME
     if not math.isfinite(learner.trained.gradient_sum()):
         return _own_gradient(member)
-    member.last_result, member.num_skipped_rounds = NO_RESULT, 0
+    member.last_result = NO_RESULT
+    member.num_skipped_rounds = 0
     learner.apply_gradient()
     yield from finish_round(member, work, began_s)
     return Outcome.COMMITTED
@@ -608,12 +628,15 @@ def _step_on_streamed_mean(
 
     If the sum is aborted or not finite, this agent's own gradient takes the general path instead.
     """
-    learner, shares = member.learner, work.shares
+    learner = member.learner
+    shares = work.shares
     reduce = cast("Reduce", member.active_strategy.exchange)
-    weights, counted = shares.cohort_weights, shares.counted
+    weights = shares.cohort_weights
+    counted = shares.counted
     total_weight = shares.total_weight if reduce.weighted else len(counted)
     factor = reduce.weigh(weights.get(member.name, 0.0)) / total_weight
-    batch, mean_N = work.batches[0] if work.batches else [], learner.next_send_buffer()
+    batch = work.batches[0] if work.batches else []
+    mean_N = learner.next_send_buffer()
     yield from member.report_if_separate(work.round, counted)
     report_due_s = member.report_due_s(work.round)
     try:
@@ -682,7 +705,8 @@ def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGener
     whose agents are meant to differ, such as gossip. All agents run the same collective operations
     here, and none if no buffer changes.
     """
-    buffers, strategy = member.buffers, member.active_strategy
+    buffers = member.buffers
+    strategy = member.active_strategy
     exchange = strategy.exchange
     are_separate = exchange.asynchronous or exchange.quorum or exchange.transport == "server"
     if not len(buffers) or len(member.membership.members) < 2 or are_separate:
@@ -712,7 +736,8 @@ def update_norms(
     If `own` is None, the update is the gradient that is stored in the parameters. The result is
     None if the two cannot be compared.
     """
-    strategy, layout = member.active_strategy, member.layout
+    strategy = member.active_strategy
+    layout = member.layout
     if not strategy.exchange.has_consensus or not work.num_samples:
         return None
     shared = strategy.shared(layout, work.round)

@@ -78,7 +78,8 @@ def _reserve(block: TimedBlock, round_number: int, speed_ratio: float = 1.0) -> 
 
 
 def _train_round(member: GroupMember, block: TimedBlock, number: int) -> EffectGenerator[None]:
-    clock, shares = member.clock, member.shares(block.order.rounds[0])
+    clock = member.clock
+    shares = member.shares(block.order.rounds[0])
     work = RoundWork(number, data_epoch=block.order.data_epoch, shares=shares)
     member.learner.stated_weight = None
     update_N = yield from step.compute(member, work, _take_steps(member, block, work))
@@ -142,7 +143,9 @@ def _last_start_s(clock: RoundClock, block: TimedBlock, work: RoundWork) -> floa
 def _take_step(
     member: GroupMember, block: TimedBlock, work: RoundWork, size: int
 ) -> EffectGenerator[None]:
-    learner, mu, speeds = member.learner, member.active_strategy.proximal_mu, member.clock.speeds
+    learner = member.learner
+    mu = member.active_strategy.proximal_mu
+    speeds = member.clock.speeds
     began_s = yield effects.WallTime()
     batch = member.sample_order.indices(work.data_epoch, split_spans(block.own_spans, size)[0])
     if member.receives_samples:
@@ -171,7 +174,8 @@ def _tally(clock: RoundClock, block: TimedBlock, work: RoundWork) -> Tally:
 
 def _extras(member: GroupMember, block: TimedBlock, tally: Tally) -> Tensor:
     """Build the vector whose sum holds every agent's tally and the means of the buffers."""
-    buffers, changing = member.buffers, member.clock.changing_buffers
+    buffers = member.buffers
+    changing = member.clock.changing_buffers
     rows = [tally if name == member.name else (0,) * TALLY_SIZE for name in block.queues]
     parts = [torch.tensor(rows, dtype=torch.float64).flatten(), buffers.have_changed()]
     buffers.learned = sorted(range(len(buffers)) if changing is None else changing)
@@ -189,7 +193,9 @@ def _commit(
     memory: Memories,
 ) -> EffectGenerator[None]:
     """Apply a round's result, divide the remaining samples again, and report the round."""
-    work, report, extras_P = contribution.work, member.pending_report, agreed.private_P
+    work = contribution.work
+    report = member.pending_report
+    extras_P = agreed.private_P
     assert extras_P is not None
     began_s = yield effects.Now()
     member.last_result = RoundResult(work.round, agreed.vector_K, agreed.weights, extras_P)
@@ -220,7 +226,8 @@ def _apply(
 
 
 def _merge_buffers(member: GroupMember, total: Tensor) -> None:
-    buffers, clock = member.buffers, member.clock
+    buffers = member.buffers
+    clock = member.clock
     changed = total[: len(buffers)].nonzero().flatten().tolist()
     clock.changing_buffers = {*(clock.changing_buffers or ()), *changed}
     if buffers.learned:
@@ -229,7 +236,8 @@ def _merge_buffers(member: GroupMember, total: Tensor) -> None:
 
 def _settle(member: GroupMember, block: TimedBlock, rows: Tensor) -> EffectGenerator[None]:
     """Update the queues, the schedule and the clock with the tallies of all agents."""
-    clock, values = member.clock, rows.view(-1, TALLY_SIZE).tolist()
+    clock = member.clock
+    values = rows.view(-1, TALLY_SIZE).tolist()
     tallies = {
         name: Tally(int(row[0]), int(row[1]), *row[2:])
         for name, row in zip(block.queues, values, strict=True)

@@ -23,10 +23,14 @@ class TimedBlock:
 
     def __init__(self, order: Block, name: str, learner: ModelLearner) -> None:
         assert order.first_step is not None
-        self.order, self.name, self.schedule = order, name, StepSchedule(learner)
-        self.share, self.batch = order.shares.get(name, 1), sum(order.shares.values())
+        self.order = order
+        self.name = name
+        self.schedule = StepSchedule(learner)
+        self.share = order.shares.get(name, 1)
+        self.batch = sum(order.shares.values())
         self.last_round = order.first_round + len(order.rounds) - 1
-        self.first_step, self.num_samples = order.first_step, count_positions(order.spans)
+        self.first_step = order.first_step
+        self.num_samples = count_positions(order.spans)
         self.last_step = self.first_step + count_steps(self.num_samples, self.batch)
         # The queues and their total size are those after the last committed round.
         self.queues: Queues = {agent: lease.spans for agent, lease in order.rounds[0].items()}
@@ -78,4 +82,5 @@ class RoundClock:
             self.open_blocks[0].schedule.rewind_to(self.open_blocks[0].committed_step)
             buffers.restore_committed()
             self.sent_buffers = buffers.copies()  # A peer may still send the pending result.
-        self.open_blocks, self.sent_params_N = [], None
+        self.open_blocks = []
+        self.sent_params_N = None

@@ -241,7 +241,8 @@ class Worker(GroupMember):
             if is_done or self._is_outdated(block, round_number):
                 continue
             self.adopt_strategy(block.strategy)
-            self.trust, self.streams_gradients = block.trust, block.hands_out
+            self.trust = block.trust
+            self.streams_gradients = block.hands_out
             if (user_loop := self.learner.setup.user_loop) is not None:
                 user_loop.keeps_whole = block.keeps_whole
             yield from self._enter_epoch(block)
@@ -414,7 +415,8 @@ def _push_until_answered(
 
     A server responds to every push that it received. A new server gets the push again.
     """
-    base_version, sent_to = member.server_params.version, ""
+    base_version = member.server_params.version
+    sent_to = ""
     while member.name in member.membership.members or sent_to == member.membership.server_address:
         sent_to = member.membership.server_address
         try:

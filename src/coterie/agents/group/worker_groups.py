@@ -50,7 +50,9 @@ def fast_group_steps(
 ) -> effects.EffectGenerator[Tensor]:
     """Take local steps with each gradient averaged over this agent's fast-link group."""
     fast_link_group = islands.worker_group_of(member.name, member.cohort)
-    learner, layout, leases = member.learner, member.layout, work.shares.leases
+    learner = member.learner
+    layout = member.layout
+    leases = work.shares.leases
     memory = GROUP_ALL_REDUCE.init(layout, learner.vector())
     for step in range(max(leases[name].num_steps for name in fast_link_group)):
         gradient_N, weight = yield from _weighted_gradient(member, work, step)
@@ -99,7 +101,9 @@ def pipeline_steps(
     All other parameters return to their global values. The stage's update is multiplied by the
     number of stages, because the exchange averages it with the other stages' zeros.
     """
-    learner, global_params_N, leases = member.learner, member.global_params_N, work.shares.leases
+    learner = member.learner
+    global_params_N = member.global_params_N
+    leases = work.shares.leases
     assert global_params_N is not None
     worker_group, lease_holders = pipeline.pipeline_of(member.name, member.cohort)
     if member.name not in worker_group:  # a spare: its samples go through a complete pipeline
@@ -126,7 +130,8 @@ def pipeline_steps(
         work.compute_s += now_s - began_s
         member.pending_report.add_compute_time(len(indices), 1, computed_s, now_s)
         loss_sum += math.nan if loss is None else loss * len(indices)
-    local_params_N, spans = learner.vector(), dict(member.layout.slices())
+    local_params_N = learner.vector()
+    spans = dict(member.layout.slices())
     result_N = global_params_N.clone()
     for span in (spans[name] for name in stage.parameter_names):
         result_N[span] += len(worker_group) * (local_params_N[span] - global_params_N[span])
@@ -142,12 +147,14 @@ def between_fast_groups(
     exchange_among: Callable[[tuple[str, ...], Mapping[str, float], float], Collective[Agreement]],
 ) -> Collective[Agreement]:
     """Exchange among the first agents of all fast-link groups, which pass the result on."""
-    members, groups = member.membership.members, islands.worker_groups(member.cohort)
+    members = member.membership.members
+    groups = islands.worker_groups(member.cohort)
     weights = contribution.work.shares.weights_of(member.cohort)
     representatives = tuple(group[0] for group in groups)
     group_weights = {group[0]: sum(weights[name] for name in group) for group in groups}
     own_group = next(group for group in groups if member.name in group)
-    agreed, memory = None, contribution.memory
+    agreed = None
+    memory = contribution.memory
     if member.name in representatives:
         weight = group_weights[member.name] if not contribution.work.skip_reason else 0.0
         collective = exchange_among(representatives, group_weights, weight)

@@ -28,7 +28,9 @@ class LinkProber:
     """Responds to the coordinator's requests about links, one at a time."""
 
     def __init__(self, send: Callable[[WireMessage], None], dial: Dial, measure: Measure) -> None:
-        self._send, self._dial, self._measure = send, dial, measure
+        self._send = send
+        self._dial = dial
+        self._measure = measure
         self._orders = SimpleQueue[ProbeHosts | ProbeLink | None]()
         self._echoes = dict[str, Future[None]]()  # open ones, by their file names
         self._num_echoes = 0
@@ -74,7 +76,8 @@ class LinkProber:
 
     def _echo(self, num_bytes: int) -> Future[None]:
         self._num_echoes += 1
-        file, future = str(self._num_echoes), Future[None]()
+        file = str(self._num_echoes)
+        future = Future[None]()
         with self._lock:
             self._echoes[file] = future
         self._send(

@@ -32,9 +32,11 @@ class StepProfiler:
         free_bytes: float,
         is_awaited: Callable[[], bool],
     ) -> effects.EffectGenerator[StepProfile]:
-        job, cores = self.job, granted_cores()
+        job = self.job
+        cores = granted_cores()
         # A job with baselines reports the measured speeds as results.
-        is_brief, self.has_probed = not (self.has_probed or job.baselines), True
+        is_brief = not (self.has_probed or job.baselines)
+        self.has_probed = True
         # A CPU quota lets a short burst run at full speed.
         is_throttled = job.agents.speeds is not None or (cpu_quota_cores() or 1) % 1 > 0
         effort = BRIEF if is_brief else THOROUGH

@@ -73,7 +73,8 @@ def probe_steps(
     """
     if not learner.allows_trials:
         return (yield from _guess_profile(learner, probe))
-    trial, large = _Trial(learner, probe, effort, is_awaited), max(probe.batch_sizes)
+    trial = _Trial(learner, probe, effort, is_awaited)
+    large = max(probe.batch_sizes)
     if learner.accumulating_task is None:
         check_s = yield from trial.warm_up()
     else:  # Even one sample takes long, and the task itself keeps within the free memory.
@@ -110,7 +111,9 @@ def _guess_profile(
     """Estimate steps from the model's size, without a copy. Real steps soon correct the times."""
     check_s = yield from _time_products(learner.setup.device, SMALL_WIDTH)
     sample_s = max(MIN_STEP_S, _counted_sample_s(learner, check_s, SMALL_WIDTH))
-    estimate, warning, large = (0.0, 0.0), "", max(probe.batch_sizes)
+    estimate = (0.0, 0.0)
+    warning = ""
+    large = max(probe.batch_sizes)
     if not learner.setup.is_alone:  # Otherwise no other agent could take any samples.
         estimate = _held_bytes(learner), 0.0
         if learner.accumulating_task is None:
@@ -144,7 +147,9 @@ class _Trial:
         effort: Effort,
         is_awaited: Callable[[], bool],
     ) -> None:
-        self._learner, self._probe, self._effort = learner, probe, effort
+        self._learner = learner
+        self._probe = probe
+        self._effort = effort
         self._is_awaited = is_awaited
         self._draw = partial(_random_indices, learner, np.random.default_rng(0))
         self.small = min(probe.batch_sizes) if learner.accumulating_task is None else 1
@@ -164,7 +169,8 @@ class _Trial:
 
         This holds for float32 on a CPU. Such small products would leave most of a GPU idle.
         """
-        learner, task = self._learner, self._learner.task
+        learner = self._learner
+        task = self._learner.task
         if not (self._effort.predicts and isinstance(task, LanguageModel)) or self._probe.cuts:
             return None
         if learner.setup.device != "cpu" or task.dtype != torch.float32:
@@ -177,7 +183,10 @@ class _Trial:
     def measure(self, sizes: Sequence[int], check_s: float) -> effects.EffectGenerator[StepTimes]:
         """Time steps of these sizes, and the model's layers."""
         warm_up_s = yield from self.warm_up()
-        scratch, probe, effort, saved = self._scratch, self._probe, self._effort, self.saved
+        scratch = self._scratch
+        probe = self._probe
+        effort = self._effort
+        saved = self.saved
         timings: list[tuple[int, float]] = []
         sample_s = warm_up_s / self.small
         is_slow = scratch.collector is None and _is_slow(sample_s, sizes, probe.seconds, effort)
@@ -229,7 +238,8 @@ def _sample_bytes(saved: Mapping[int, int]) -> float:
     >>> _sample_bytes({2: 120, 4: 140}), _sample_bytes({2: 120})
     (10.0, 60.0)
     """
-    small, large = min(saved), max(saved)
+    small = min(saved)
+    large = max(saved)
     if small == large:
         return saved[small] / small
     return max(0.0, (saved[large] - saved[small]) / (large - small))

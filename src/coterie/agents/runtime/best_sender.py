@@ -32,7 +32,8 @@ class BestSender:
     """
 
     def __init__(self, files: FileSender) -> None:
-        self._files, self.chunk_bytes = files, CHUNK_BYTES
+        self._files = files
+        self.chunk_bytes = CHUNK_BYTES
         self._changed = threading.Condition()
         self._held: tuple[int, FileCopy] | None = None
         self._waiting: tuple[int, FileCopy] | None = None

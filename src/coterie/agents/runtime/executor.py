@@ -58,7 +58,10 @@ class AgentTransports:
     def __init__(
         self, address: str, key: JoinKey, own_name: str, inbox: Inbox, forwarder_endpoint: str = ""
     ) -> None:
-        self._address, self._key, self._own_name, self._inbox = address, key, own_name, inbox
+        self._address = address
+        self._key = key
+        self._own_name = own_name
+        self._inbox = inbox
         self.forwarder_endpoint = forwarder_endpoint
         self.coordinator_host = host_of(forwarder_endpoint)
         self.encrypts = True  # The job can turn this off before the first group is formed.
@@ -86,7 +89,8 @@ class AgentTransports:
     @property
     def moved_bytes(self) -> int:
         """A count that grows while data moves to or from peers or the server."""
-        p2p, server = self._p2p_transport, self.server_transport
+        p2p = self._p2p_transport
+        server = self.server_transport
         server_bytes = server.sent_bytes + server.received_bytes if server else 0
         return server_bytes + (p2p.links.moved_bytes if p2p else 0)
 
@@ -99,7 +103,8 @@ class AgentTransports:
         if self._p2p_transport is not None:
             self._p2p_transport.coordinator_host = self.coordinator_host
             self._p2p_transport.links.move(address, self.coordinator_host)
-        self._address, self.forwarder_endpoint = address, forwarder_endpoint
+        self._address = address
+        self.forwarder_endpoint = forwarder_endpoint
 
     def introduce(self, contacts: Iterable[str]) -> None:
         """Let these agents connect, and connect to them in the background."""
@@ -191,7 +196,10 @@ class AgentEffectExecutor:
         transports: AgentTransports,
         rest_s: Callable[[float], float],
     ) -> None:
-        self._name, self._client, self._transports, self._rest_s = name, client, transports, rest_s
+        self._name = name
+        self._client = client
+        self._transports = transports
+        self._rest_s = rest_s
         self._reported_cpu_s = time.process_time()
         self._collective_ended_s = 0.0
 
@@ -252,7 +260,8 @@ class AgentEffectExecutor:
             case effects.StartCollective(collective):
                 return BackgroundCollective(collective, self._transports, self._client.inbox)
             case effects.FinishCollective(handle):
-                value, self._collective_ended_s = handle.finish(), handle.ended_s
+                value = handle.finish()
+                self._collective_ended_s = handle.ended_s
                 return value
             case effects.PollCollective(handle):
                 return handle is not None and handle.ended_s is not None
@@ -302,7 +311,9 @@ class AgentEffectExecutor:
             self._client.computing_since_s = time.monotonic()
 
     def _receive_bytes(self, effect: effects.ReceiveBytes) -> Any:
-        mailbox, inbox, channel = self._transports.mailbox(), self._client.inbox, effect.channel
+        mailbox = self._transports.mailbox()
+        inbox = self._client.inbox
+        channel = effect.channel
         if effect.timeout_s is not None:
             mailbox.await_message(channel, effect.timeout_s)
             if inbox.has_urgent():
@@ -314,7 +325,8 @@ class AgentEffectExecutor:
 
     def _stream_gradient(self, run: Callable[[Callable[[Tensor], None]], Any]) -> Any:
         sums = self._transports.p2p_transport.stream_all_reduce()
-        is_complete, began_s = True, time.perf_counter()
+        is_complete = True
+        began_s = time.perf_counter()
         try:
             value = self._compute(lambda: run(sums.add))
         finally:  # others have begun the same sums, even if this agent's computation failed
@@ -326,7 +338,8 @@ class AgentEffectExecutor:
         return value, is_complete, computed_s
 
     def _run_pipeline(self, effect: effects.RunPipeline) -> Any:
-        worker_group, data = effect.worker_group, effect.batch.data
+        worker_group = effect.worker_group
+        data = effect.batch.data
         pipeline = self._transports.pipeline(
             effect.membership, worker_group, self._waiting_for_peers
         )
@@ -364,8 +377,10 @@ class BackgroundCollective:
     """A collective that runs in a thread while its agent computes."""
 
     def __init__(self, collective: Any, transports: AgentTransports, inbox: Inbox) -> None:
-        self._transport, self._inbox = transports.active_transport, inbox
-        self._collective, self._is_abandoned = collective, False
+        self._transport = transports.active_transport
+        self._inbox = inbox
+        self._collective = collective
+        self._is_abandoned = False
         self.ended_s: float | None = None
         self._value: Any = None
         self._error: Exception | None = None

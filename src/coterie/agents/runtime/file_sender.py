@@ -56,7 +56,8 @@ class FileSender:
 
     def copy(self, files: Mapping[str, Parts]) -> list[FileCopy]:
         """Copy files in memory, or to disk if memory is short. Training pauses only for this."""
-        in_memory, copies = copy_to_memory(files), []
+        in_memory = copy_to_memory(files)
+        copies = []
         for file, parts in files.items():
             token = secrets.token_hex(16)
             data = in_memory[file] if in_memory else self._stage(token, parts)

@@ -19,7 +19,8 @@ from coterie.training.learner import ModelLearner
 from coterie.training.user_loop import ScriptRaised
 from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, ScriptOutput
 
-MAX_REASON_CHARS, MAX_TRACEBACK_CHARS = 500, 20_000
+MAX_REASON_CHARS = 500
+MAX_TRACEBACK_CHARS = 20_000
 MAX_LINES = 40  # the last lines of a traceback
 MAX_LINE_CHARS = 1000
 

@@ -56,7 +56,8 @@ class ScriptSigterm:
         return handle
 
     def _run(self, handler: Callable[[], object]) -> None:
-        self._is_due, self._is_running = False, True
+        self._is_due = False
+        self._is_running = True
         try:
             handler()
             self._has_returned.set()

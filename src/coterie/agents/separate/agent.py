@@ -91,9 +91,13 @@ class SeparateAgent:
         clock: Callable[[], float] = device_time_s,
     ) -> None:
         assert isinstance(job.task, SeparateSpec)
-        self.job, self.spec, self.hello = job, job.task, hello
-        self.update_store, self._configure_store = update_store, configure_store
-        self._device, self._clock = device, clock
+        self.job = job
+        self.spec = job.task
+        self.hello = hello
+        self.update_store = update_store
+        self._configure_store = configure_store
+        self._device = device
+        self._clock = clock
         self._setups = dict(setups or {})
         self._transfer_methods: list[TransferMethod] | None = None
         self._abilities: TaskCapabilities | None = None
@@ -239,7 +243,8 @@ class SeparateAgent:
 
     def _task_setup(self, task: str) -> LearnerSetup:
         if task not in self._setups:
-            spec, job = self.spec.tasks[task], self.job
+            spec = self.spec.tasks[task]
+            job = self.job
             optimizer = spec.optimizer or job.optimizer
             assert optimizer is not None
             self._setups[task] = setup_for_task(job, task, spec, optimizer, self._device)
@@ -247,7 +252,8 @@ class SeparateAgent:
 
     def _measure_tasks(self) -> TaskCapabilities:
         """Find out which tasks this agent can train, and how long a step of each takes."""
-        step_s, failures = dict[str, float](), dict[str, str]()
+        step_s = dict[str, float]()
+        failures = dict[str, str]()
         traceback = ""
         for task in self.spec.tasks:
             try:
@@ -289,7 +295,9 @@ class SeparateAgent:
 
     def _share_knowledge(self, slot: LearnerSlot, now_s: float) -> Messages:
         """Exchange knowledge updates if that is due, and return messages about the outcome."""
-        sharing, student, study = self.job.knowledge, slot.student, slot.study
+        sharing = self.job.knowledge
+        student = slot.student
+        study = slot.study
         if sharing is None or self._is_done(slot):
             return []  # judging an update may take steps
         probe_messages = (

@@ -64,7 +64,8 @@ class LearnerSlot:
             self.best_weights = tensor_parts(self.student.weights(), score.to_metadata())
 
     def progress_message(self) -> LearnerProgress:
-        student, loss = self.student, self.recent_loss.report()
+        student = self.student
+        loss = self.recent_loss.report()
         return LearnerProgress(
             pupil=student.name,
             num_steps=student.num_steps,

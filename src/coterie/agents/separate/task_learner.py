@@ -78,7 +78,8 @@ class TaskStudent:
         self._train_indices = self._adapter.train_indices
         self._sample_order = SampleOrder(len(self._train_indices), name_seed)
         self._epoch_order: tuple[int, NDArray[np.int64]] | None = None
-        self.data_epoch, self.position = 0, 0
+        self.data_epoch = 0
+        self.position = 0
         self.num_samples_seen = 0  # repeated ones included
         self.published_bytes: dict[str, int] = {}  # by transfer method
         self.received_bytes: dict[str, int] = {}
@@ -200,7 +201,8 @@ class TaskStudent:
         self.num_samples_seen += len(positions)
         self.position += len(positions)
         if self.position >= len(self._train_indices):
-            self.data_epoch, self.position = self.data_epoch + 1, 0
+            self.data_epoch = self.data_epoch + 1
+            self.position = 0
             self._learner.end_epoch(self.data_epoch, loss)
         return loss
 
@@ -285,7 +287,8 @@ class _StudentLearner(ModelLearner):
     def __init__(self, setup: LearnerSetup, student: TaskStudent, adapter: TaskAdapter) -> None:
         super().__init__(setup)
         self.auxiliary_losses: dict[str, AuxiliaryLoss] = {}
-        self._student, self._adapter = student, adapter
+        self._student = student
+        self._adapter = adapter
 
     def update(self, batch: Batch) -> None:
         """Take an optimizer step that is not counted in `num_steps`."""

@@ -117,7 +117,8 @@ class MeteredUpdateStore:
     def __init__(
         self, store: UpdateStore, published_bytes: dict[str, int], ignored_method: str = ""
     ) -> None:
-        self._store, self._ignored_method = store, ignored_method
+        self._store = store
+        self._ignored_method = ignored_method
         self._published_bytes = published_bytes
 
     def publish(self, data: bytes) -> None:

@@ -21,8 +21,10 @@ from coterie.transport.control.messages import SERVER, Goodbye, Hello, Stop, Who
 from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay_mailbox import Mailbox
 
-STORE_CHANNEL, ANSWER_CHANNEL = "update-store", "updates"
-PUBLISH, REQUEST = b"P", b"A"
+STORE_CHANNEL = "update-store"
+ANSWER_CHANNEL = "updates"
+PUBLISH = b"P"
+REQUEST = b"A"
 MAX_STORE_BYTES = 1 << 28  # that a store keeps
 MAX_ANSWER_BYTES = 1 << 24  # of one answer; the next one continues
 RETRY_S = 2.0  # until an unanswered request is repeated
@@ -121,7 +123,8 @@ class CentralUpdateStore:
 
     def _answer(self, origin: str, start_cursor: int, wanted: Sequence[str]) -> bytes:
         packed_updates: list[bytes] = []
-        num_bytes, cursor = 0, start_cursor
+        num_bytes = 0
+        cursor = start_cursor
         teachers = {number: teacher for (teacher, _), number in self._newest_by_topic.items()}
         for number, (author, _, data) in self._updates.items():
             if number <= cursor:
@@ -178,7 +181,8 @@ class RemoteUpdateStore:
         max_age_s: float = 600.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._mailbox, self._clock = mailbox, clock
+        self._mailbox = mailbox
+        self._clock = clock
         self._local_copy = MemoryUpdateStore(MAX_STORE_BYTES, max_age_s, clock)
         self._routing = ALL_UPDATES
         self._session_id = self._cursor = 0
@@ -213,9 +217,11 @@ class RemoteUpdateStore:
         while self._mailbox.has_message(ANSWER_CHANNEL):
             _, answer = self._mailbox.receive_message(ANSWER_CHANNEL)
             self._receive_answer(answer)
-        now_s, incoming = self._clock(), self._routing.incoming
+        now_s = self._clock()
+        incoming = self._routing.incoming
         if incoming is not None and not incoming:  # without requests, silence says nothing
-            self._requested_at_s, self._answered_at_s = None, now_s
+            self._requested_at_s = None
+            self._answered_at_s = now_s
             return
         if self._requested_at_s is None or now_s - self._requested_at_s > RETRY_S:
             self._requested_at_s = now_s
@@ -235,7 +241,8 @@ class RemoteUpdateStore:
         session_id, start_cursor, cursor = _ANSWER_HEAD.unpack_from(answer)
         if start_cursor != (self._cursor if session_id == self._session_id else 0):
             return  # the answer to a repeated request
-        self._session_id, self._cursor = session_id, cursor
+        self._session_id = session_id
+        self._cursor = cursor
         for data in _split_updates(memoryview(answer)[_ANSWER_HEAD.size :]):
             self.received_bytes += len(data)
             self._local_copy.publish(data)

@@ -49,7 +49,8 @@ def write_deployment(
     contexts = []
     if job is None:
         found = Source.find(source, options.runs)
-        name, job, root = found.name, found.job, _code_folder(found, options)
+        name = found.name
+        job, root = found.job, _code_folder(found, options)
         work = _serving_of_run(found, options)
         needs = partial(options.needs, partial(_measure, source, options), options.gpu)
         if work.weights.kind == "image":

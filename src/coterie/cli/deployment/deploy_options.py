@@ -308,7 +308,8 @@ class KubernetesOptions(DeployOptions):
         for name, (pattern, words) in FORMS.items():
             if (value := getattr(self, name)) and not re.fullmatch(pattern, value, re.ASCII):
                 raise JobError(f"{_flag(name)} must be {words}, but it is {value!r}.")
-        trains, at_edge = is_job and not self.serve, self.using == "kubeedge"
+        trains = is_job and not self.serve
+        at_edge = self.using == "kubeedge"
         has_store = any("://" in each for each in (self.code, self.data, self.weights))
         for names, applies, case in (
             ("serve overrides shared_volume", is_job, "a job"),

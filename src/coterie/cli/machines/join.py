@@ -248,7 +248,8 @@ def _redeem(code: str, name: str, options: LendOptions) -> tuple[str, str]:
 def _stay(code: str, name: str | None, options: LendOptions) -> None:
     from coterie.cli.machines.join_code import pair, stay
 
-    agent_name, arguments = _choose_name(name), options.agent_arguments()
+    agent_name = _choose_name(name)
+    arguments = options.agent_arguments()
     if code:
         pair(
             code, options.at, agent_name, options.wait, [f"--name={name}"] * bool(name) + arguments
@@ -283,17 +284,20 @@ def _join_as_agent(
     endpoint: str, key: str | None, name: str | None, options: LendOptions, beside: str
 ) -> None:
     pid, _, duty = beside.partition("@")
-    watch, agent_name = _watch_parent(int(pid)), _choose_name(name)
+    watch = _watch_parent(int(pid))
+    agent_name = _choose_name(name)
     from coterie.agents.files.run_files import RunFiles
     from coterie.data.pretrained.private_models import MODELS_PERMISSION, withholding_models
     from coterie.machine.throttle import DutyCycle
     from coterie.scripts.relaunch import JoinCommand
 
-    rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
+    rest_s = DutyCycle(float(duty)).rest_s
+    join_key = _read_key(key)
     if not int(pid):
         agent_name = _check_access(endpoint, join_key, agent_name, options.wait, name is None)
     arguments = [endpoint, f"--name={agent_name}", f"--beside={beside}", *options.agent_arguments()]
-    command, files = JoinCommand(arguments, join_key), None
+    command = JoinCommand(arguments, join_key)
+    files = None
     if not int(pid):
         files = RunFiles(endpoint, join_key, agent_name, options.root, options.runs)
     allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
@@ -400,7 +404,8 @@ def join_as_guest(
         address_towards(endpoint)  # This reports an unknown host immediately.
     with closing(FederationConnection(endpoint, key, print)) as connection:
         agreed = _find_terms(endpoint, connection, options)
-        name, terms = agreed.name, agreed.terms
+        name = agreed.name
+        terms = agreed.terms
         job = terms.job_at(str(options.root.resolve()))
         print(*describe_terms(terms, job, name), sep="\n")
         _check_code(options.root, terms.code)
@@ -421,7 +426,8 @@ def _take_part(
     from coterie.federation.guest_run import GuestRun
     from coterie.federation.own_data import OwnData
 
-    name, terms = agreed.name, agreed.terms
+    name = agreed.name
+    terms = agreed.terms
     job = terms.job_at(str(options.root.resolve()))
     announce_device()
     torch.set_num_threads(options.threads or torch.get_num_threads())

@@ -24,7 +24,8 @@ from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 
 def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
     """Redeem a code, or return what this machine has already received for it."""
-    code, store = Code.parse(text), PairingStore()
+    code = Code.parse(text)
+    store = PairingStore()
     if known := store.redeemed(code):
         endpoint = at or _find_again(known)
         # A guest reports an unreachable federation itself, and an edge guest works without it.
@@ -55,7 +56,8 @@ def _find_again(known: RedeemedCode) -> str:
 
 def pair(text: str, at: str, name: str, waits: bool, arguments: list[str]) -> None:
     """Pair this machine with a run's owner. Repeating the code replaces the stored options."""
-    code, store = Code.parse(text), PairingStore()
+    code = Code.parse(text)
+    store = PairingStore()
     settings = {"role": "owner", "endpoint": at, "folder": str(Path.cwd()), "arguments": arguments}
     known = store.redeemed(code)
     if known and (stored := store.find("owner", known.pairing_id)):

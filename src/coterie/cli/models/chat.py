@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from coterie.cli.output import WriteOutput
     from coterie.serving.models.conversation import Conversation
 
-CLEAR, EXIT, IMAGE = "/clear", "/exit", "/image "
+CLEAR = "/clear"
+EXIT = "/exit"
+IMAGE = "/image "
 
 
 @dataclass(frozen=True)
@@ -140,12 +142,15 @@ def _respond(
 ) -> None:
     """Print the response as it is generated, or as one line of JSON."""
     model = conversation.model
-    sampling, max_tokens = options.sampling_for(model), options.max_tokens_for(model)
+    sampling = options.sampling_for(model)
+    max_tokens = options.max_tokens_for(model)
     request, num_forgotten = conversation.ask(text, sampling, max_tokens)
     if num_forgotten:
         _warn(f"The context is full, so the model forgets the {num_forgotten} oldest messages.")
-    reader, transcript = model.reader(request), _Transcript(is_shown=write_json is None)
-    reason, num_tokens = None, 0
+    reader = model.reader(request)
+    transcript = _Transcript(is_shown=write_json is None)
+    reason = None
+    num_tokens = 0
     try:
         for output in model.engine.stream(request):
             reason, num_tokens = output.finish_reason, num_tokens + 1
@@ -173,7 +178,8 @@ class _Transcript:
 
     def add(self, event: Event) -> None:
         if isinstance(event, Reasoning):
-            self.reasoning, self._is_in_thought = self.reasoning + event.text, True
+            self.reasoning = self.reasoning + event.text
+            self._is_in_thought = True
             self._show(event.text, sys.stderr)
         elif isinstance(event, Text):
             piece = event.text if self.text else event.text.lstrip()

@@ -123,7 +123,8 @@ def _score_file(run: str, files: list[Path], options: EvaluateOptions, runs: Pat
 
 
 def _play_episodes(run: str, options: EvaluateOptions, runs: Path) -> Report:
-    render, episodes = options.render, options.episodes
+    render = options.render
+    episodes = options.episodes
     if render is not None and render.suffix.lower() != ".gif":
         raise JobError(f"--render needs a file name that ends in .gif, but got {render}.")
     folder = find_run(run, runs)

@@ -230,7 +230,8 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
         raise JobError(unsupported("serve/joining", f"--use {options.use[0]}"))
     command = [sys.executable, "-m", "coterie.cli", "replica", *session.sources]
     command += _arguments(options, session.runs)
-    invitation, name = invite(session, source, "replicas"), joined(session.names)
+    invitation = invite(session, source, "replicas")
+    name = joined(session.names)
     pool = PoolSettings(
         [f"{OWN_REPLICAS}{index}" for index in range(options.replicas)],
         device=options.device,
@@ -333,7 +334,8 @@ def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     from coterie.serving.stages.service import StageService, StageSettings
     from coterie.stages.open_pool import PoolSettings
 
-    options, invitation = session.options, invite(session, source, "stages")
+    options = session.options
+    invitation = invite(session, source, "stages")
     named = replace(source, name=options.name or source.name)
     outline = Outline.open(named, options.model, options.use_keys)
     outline.check_stages(options.num_stages or 1)

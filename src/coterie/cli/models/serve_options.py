@@ -276,7 +276,8 @@ class ServeSession:
         """Log and print the server's address and the token that clients need."""
         if self.endpoint.sock.fileno() >= 0:  # It is closed if Ray Serve has taken over the port.
             self.endpoint.sock.listen()  # A pool reports before it accepts, so clients queue.
-        url, token = self.endpoint.url, self.access.token
+        url = self.endpoint.url
+        token = self.access.token
         self.log.write(events.Run(name=name, model=name, version=version, url=url))
         lines = [
             f"Serving {name} ({describe_version(version)}) at {url} "

@@ -23,7 +23,8 @@ from coterie.serving.serving_log import REPORT_S, merge_reports
 
 def serve_on_ray(session: ServeSession, source: Source) -> None:
     """Serve requests on a Ray cluster until this process is stopped."""
-    options, host = session.options, _host(source, session.options)
+    options = session.options
+    host = _host(source, session.options)
     version = source.weights(options.step).version
     given = {
         key: each for key, each in asdict(options).items() if key in ServeArguments.model_fields

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
     from coterie.model_split import StageMachine
     from coterie.planner.split.memory import Work
 
-DEFAULT_BATCH, EXAMPLE_TOKENS, CONTEXT_TOKENS = 8, 256, 1024
+DEFAULT_BATCH = 8
+EXAMPLE_TOKENS = 256
+CONTEXT_TOKENS = 1024
 
 
 def _option(text: str, *names: str, **settings: Any) -> Any:
@@ -63,7 +65,8 @@ def plan_model(options: ModelPlanOptions, cluster: Path | None, serves: bool) ->
 
     _check(options, cluster is not None, serves)
     machines = described_machines(load_cluster(cluster)) if cluster else _local_machines(options)
-    batch, tokens = options.batch or DEFAULT_BATCH, options.tokens or EXAMPLE_TOKENS
+    batch = options.batch or DEFAULT_BATCH
+    tokens = options.tokens or EXAMPLE_TOKENS
     training = Training(batch * tokens, tokens, batch, trains_all=options.full, bits=options.bits)
     generation = Generation(options.tokens or CONTEXT_TOKENS, bits=options.bits)
     plan = _plan(options, generation if serves else training, machines)
@@ -80,7 +83,8 @@ def _plan(options: ModelPlanOptions, work: Work, machines: list[StageMachine]) -
     from coterie.shards.split_size import split_size
     from coterie.stages.generation.check import check_generation
 
-    source, serves = ModelSource.named(str(options.model)), isinstance(work, Generation)
+    source = ModelSource.named(str(options.model))
+    serves = isinstance(work, Generation)
     lora = None if serves or options.full else LoraSpec()
     if quantization := quantization_of(source.config):
         check_bits(source.name, quantization, options.bits)

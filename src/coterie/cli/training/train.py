@@ -259,7 +259,8 @@ def train(
             from coterie.data.tables.kept_tables import keeping_tables
 
             stack.enter_context(keeping_tables())
-            path, overrides = write_data_job(data, options, overrides, write_output), []
+            path = write_data_job(data, options, overrides, write_output)
+            overrides = []
         job = options.with_keys(load_job(path, overrides))
         job = options.settings().with_invitation(job, options.changed_keys)
         job, resume_path = choose_run(job, path, runs, options, write_output)
@@ -429,7 +430,8 @@ class OpenRunOptions(RestartOptions, ScriptOptions):
 
     def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
         """Return the job's `agents` section with these options applied."""
-        remote, ship = max(agents["remote"], self.wait), agents["ship"] or self.ship
+        remote = max(agents["remote"], self.wait)
+        ship = agents["ship"] or self.ship
         if self.key_minutes is not None:
             agents = {**agents, "key_minutes": self.key_minutes}
         if self.agents == 0:

@@ -75,7 +75,8 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
 
 def _is_storing(run: Run, name: str) -> bool:
     """Return whether a local agent is sending large weights, which slows it for a few steps."""
-    awaited, is_own = run.results.awaited_best, name in (run.own_agents or ())
+    awaited = run.results.awaited_best
+    is_own = name in (run.own_agents or ())
     return is_own and awaited is not None and awaited.member == name and has_large_weights(run)
 
 
@@ -122,7 +123,8 @@ def _to_whole_steps(
     ratios = list(_stage_time_ratios(run, name, report.cohort, timings))
     if member is None or member.device is None or not ratios:
         return []
-    strategy_text, min_ratio = repr(run.planning.strategy), min(ratio for _, ratio in ratios)
+    strategy_text = repr(run.planning.strategy)
+    min_ratio = min(ratio for _, ratio in ratios)
     if member.stage_baseline is None or member.stage_baseline.strategy != strategy_text:
         member.stage_baseline = StageBaseline(strategy_text, run.progress.ledger.next_round)
     baseline = member.stage_baseline
@@ -140,7 +142,8 @@ def _stage_time_ratios(
     run: Run, name: str, cohort: tuple[str, ...], timings: Sequence[StepTiming]
 ) -> Iterator[StepTiming]:
     """Yield each batch size with the ratio of a stage's measured to its predicted time."""
-    strategy, world = run.planning.strategy, run.world
+    strategy = run.planning.strategy
+    world = run.world
     pipeline = strategy.worker_grouping if strategy else None
     if not isinstance(pipeline, Pipeline):
         return
@@ -158,7 +161,8 @@ def update_estimates(run: Run) -> None:
     """Update the estimates of all agents that have reported enough timings."""
     measurements = run.measurements
     measurements.has_new_core_grant = False
-    jumped, changed_sync_s = _jumped_members(run.membership, measurements), _changed_sync_s(run)
+    jumped = _jumped_members(run.membership, measurements)
+    changed_sync_s = _changed_sync_s(run)
     are_all_timed = _are_all_timed(run.membership, measurements)
     due_timings = {
         name: timings
@@ -182,7 +186,8 @@ def update_estimates(run: Run) -> None:
 
 
 def _learn_step_times(run: Run, due_timings: Mapping[str, MemberTimings], jumped: set[str]) -> None:
-    measurements, changes = run.measurements, []
+    measurements = run.measurements
+    changes = []
     for name, timings in due_timings.items():
         member = run.membership.members.get(name)
         del measurements.member_timings[name]
@@ -209,7 +214,8 @@ def _exchange_itself_s(run: Run, syncs_s: Sequence[float]) -> float:
 
 def _are_all_timed(membership: GroupMembership, measurements: Measurements) -> bool:
     """Return whether all agents have reliable timings. Updating only some skews the shares."""
-    members, timings = membership.members, measurements.member_timings
+    members = membership.members
+    timings = measurements.member_timings
     names = members.keys() & set(membership.group.members)
     return bool(names) and all(
         name in timings and num_observations(members[name], timings[name]) for name in names
@@ -234,7 +240,8 @@ def awaits_more_jumps(run: Run) -> bool:
     """
     if run.job.script is None:
         return False
-    members, timings = run.membership.members, run.measurements.member_timings
+    members = run.membership.members
+    timings = run.measurements.member_timings
     jumped = _jumped_members(run.membership, run.measurements)
     others = (timings.keys() & members.keys()) - jumped
     return any(timings[name].num_reports < MIN_REPORTS for name in jumped) and any(
@@ -261,7 +268,8 @@ def update_core_grant(run: Run, name: str, cores: float | None) -> bool:
 
     Later reports refine the estimate, because only part of a step is computation.
     """
-    member, plan = run.membership.members.get(name), run.planning.plan
+    member = run.membership.members.get(name)
+    plan = run.planning.plan
     if member is None or member.device is None or not cores or not 0 < cores < math.inf:
         return False
     before = member.granted_cores or cores
@@ -293,7 +301,8 @@ def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> N
     therefore not suspected if `shortest_s` is normal, or if more time is saved than the links can
     account for.
     """
-    strategy, measurements = run.planning.strategy, run.measurements
+    strategy = run.planning.strategy
+    measurements = run.measurements
     if strategy is None or strategy.overlap:
         return
     fixed_s, bytes_s = _predicted_sync_s(run)
@@ -320,7 +329,9 @@ def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> N
 
 def _changed_sync_s(run: Run) -> float | None:
     """Return the new synchronisation time if all agents agree that it has jumped, or None."""
-    strategy, plan, group = run.planning.strategy, run.planning.plan, run.membership.group
+    strategy = run.planning.strategy
+    plan = run.planning.plan
+    group = run.membership.group
     timings = [run.measurements.member_timings.get(name) for name in group.members]
     recent_syncs_s = [
         t.latest_syncs_s(NUM_AGREEING) for t in timings if t and t.num_reports >= NUM_AGREEING
@@ -367,7 +378,8 @@ def should_probe_links(run: Run) -> bool:
         return False
     if measurements.has_doubtful_links:
         return True
-    slope, plan = measurements.sync_cost.slope, run.planning.plan
+    slope = measurements.sync_cost.slope
+    plan = run.planning.plan
     if plan is None or not is_jump(slope, 1.0):
         return False
     if not plan.shares.keys() <= set(run.membership.group.members):  # the group is about to change
@@ -384,7 +396,9 @@ def _predicted_sync_s(run: Run) -> tuple[float, float]:
 
 def _exchange_s(run: Run, **link_figures: Any) -> float:
     """Predict the visible synchronisation time, with some properties of the links overridden."""
-    layout, strategy, plan = run.layout, run.planning.strategy, run.planning.plan
+    layout = run.layout
+    strategy = run.planning.strategy
+    plan = run.planning.plan
     assert layout is not None
     assert strategy is not None
     assert plan is not None
@@ -404,7 +418,8 @@ def update_step_time(member: AgentRecord, timings: MemberTimings) -> float | Non
     comparable.
     """
     assert member.device is not None
-    model, change = _step_time_model(member, timings), None
+    model = _step_time_model(member, timings)
+    change = None
     if has_step_time_jumped(member, timings):
         steps = timings.latest_steps(NUM_AGREEING)
         factor = fmean(step_s / model.predict(batch) for batch, step_s in steps)

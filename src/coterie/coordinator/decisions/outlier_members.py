@@ -30,7 +30,8 @@ PROBATION_TRUST = 1 / 4  # the weight of a readmitted agent until it has reporte
 
 def record_norms(run: Run, name: str, report: RoundReport) -> None:
     """Record how an agent's update relates to the aggregated update."""
-    planning, measurements = run.planning, run.measurements
+    planning = run.planning
+    measurements = run.measurements
     if have_distinct_owners(planning.task_parts):  # different tasks have different updates
         return
     values = report.norms
@@ -43,7 +44,8 @@ def record_norms(run: Run, name: str, report: RoundReport) -> None:
 
 def update_trust(run: Run) -> str:
     """Reweight agents by their recent updates, and return a reason to replan or ""."""
-    planning, group = run.planning, run.membership.group
+    planning = run.planning
+    group = run.membership.group
     strategy = planning.strategy
     if strategy is None or planning.is_asynchronous or run.job.deterministic:
         return ""
@@ -115,7 +117,8 @@ def _try_exclude(run: Run, name: str, trust: float, reason: str) -> bool:
 
 def _are_others_enough(run: Run, name: str) -> bool:
     """Return whether the other agents can hold the batch and be compared with each other."""
-    excluded, strategy = run.planning.excluded_members(run.now_s), run.planning.strategy
+    excluded = run.planning.excluded_members(run.now_s)
+    strategy = run.planning.strategy
     others = tuple(n for n in run.membership.group.members if n != name and n not in excluded)
     assert run.layout is not None
     assert strategy is not None
@@ -128,7 +131,8 @@ def _are_others_enough(run: Run, name: str) -> bool:
 def _set_trust(run: Run, name: str, trust: float, reason: str) -> None:
     """Set the weight of an agent's samples, and log it if it changes."""
     planning = run.planning
-    trust, old_trust = max(MIN_TRUST, trust), planning.trust.get(name, 1.0)
+    trust = max(MIN_TRUST, trust)
+    old_trust = planning.trust.get(name, 1.0)
     stats = run.measurements.update_stats[name]
     is_on_probation = old_trust == PROBATION_TRUST and not stats.has_enough_reports
     if trust == old_trust or is_on_probation:

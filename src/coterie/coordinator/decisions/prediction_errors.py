@@ -16,7 +16,8 @@ MIN_INTERVAL_S, MIN_ROUNDS = 1.0, 3  # of an interval whose duration is compared
 
 def record_fluctuation(run: Run, name: str, report: RoundReport) -> None:
     """Record how far a report's steps deviate from the agent's estimated speed."""
-    member, strategy = run.membership.members.get(name), run.planning.strategy
+    member = run.membership.members.get(name)
+    strategy = run.planning.strategy
     if member is None or member.device is None or strategy is None or strategy.worker_grouping:
         return
     device = member.device
@@ -34,7 +35,9 @@ def record_prediction_error(run: Run) -> None:
     The error of the step times is recorded separately. Otherwise, machines that slow down would
     make the current kind of round look worse than the others.
     """
-    measurements, plan, strategy = run.measurements, run.planning.plan, run.planning.strategy
+    measurements = run.measurements
+    plan = run.planning.plan
+    strategy = run.planning.strategy
     if plan is None or strategy is None or run.layout is None or run.planning.is_asynchronous:
         return
     number = measurements.throughput.decision
@@ -45,7 +48,8 @@ def record_prediction_error(run: Run) -> None:
     if seconds < MIN_INTERVAL_S or now.num_rounds - before.num_rounds < MIN_ROUNDS:
         return
     measurements.compared_throughput = {number: replace(now)}
-    world, errors = run.world.subset(tuple(plan.shares)), measurements.prediction_errors
+    world = run.world.subset(tuple(plan.shares))
+    errors = measurements.prediction_errors
     ratio = errors.step_ratio(world)
     errors.begin_interval()
     devices = tuple(

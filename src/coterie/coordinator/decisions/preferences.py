@@ -72,14 +72,16 @@ def prefer_current(decision: Decision, layout: Layout, current: Strategy | None)
 
 def begins_timed_rounds(current: Option, other: Option) -> bool:
     """Return whether a change moves the same agents from fixed to timed rounds."""
-    before, after = parse(current.strategy), parse(other.strategy)
+    before = parse(current.strategy)
+    after = parse(other.strategy)
     is_same_group = current.shares.keys() == other.shares.keys()
     return is_same_group and after.is_timed and not before.is_timed
 
 
 def _option_with_all(decision: Decision, layout: Layout, current: Strategy | None) -> Option:
     """Return the option that uses all agents with the current strategy, or with the best one."""
-    best, world = decision.chosen, decision.world
+    best = decision.chosen
+    world = decision.world
     if current is None:
         allowed = [option for option in (best, *decision.rejected) if not option.refused]
         with_all = [option for option in allowed if len(option.shares) == len(world.devices)]

@@ -68,7 +68,8 @@ def decide_plan(run: Run, cause: str) -> None:
 
 def _warn_if_strategy_is_unused(run: Run, decision: Decision) -> None:
     """Warn if the requested strategy exchanges nothing because one agent trains alone."""
-    planning, members = run.planning, tuple(decision.chosen.shares)
+    planning = run.planning
+    members = tuple(decision.chosen.shares)
     was_alone = planning.plan is not None and len(planning.plan.shares) == 1
     if planning.requested_strategy is None or was_alone:
         return
@@ -94,10 +95,13 @@ def announce_approximation(run: Run, strategy: Strategy, num_members: int) -> No
 
 
 def _make_decision(run: Run, cause: str) -> Decision:
-    planning, layout, world = run.planning, run.layout, plannable_world(run)
+    planning = run.planning
+    layout = run.layout
+    world = plannable_world(run)
     assert layout is not None
     number = planning.decisions[-1].number + 1 if planning.decisions else 1
-    requested, current = planning.requested_strategy, planning.strategy
+    requested = planning.requested_strategy
+    current = planning.strategy
     if requested is not None:
         reachable = with_reachable_quorum(requested, len(world.devices))
         _check_optimizer_needs(run, reachable)
@@ -223,8 +227,10 @@ def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
 
 def adopt_decision(run: Run, decision: Decision) -> None:
     """Make a decision the run's current plan."""
-    planning, option = run.planning, decision.chosen
-    planning.plan, planning.replan_cause = option, ""
+    planning = run.planning
+    option = decision.chosen
+    planning.plan = option
+    planning.replan_cause = ""
     planning.report_delay_s = report_delay_s(run, option.shares)
     assert run.layout is not None
     assert planning.strategy is not None
@@ -245,7 +251,8 @@ def adopt_decision(run: Run, decision: Decision) -> None:
 
 def track_efficiency(run: Run) -> None:
     """Attribute future losses to the current strategy, and log any revised efficiencies."""
-    plan, strategy = run.planning.plan, run.planning.strategy
+    plan = run.planning.plan
+    strategy = run.planning.strategy
     assert run.layout is not None
     assert plan is not None
     assert strategy is not None
@@ -274,7 +281,8 @@ def track_efficiency(run: Run) -> None:
 
 def is_everyone_working(run: Run) -> bool:
     """Return whether every agent of the job is training or is idle by plan."""
-    planning, members = run.planning, run.membership.members
+    planning = run.planning
+    members = run.membership.members
     planned = planning.left_out | (planning.plan.shares.keys() if planning.plan else set())
     return len(members) == run.num_agents and members.keys() == planned
 
@@ -335,7 +343,9 @@ def check_plan(run: Run) -> None:
 
 def _would_gain(run: Run, plan: Option) -> bool:
     """Return whether the best option is now clearly better than the plan."""
-    world, layout, strategy = plannable_world(run), run.layout, run.planning.strategy
+    world = plannable_world(run)
+    layout = run.layout
+    strategy = run.planning.strategy
     assert layout is not None
     assert strategy is not None
     if run.planning.requested_strategy:

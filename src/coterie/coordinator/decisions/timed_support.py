@@ -9,7 +9,8 @@ from coterie.coordinator.state.run_state import Run
 
 def timed_refusal(run: Run) -> str:
     """Return the message that explains why the job needs fixed rounds, or "" if it does not."""
-    job, ready = run.job, [each.ready for each in run.membership.members.values() if each.ready]
+    job = run.job
+    ready = [each.ready for each in run.membership.members.values() if each.ready]
     if job.script is not None:
         return unsupported("timed/script")
     if isinstance(job.task, MultiSpec) and job.task.place != "everywhere":

@@ -38,15 +38,19 @@ class BackupProvider:
     """Serves the run's files to the backup machine. Only `tick` and `finish` write to the log."""
 
     def __init__(self, job: Job, run_folder: Path, log: events.Log) -> None:
-        self._offer, self._root = RunOffer.of(job), job.root
-        self._folder, self._log, self._name = run_folder, log, str(self._offer.backup_on)
+        self._offer = RunOffer.of(job)
+        self._root = job.root
+        self._folder = run_folder
+        self._log = log
+        self._name = str(self._offer.backup_on)
         self._blocks = BlockServer()
         self._phase: Literal["training", "ending", "ended"] = "training"
         self._logged_round = -math.inf
         self._report = self._copy = BackupReport()  # the newest one, and the last logged copy
         self._heard_s = self._copied_s = -math.inf
         self._began_s: float | None = None
-        self._warning, self._has_requested_save = "", False
+        self._warning = ""
+        self._has_requested_save = False
 
     def serve(self, broker: FetchBroker) -> None:
         """Start responding to the backup machine, if the job names one."""
@@ -99,7 +103,8 @@ class BackupProvider:
         return not self._report.is_leaving and time.monotonic() - self._heard_s < SILENCE_S
 
     def _log_copy(self) -> None:
-        report, before = self._report, self._copy
+        report = self._report
+        before = self._copy
         if report.version in ("", before.version):
             return
         self._copy, self._copied_s = report, time.monotonic()
@@ -131,7 +136,8 @@ class BackupProvider:
             raise FetchError(f"The run cannot read {error.filename}: {error.strerror}.") from error
 
     def _status(self, report: BackupReport) -> BackupStatus:
-        self._report, phase = report, self._phase
+        self._report = report
+        phase = self._phase
         if not (self._has_requested_save or checkpoint.run_checkpoints(self._folder)):
             self._has_requested_save = True  # The first checkpoint may be ten minutes away.
             with suppress(CoterieError):
@@ -160,7 +166,8 @@ class BackupProvider:
 
     def _list_run(self) -> BackupListing:
         """List the files to back up. Hard links preserve them if the checkpoint is deleted."""
-        files, outgoing = self._run_files(), self._folder / OUTGOING
+        files = self._run_files()
+        outgoing = self._folder / OUTGOING
         version = self._version(files)
         shutil.rmtree(outgoing, ignore_errors=True)
         try:

@@ -42,7 +42,8 @@ class ModelOffer:
     @classmethod
     def of(cls, job: Job) -> ModelOffer:
         """Offer the model of a built-in task, and any whose name is in the job or its code."""
-        task, needed = job.task, []
+        task = job.task
+        needed = []
         if isinstance(task, LanguageModelSpec):
             # The agent first has to see whether the model really has code of its own.
             is_whole = not task.trust_remote_code
@@ -60,7 +61,8 @@ class ModelOffer:
 
     def includes(self, name: str) -> bool:
         """Return whether a model is offered. timm expands `resnet18` to `timm/resnet18.TAG`."""
-        needed, short = {model.name for model in self.needed}, name.removeprefix("timm/")
+        needed = {model.name for model in self.needed}
+        short = name.removeprefix("timm/")
         is_timm = name != short and "/" not in short and {short, short.partition(".")[0]} & needed
         return name in needed or name in self.names or bool(is_timm)
 
@@ -88,7 +90,8 @@ class ModelProvider:
     """Lists and serves the offered models. It downloads those that this machine lacks."""
 
     def __init__(self, broker: FetchBroker, offer: ModelOffer) -> None:
-        self._offer, self._blocks = offer, BlockServer()
+        self._offer = offer
+        self._blocks = BlockServer()
         self._snapshot = functools.cache(download_snapshot)
         needed = NeededModels(models=list(offer.needed)).encode()
         broker.provide(messages.NEEDED_MODELS, lambda agent, body: needed)
@@ -116,7 +119,8 @@ class ModelProvider:
             return ModelListing(reason=f"its files cannot be read ({error.strerror})")
 
     def _list_files(self, request: ModelRequest) -> ModelListing:
-        folder, commit = self._own_folder(request), None
+        folder = self._own_folder(request)
+        commit = None
         if folder is None:
             if request.only_folders:
                 return ModelListing()

@@ -67,13 +67,17 @@ class FolderHub:
         self.files = WrittenFiles(project, run_folder / RECORDS_FOLDER)
         self.files.remember()
         self._folder = shared.SharedFolder(self.files, HOME, is_hub=True)
-        self._log, self._is_idle = log, is_idle
+        self._log = log
+        self._is_idle = is_idle
         self._peers: dict[str, _Peer] = {}
-        self._blocks, self._lock = BlockServer(), threading.Lock()
+        self._blocks = BlockServer()
+        self._lock = threading.Lock()
         self._new_notes = deque[str]()
         self.notes: list[str] = []  # for the summary
         self._run_id = self._order = ""
-        self._attempt, self._began_s, self._has_notified = -1, 0.0, False
+        self._attempt = -1
+        self._began_s = 0.0
+        self._has_notified = False
         self.last_sending_s = -math.inf
 
     def serve(self, broker: FetchBroker) -> None:
@@ -157,7 +161,8 @@ class FolderHub:
             time.sleep(POLL_S)
 
     def _begin_wait(self) -> None:
-        self._began_s, self._has_notified = time.monotonic(), False
+        self._began_s = time.monotonic()
+        self._has_notified = False
 
     def _notify(self, names: list[str]) -> None:
         if not self._has_notified and time.monotonic() > self._began_s + NOTICE_AFTER_S:
@@ -182,7 +187,8 @@ class FolderHub:
     # -- requests ---------------------------------------------------------------------------------
 
     def _on_status(self, agent: str, body: bytes) -> bytes:
-        now_ns, status = timestamp_ns(), FolderStatus.decode(body)
+        now_ns = timestamp_ns()
+        status = FolderStatus.decode(body)
         peer = self._peers.setdefault(agent, _Peer(time.monotonic()))
         self._new_notes.extend(status.notes)
         peer.status, peer.heard_s = status, time.monotonic()
@@ -209,7 +215,8 @@ class FolderHub:
 
     def _on_offer(self, agent: str, body: bytes) -> bytes:
         """Judge the offered files. An agent offers a file again once it has uploaded it."""
-        offer, peer = Entries.decode(body), self._peers.setdefault(agent, _Peer(time.monotonic()))
+        offer = Entries.decode(body)
+        peer = self._peers.setdefault(agent, _Peer(time.monotonic()))
         with self._lock:
             self.files.close_abandoned(is_idle=bool(self._order))
             uploads, peer.uploads = peer.uploads, {}
@@ -249,7 +256,9 @@ class FolderHub:
 
     def _on_block(self, agent: str, body: bytes) -> bytes:
         """Store a block, which follows the key of its file and its number."""
-        key, number, block = body[:32].decode("latin-1"), int.from_bytes(body[32:40]), body[40:]
+        key = body[:32].decode("latin-1")
+        number = int.from_bytes(body[32:40])
+        block = body[40:]
         peer = self._peers.get(agent)
         entry, missing = peer.uploads.get(key, (None, set())) if peer else (None, set())
         is_listed = entry and entry.info.blocks[number : number + 1] == (block_hash(block),)
@@ -264,7 +273,8 @@ class FolderHub:
         return b""
 
     def _on_listing(self, agent: str, body: bytes) -> bytes:
-        known, entries = shared.KnownVersions.decode(body).versions, list[Entry]()
+        known = shared.KnownVersions.decode(body).versions
+        entries = list[Entry]()
         if not self._order:
             self._await_earlier_writers(agent)
         with self._lock:
@@ -283,7 +293,8 @@ class FolderHub:
         return Entries(entries=entries).encode()
 
     def _list(self, record: Record, known: dict[str, str]) -> list[Entry]:
-        name, path = record.name, self.files.project / record.name
+        name = record.name
+        path = self.files.project / record.name
         if not os.path.lexists(path):
             return [Entry(name=name, state="missing")] if name in known else []
         is_known = known.get(name) == record.version and self.files.own(name)

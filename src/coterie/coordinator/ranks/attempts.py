@@ -98,7 +98,8 @@ def check_memory(run: RanksRun, attempt: Attempt) -> str:
 
 
 def _orders(run: RanksRun, nodes: Sequence[Sequence[RankHost]]) -> dict[str, RankOrder]:
-    slots, ranks = dict[str, list[RankSlot]](), count()
+    slots = dict[str, list[RankSlot]]()
+    ranks = count()
     for number, node in enumerate(nodes):
         used = [host.gpu for host in node if host.gpu]
         gpus = tuple(dict.fromkeys([*used, *run.statuses[node[0].name].gpus]))

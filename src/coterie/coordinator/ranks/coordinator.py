@@ -102,7 +102,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 self.reject(name, str(error), now_s)
 
     def handle_loss(self, name: str, reason: str, now_s: float) -> None:
-        run, attempt = self.run, self.run.attempt
+        run = self.run
+        attempt = self.run.attempt
         run.now_s = now_s
         for known in (run.statuses, self._sent, self._leave_by_s):
             known.pop(name, None)
@@ -140,7 +141,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
     # -- messages ---------------------------------------------------------------------------------
 
     def _admit(self, hello: messages.Hello) -> None:
-        run, members = self.run, self.run.membership.members
+        run = self.run
+        members = self.run.membership.members
         others = (each.hello for each in members.values())
         run.say_once(events.RunWarning(text=torch_mismatch(hello, others)))
         members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
@@ -153,7 +155,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             run.say_once(events.ScriptMode(text=text))
 
     def _handle_message(self, name: str, message: Any) -> None:
-        run, attempt = self.run, self.run.attempt
+        run = self.run
+        attempt = self.run.attempt
         match message:
             case messages.Heartbeat():
                 if run.membership.members[name].follow(message) and name not in run.statuses:
@@ -190,8 +193,11 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 self.handle_loss(name, message.reason or "it left", run.now_s)
 
     def _handle_status(self, name: str, status: RankStatus) -> None:
-        run, attempt, device = self.run, self.run.attempt, self.run.device_type(name)
-        earlier, run.statuses[name] = run.statuses.get(name, status), status
+        run = self.run
+        attempt = self.run.attempt
+        device = self.run.device_type(name)
+        earlier = run.statuses.get(name, status)
+        run.statuses[name] = status
         run.rank_bytes[device] = max(run.rank_bytes.get(device, 0), status.rank_bytes)
         if attempt is None or name not in attempt.ranks:
             return
@@ -236,7 +242,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         self._waits.begin(Wait(lambda: False, "the ranks", lambda: names, math.inf), run.now_s)
 
     def _start_if_ready(self) -> None:
-        run, members = self.run, self.run.membership.members
+        run = self.run
+        members = self.run.membership.members
         if self._should_stop:
             self._end(run.reached_limit())
             return
@@ -314,7 +321,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             attempt.lost_agents += sorted(attempt.leaving_agents - {*attempt.lost_agents})
 
     def _handle_failure(self, attempt: Attempt) -> None:
-        run, failure = self.run, find_failure(self.run, attempt)
+        run = self.run
+        failure = find_failure(self.run, attempt)
         has_advanced = run.progress.num_steps > self._most_steps
         if attempt.first_step_s is not None:  # A script that resumes by itself counts from 0.
             has_advanced |= run.progress.origin not in ("", self._origin)
@@ -346,11 +354,14 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 self.reject(failure.unfit_agent, f"{failure.cause} {failure.remedy}", run.now_s)
 
     def _abandon(self, cause: str) -> None:
-        self.run.attempt, self._cause, self._idle_since_s = None, cause, self.run.now_s
+        self.run.attempt = None
+        self._cause = cause
+        self._idle_since_s = self.run.now_s
         self._await_agents()
 
     def _send_orders(self) -> None:
-        run, attempt = self.run, self.run.attempt
+        run = self.run
+        attempt = self.run.attempt
         for name in run.statuses:
             order = RankOrder(attempt=0)
             if attempt is not None and name in attempt.ranks and name not in attempt.lost_agents:
@@ -368,7 +379,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
 
     def _end(self, reason: str) -> None:
         run = self.run
-        run.end_reason, run.is_ending, run.is_done = reason, True, True
+        run.end_reason = reason
+        run.is_ending = True
+        run.is_done = True
         if run.stop_reason and run.has_begun and run.snapshot is None:
             run.notes.append(UNSAVED_NOTE)
         run.send_to_all(messages.Stop(reason=run.stop_reason or reason))

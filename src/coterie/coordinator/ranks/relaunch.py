@@ -29,7 +29,8 @@ class EarlyOutput:
     """Keeps a script that starts again in another mode from showing its first lines twice."""
 
     def __init__(self) -> None:
-        self._shown, self._expected = Counter[str](), Counter[str]()
+        self._shown = Counter[str]()
+        self._expected = Counter[str]()
 
     def restart(self) -> None:
         """Expect every line so far once more."""

@@ -121,7 +121,8 @@ class RanksRun(BaseRun):
     def record_progress(self, attempt: Attempt, progress: TrainedSoFar) -> None:
         """Log the progress of rank 0, and what its first step has shown about the script."""
         if not self.has_begun:
-            self.has_begun, self.training_began_s = True, self.now_s
+            self.has_begun = True
+            self.training_began_s = self.now_s
             self.first_step_unix_s = self.first_step_unix_s or timestamp_ns() / 1e9
             size = progress.global_batch_size
             text = f"{size:,}" if size else f"{self.job.num_ranks} times that of one rank"
@@ -137,12 +138,14 @@ class RanksRun(BaseRun):
             self.say_once(events.ScriptMode(text=f"{reason} {remedy}"))
         if progress.num_steps != self.progress.num_steps:
             attempt.step_s = self.now_s - (attempt.stepped_s or self.now_s)
-            self.progress, attempt.stepped_s = progress, self.now_s
+            self.progress = progress
+            attempt.stepped_s = self.now_s
             self.outbox.log(self._progress_event())
         self.progress = progress
 
     def _progress_event(self) -> events.Progress:
-        progress, samples = self.progress, self.progress.num_samples
+        progress = self.progress
+        samples = self.progress.num_samples
         return events.Progress(
             steps=progress.num_steps,
             loss=progress.loss,
@@ -180,7 +183,8 @@ class RanksRun(BaseRun):
     def add_snapshot(self, attempt: Attempt, saved: RanksSaved) -> None:
         """Turn the received files into a checkpoint, if all of them have arrived."""
         received: dict[str, FileData] = {**attempt.chunks.files, **attempt.staged}
-        attempt.chunks, attempt.staged = FileAssembler(), {}
+        attempt.chunks = FileAssembler()
+        attempt.staged = {}
         if not received.keys() >= set(saved.files):
             text = f"The checkpoint of step {saved.num_steps:,} was lost on its way from rank 0."
             self.outbox.log(events.RunWarning(text=text))

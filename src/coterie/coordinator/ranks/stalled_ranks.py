@@ -15,7 +15,8 @@ class StalledRanks:
     """Watches the ranks of one attempt."""
 
     def __init__(self, run: RanksRun) -> None:
-        self._run, self._deadline = run, StopDeadline()
+        self._run = run
+        self._deadline = StopDeadline()
         self._stalls = StallReporter(self._log)
         self._agents: dict[str, str] = {}  # by the description of a rank
 
@@ -27,7 +28,8 @@ class StalledRanks:
 
     def give_up(self, attempt: Attempt) -> bool:
         """Warn and return True if the ranks of a stopped run get no further."""
-        run, statuses = self._run, self._run.statuses.values()
+        run = self._run
+        statuses = self._run.statuses.values()
         work = [attempt.stepped_s, *(p.work for each in statuses for p in each.places.values())]
         is_saving = any(each.is_settling for each in statuses)
         timeout_s = STOP_TIMEOUT_S + HANDLER_S * run.progress.has_handler
@@ -38,12 +40,15 @@ class StalledRanks:
 
     def _awaited(self, attempt: Attempt) -> dict[str, str]:
         """Return the current line of each rank that holds up the others, or of all if unknown."""
-        places, awaited = dict[str, str](), dict[str, str]()
+        places = dict[str, str]()
+        awaited = dict[str, str]()
         for name, ranks in attempt.ranks.items():
             status = self._run.statuses.get(name)
             for rank in sorted({*ranks} - attempt.exits.keys()):
-                place, label = status and status.places.get(rank), f"rank {rank} on {name}"
-                places[label], self._agents[label] = place.where if place else "", name
+                place = status and status.places.get(rank)
+                label = f"rank {rank} on {name}"
+                places[label] = place.where if place else ""
+                self._agents[label] = name
                 if not (place and place.is_waiting):
                     awaited[label] = places[label]
         return awaited or places

@@ -22,7 +22,8 @@ Sample = tuple[int, int]  # a cost and a position
 
 def balance_block(run: Run, block: LeasedBlock) -> LeasedBlock:
     """Balance the rounds of a block that was just leased, if the task knows its samples' costs."""
-    strategy, ledger = run.planning.strategy, run.progress.ledger
+    strategy = run.planning.strategy
+    ledger = run.progress.ledger
     assert strategy is not None
     if strategy.has_local_steps or run.job.deterministic or block.parts:
         return block

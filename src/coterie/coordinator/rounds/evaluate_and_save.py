@@ -67,7 +67,8 @@ def run_comparisons(run: Run) -> Steps:
 
 def measure_solo(run: Run) -> Steps:
     """Have every agent train a copy of the model alone, on the whole batch."""
-    measurements, membership = run.measurements, run.membership
+    measurements = run.measurements
+    membership = run.membership
     measurements.throughput.begin("solo", 0)
     rounds_before = {n: flow.num_rounds for n, flow in measurements.solo_throughput.items()}
     seconds = COMPARISON_S / 2
@@ -118,7 +119,8 @@ def is_evaluation_due(run: Run) -> bool:
 
 def _until_epoch_scores_s(run: Run) -> float:
     """Predict the time from the issued rounds to the next end-of-epoch evaluation."""
-    ledger, plan = run.progress.ledger, run.planning.plan
+    ledger = run.progress.ledger
+    plan = run.planning.plan
     assert plan is not None
     num_epochs = run.results.last_scored_epoch + run.job.score_every - ledger.num_epochs_issued
     return num_epochs * ledger.num_train / plan.throughput_per_s
@@ -147,7 +149,8 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
     if run.membership.is_aborted or not run.membership.group.members:
         return
     rounds_wait = None if run.planning.is_asynchronous else request_reports(run)
-    scores_wait, num_samples = _request_scores(run), run.progress.ledger.num_samples
+    scores_wait = _request_scores(run)
+    num_samples = run.progress.ledger.num_samples
     is_done = scores_wait.condition
     if rounds_wait is not None:
         yield rounds_wait
@@ -161,7 +164,8 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
         yield keep_members_busy(run, is_done)
     yield scores_wait
     if not run.membership.is_aborted:
-        run.results.last_scored_s, run.results.num_scored_samples = run.now_s, num_samples
+        run.results.last_scored_s = run.now_s
+        run.results.num_scored_samples = num_samples
         run.results.last_scored_epoch = run.progress.ledger.num_whole_epochs_learned
 
 
@@ -170,7 +174,8 @@ def _request_scores(run: Run) -> Wait:
     world = run.world.subset(tuple(filter(run.speaks_for_all, run.membership.group.members)))
     fastest = min(world.devices, key=lambda d: (d.per_sample_s, d.name)).name
     evaluator = min(d.name for d in world.devices) if run.job.deterministic else fastest
-    results, old_scores = run.results, run.results.scores
+    results = run.results
+    old_scores = run.results.scores
     # Rounds of asynchronous members cannot be compared.
     min_round = 0 if run.planning.is_asynchronous else run.progress.ledger.next_round - 1
     order = messages.Evaluate(
@@ -200,7 +205,8 @@ def _request_scores(run: Run) -> Wait:
 
 def _divide_evaluation(run: Run, world: World, first: str) -> dict[str, tuple[int, ...]]:
     """Return each agent's test batches, or nothing if one agent should evaluate all of them."""
-    scores, strategy = run.results.undivided_scores, run.planning.strategy
+    scores = run.results.undivided_scores
+    strategy = run.planning.strategy
     if scores is None or scores.batches is None or strategy is None or run.job.deterministic:
         return {}
     if run.membership.server.is_used or not strategy.exchange.has_consensus:
@@ -211,7 +217,8 @@ def _divide_evaluation(run: Run, world: World, first: str) -> dict[str, tuple[in
 
 def is_save_due(run: Run) -> bool:
     """Return whether a checkpoint is due and anything was trained since the last one."""
-    results, membership = run.results, run.membership
+    results = run.results
+    membership = run.membership
     has_news = run.progress.ledger.next_round - 1 > results.last_saved_round
     if results.partial_checkpoint is not None or not has_news:
         return False
@@ -239,10 +246,13 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
     epochs. A standby checkpoint is kept only in memory.
     """
     if not is_standby:
-        run.results.last_saved_s, run.results.has_shrunk_since_save = run.now_s, False
+        run.results.last_saved_s = run.now_s
+        run.results.has_shrunk_since_save = False
         run.is_save_requested = False
-    group, after_round = run.membership.group, run.progress.ledger.next_round - 1
-    meta, sender = checkpoint_meta(run, after_round), _model_sender(run)
+    group = run.membership.group
+    after_round = run.progress.ledger.next_round - 1
+    meta = checkpoint_meta(run, after_round)
+    sender = _model_sender(run)
     run.progress.checkpoint_ledger = run.progress.ledger.copy()
     run.results.partial_checkpoint = PartialCheckpoint(
         len(group.members) + 1,
@@ -274,13 +284,15 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
 
 def _model_sender(run: Run) -> str:
     """Prefer the agent whose model was evaluated, since the others may have different buffers."""
-    members, evaluator = run.membership.group.members, run.results.evaluator
+    members = run.membership.group.members
+    evaluator = run.results.evaluator
     return evaluator if evaluator in members and run.speaks_for_all(evaluator) else members[0]
 
 
 def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
     """Return the metadata that a checkpoint stores beside the agents' files."""
-    ledger, layout = run.progress.ledger, run.layout
+    ledger = run.progress.ledger
+    layout = run.layout
     assert layout is not None
     ready = (member.ready for member in run.membership.members.values() if member.ready)
     return {
@@ -301,7 +313,8 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
 
 def end_epoch(run: Run) -> Steps:
     """Wait for the epoch's losses, and evaluate the model if the scheduler needs metrics."""
-    ledger, progress = run.progress.ledger, run.progress
+    ledger = run.progress.ledger
+    progress = run.progress
     yield from drain_rounds(run)
     yield from _await_reports(run)
     if run.is_interrupted or not run.is_epoch_end_awaited:
@@ -336,8 +349,10 @@ def wanted_weights(run: Run) -> WantedWeights:
 
     A synchronous agent evaluates after the issued rounds, and an asynchronous one at once.
     """
-    ledger, results = run.progress.ledger, run.results
-    awaited, is_now = results.awaited_best, run.planning.is_asynchronous
+    ledger = run.progress.ledger
+    results = run.results
+    awaited = results.awaited_best
+    is_now = run.planning.is_asynchronous
     return WantedWeights(
         best=best_metric_of(run.job.best, run.job.task.scores if run.job.task else ()),
         known_value=results.best_value if awaited is None else awaited.value,
@@ -362,7 +377,9 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
         return
     results = run.results
     results.undivided_scores = scores if scores.batches else results.undivided_scores
-    results.scores, results.evaluator, results.has_lost_best = scores, name, False
+    results.scores = scores
+    results.evaluator = name
+    results.has_lost_best = False
     if not run.planning.is_asynchronous:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
@@ -386,7 +403,8 @@ MAX_COPYING_FRACTION = 0.02  # limits the time spent on copies, and overrides th
 
 def is_copy_due(run: Run) -> bool:
     """Return whether an agent trains alone beside idle ones, and the last copy is outdated."""
-    results, membership = run.results, run.membership
+    results = run.results
+    membership = run.membership
     is_alone = len(membership.group.members) == len(membership.up_to_date) == 1
     if not is_alone or results.partial_checkpoint is not None or not _idle_agents(run):
         return False
@@ -427,11 +445,15 @@ def find_successor(run: Run, without: str = "") -> str | None:
 
 def continue_from_copy(run: Run) -> list[str]:
     """Send the copy to an idle agent, and return the new group, which may be empty."""
-    copy, successor = run.results.standby_copy, find_successor(run)
+    copy = run.results.standby_copy
+    successor = find_successor(run)
     if copy is None or successor is None:
         return []
-    progress, results, number = run.progress, run.results, copy.meta["round"]
-    lost_members, num_lost = run.membership.group.members, progress.ledger.num_steps
+    progress = run.progress
+    results = run.results
+    number = copy.meta["round"]
+    lost_members = run.membership.group.members
+    num_lost = progress.ledger.num_steps
     progress.ledger.commit_up_to(number)  # their results are in the copy
     log_final(run)
     num_samples = progress.ledger.num_samples

@@ -23,7 +23,8 @@ FROZEN_TICKET = -2  # marks a state that is requested only for its frozen weight
 
 def completed(results: RunResults, data: FileData) -> FileData | None:
     """Add the frozen weights to a file from an agent, or return None if they are unknown."""
-    file, held = WeightsFile.parse(data), results.frozen_file
+    file = WeightsFile.parse(data)
+    held = results.frozen_file
     if file is None:
         return data
     if file.is_whole:
@@ -34,7 +35,8 @@ def completed(results: RunResults, data: FileData) -> FileData | None:
 
 def fetch_frozen_nearby(run: Run) -> None:
     """Fetch the frozen weights from an idle local agent, so that no remote one has to send them."""
-    membership, results = run.membership, run.results
+    membership = run.membership
+    results = run.results
     nearby = [name for name in run.own_agents or () if name in membership.members]
     holders = [name for name in nearby if membership.members[name].frozen_digest]
     are_members_remote = set(nearby).isdisjoint(membership.group.members)

@@ -62,7 +62,8 @@ def handle_offer(run: Run, name: str, offer: FileOffer) -> None:
 
 def advance_uploads(run: Run) -> None:
     """Accept complete files, close the offers that are no longer needed, and request pieces."""
-    results, uploads = run.results, run.results.uploads
+    results = run.results
+    uploads = run.results.uploads
     for upload in [each for each in uploads.open if each.offer.file != SPARE_FILE]:
         if not _is_wanted(run, upload.agent, upload.offer):
             _close(run, upload)
@@ -80,11 +81,13 @@ def advance_uploads(run: Run) -> None:
 
 
 def _request_pieces(run: Run) -> None:
-    uploads, partial = run.results.uploads, run.results.partial_checkpoint
+    uploads = run.results.uploads
+    partial = run.results.partial_checkpoint
     names = sorted({upload.agent for upload in uploads.open if upload.is_held})
     if partial is not None and any(map(run.is_local, partial.missing_members)):
         names = [*filter(run.is_local, names)]  # Their files may contain the pieces of the others.
-    request_bytes, chunk_bytes = request_sizes_bytes(run, names), chunk_sizes_bytes(run, names)
+    request_bytes = request_sizes_bytes(run, names)
+    chunk_bytes = chunk_sizes_bytes(run, names)
     for name in names:
         for each in uploads.next_requests(name, request_bytes[name], chunk_bytes[name], run.now_s):
             run.outbox.send(name, each)
@@ -112,7 +115,8 @@ def _check_owner(run: Run, name: str, message: StateChunk | FileOffer) -> None:
     partial = run.results.partial_checkpoint
     if partial is None or not _is_of_checkpoint(message):
         return
-    members, stem = partial.meta["members"], message.file.removesuffix(".safetensors")
+    members = partial.meta["members"]
+    stem = message.file.removesuffix(".safetensors")
     is_own_state = stem == f"state/{name}" and name in members
     if not (is_own_state or (stem == "model" and name == partial.model_sender)):
         raise BadMessage(f"{name} sent a checkpoint file that is not its own: {message.file!r:.80}")
@@ -144,7 +148,8 @@ def _give_up(run: Run, upload: Upload) -> None:
 
 def _accept(run: Run, name: str, message: StateChunk | FileOffer, data: FileData | None) -> None:
     """Put a complete file where it belongs. Without data, stop waiting for it."""
-    results, partial = run.results, run.results.partial_checkpoint
+    results = run.results
+    partial = run.results.partial_checkpoint
     if data is not None and not message.file.startswith("state/"):
         data = completed(results, data)
     if message.file == BEST_FILE:
@@ -153,7 +158,8 @@ def _accept(run: Run, name: str, message: StateChunk | FileOffer, data: FileData
         awaited = results.awaited_best
         if awaited is not None and (awaited.member, awaited.round) == (name, message.ticket):
             results.best_value = results.best_value if data is None else awaited.value
-            results.awaited_best, results.has_lost_best = None, data is None
+            results.awaited_best = None
+            results.has_lost_best = data is None
     elif message.ticket == FROZEN_TICKET:
         results.frozen_sender = None
     elif data is None:
@@ -169,7 +175,8 @@ def _accept(run: Run, name: str, message: StateChunk | FileOffer, data: FileData
 
 def _log_saved_rounds(run: Run) -> None:
     """Log the rounds of the newest checkpoint now, because a run that resumes from it cannot."""
-    saved_round, group = run.results.last_saved_round, run.membership.group
+    saved_round = run.results.last_saved_round
+    group = run.membership.group
     # A failure can undo a synchronous round until every agent holds it, even a late one.
     holders = group.members if run.membership.server.is_used else run.progress.last_cohort
     rounds = (run.progress.reported_rounds.get(name, 0) for name in holders)

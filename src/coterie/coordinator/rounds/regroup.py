@@ -49,7 +49,8 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
         run.progress.late_members |= set(present) - set(membership.group.members)
     warn_of_nccl(run, [membership.members[name].hello for name in present])
     membership.group = _next_group(run, present, at_once, must_sync)
-    membership.is_aborted, membership.abort_reported_at_s = False, None
+    membership.is_aborted = False
+    membership.abort_reported_at_s = None
     membership.broken_pairs.clear()
     membership.group_acks.clear()
     membership.digests.clear()
@@ -82,7 +83,8 @@ def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:
 
 def _note_holders(run: Run, members: list[str]) -> None:
     """Request a checkpoint if fewer agents hold the unsaved state from now on."""
-    results, holders = run.results, run.membership.group.members
+    results = run.results
+    holders = run.membership.group.members
     has_news = run.progress.ledger.next_round - 1 > results.last_saved_round
     results.has_shrunk_since_save |= len(members) < len(holders) and has_news
     if len(members) > 1:
@@ -92,7 +94,8 @@ def _note_holders(run: Run, members: list[str]) -> None:
 def _next_group(
     run: Run, members: list[str], at_once: bool, must_sync: bool
 ) -> messages.Membership:
-    membership, layout = run.membership, run.layout
+    membership = run.membership
+    layout = run.layout
     server = membership.server.hello if membership.server.is_used else None
     hellos = [membership.members[name].hello for name in members]
     strategy_text = run.progress.issued_strategy
@@ -158,7 +161,8 @@ def recover_group(run: Run) -> Steps:
     membership.server.is_used |= run.planning.is_asynchronous
     yield from wait_for_server(run)
     survivors = [name for name in membership.group.members if name in membership.up_to_date]
-    is_takeover, survivors = not survivors, survivors or continue_from_copy(run)
+    is_takeover = not survivors
+    survivors = survivors or continue_from_copy(run)
     ledger = run.progress.ledger
     plan = run.planning.plan
     old_members = {*membership.group.members, *(plan.shares if plan else ())}
@@ -249,7 +253,8 @@ def newcomers(run: Run) -> list[str]:
 
 def admit_newcomers(run: Run) -> Steps:
     """Replan with the newcomers. The group is formed again only if the new plan uses them."""
-    membership, arriving = run.membership, newcomers(run)
+    membership = run.membership
+    arriving = newcomers(run)
     run.planning.left_out.update(arriving)
     yield from _replan_with(run, arriving)
     for name in sorted(membership.missing & run.planning.left_out):
@@ -261,7 +266,8 @@ def admit_newcomers(run: Run) -> Steps:
 def _replan_with(run: Run, arriving: list[str]) -> Steps:
     """Replan with newcomers, and reject them if they alone make a plan impossible."""
     membership = run.membership
-    could_train, names = not run.planning.waiting_reason, " and ".join(arriving)
+    could_train = not run.planning.waiting_reason
+    names = " and ".join(arriving)
     if not membership.is_aborted:
         yield from replan(run, f"{names} joined")
     if could_train and run.planning.waiting_reason:
@@ -272,7 +278,8 @@ def _replan_with(run: Run, arriving: list[str]) -> Steps:
 
 def replan(run: Run, cause: str) -> Steps:
     """Plan for the connected agents. If no plan is possible, record why more agents are needed."""
-    planning, membership = run.planning, run.membership
+    planning = run.planning
+    membership = run.membership
     try:
         planning.waiting_reason = ""
         decide_plan(run, cause)
@@ -289,7 +296,8 @@ def replan(run: Run, cause: str) -> Steps:
 
 def match_group_to_plan(run: Run) -> Steps:
     """Form a new group if the plan needs other agents, another transport or equal states."""
-    membership, planning = run.membership, run.planning
+    membership = run.membership
+    planning = run.planning
     while planning.plan and not run.is_interrupted:
         shares = planning.plan.shares
         keeps_transport = membership.server.is_used == needs_server(run, shares.keys())
@@ -312,7 +320,8 @@ def match_group_to_plan(run: Run) -> Steps:
 
 def _fits_plan(run: Run, is_idle: bool) -> bool:
     """Return whether the current group can run the plan."""
-    membership, planning = run.membership, run.planning
+    membership = run.membership
+    planning = run.planning
     assert planning.plan is not None
     must_sync = planning.needs_equal_optimizers(run.layout) and not membership.has_equal_optimizers
     has_same_strategy = run.progress.issued_strategy == repr(planning.strategy)
@@ -330,7 +339,9 @@ def is_silence_harmless(run: Run, name: str, silence_s: float) -> bool:
     This holds for one cycle of fragments if a server merges them and all other agents have work.
     Suspecting the agent would discard its rounds and force it to download the parameters again.
     """
-    plan, strategy, membership = run.planning.plan, run.planning.strategy, run.membership
+    plan = run.planning.plan
+    strategy = run.planning.strategy
+    membership = run.membership
     if plan is None or strategy is None or not strategy.exchange.merges_fragments:
         return False
     if silence_s > min(MAX_HARMLESS_SILENCE_S, strategy.num_fragments * plan.round_s):

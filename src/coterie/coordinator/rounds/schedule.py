@@ -49,9 +49,12 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     Nothing is sent if all steps or epochs of the job are issued, or if the current epoch must end
     first.
     """
-    strategy, ledger, membership = run.planning.strategy, run.progress.ledger, run.membership
+    strategy = run.planning.strategy
+    ledger = run.progress.ledger
+    membership = run.membership
     assert strategy is not None
-    first_round, timing = ledger.next_round, _timing_fields(run)
+    first_round = ledger.next_round
+    timing = _timing_fields(run)
     shares, keeps_whole = script_shares(run, shares) if run.job.script else (shares, False)
     # A robust aggregation rule needs every contribution, however small.
     min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
@@ -107,7 +110,8 @@ def _timing_fields(run: Run) -> dict[str, Any]:
 
 def _timed_block_steps(run: Run, round_steps: int) -> int:
     """Return the steps of a timed block, such that the rest of the epoch forms equal blocks."""
-    ledger, plan = run.progress.ledger, run.planning.plan
+    ledger = run.progress.ledger
+    plan = run.planning.plan
     assert plan is not None
     free = ledger.free.get(ledger.next_epoch, ((0, ledger.num_train),))
     num_allowed = run.job.until.get("steps", math.inf) - ledger.num_issued_steps
@@ -121,12 +125,14 @@ def _block_size(run: Run) -> tuple[int, int]:
     """Return the next block's number of rounds and steps per round, within the job's step limit."""
     assert run.planning.plan is not None
     block_s = BLOCK_S * _lookahead_s(run) / LOOKAHEAD_S
-    num_rounds, num_steps = max(1, round(block_s / run.planning.plan.round_s)), _round_steps(run)
+    num_rounds = max(1, round(block_s / run.planning.plan.round_s))
+    num_steps = _round_steps(run)
     if run.job.script is not None:  # Its plan knows the model's time, but not that of its loop.
         measured_s = run.measurements.throughput.median_round_s()
         most = math.ceil(MAX_BLOCK_OVERRUN * block_s / measured_s) if measured_s else UNTIMED_ROUNDS
         num_rounds = min(num_rounds, most)
-    num_issued, limit = run.progress.ledger.num_issued_steps, run.job.until.get("steps", math.inf)
+    num_issued = run.progress.ledger.num_issued_steps
+    limit = run.job.until.get("steps", math.inf)
     # A round ends with a script's last step, so that the script saves synchronised weights.
     stated = (each.ready.max_steps for each in run.membership.members.values() if each.ready)
     if (last_step := max(stated, default=0)) > num_issued:
@@ -146,7 +152,9 @@ def _round_steps(run: Run) -> int:
     `auto` uses fewer while the batch shares are based only on the initial timings. It does not if
     that is expensive, or if the synchronisation is spread over the steps.
     """
-    plan, strategy, members = run.planning.plan, run.planning.strategy, run.membership.members
+    plan = run.planning.plan
+    strategy = run.planning.strategy
+    members = run.membership.members
     assert plan is not None
     assert strategy is not None
     num_steps = strategy.steps_per_sync
@@ -170,7 +178,8 @@ def _lease(
     if run.planning.is_timed:
         block_steps = _timed_block_steps(run, num_steps)
         return ledger.lease_timed(shares, num_steps, block_steps, max_epochs(run))
-    batch, parts = common_batch(run), parts_for_shares(run, shares)
+    batch = common_batch(run)
+    parts = parts_for_shares(run, shares)
     is_whole = sum(shares.values()) == run.job.batch and not run.planning.is_asynchronous
     follows_loader = run.job.script is not None and run.job.script.order == "loader"
     if follows_loader and is_whole and batch is None and min_samples > 1:
@@ -195,7 +204,8 @@ def is_next_block_due(run: Run, awaited_round: int) -> bool:
 def missing_reports(run: Run, last_round: int) -> list[str]:
     """Return the connected agents of the newest round that have not reported `last_round`."""
     present = run.membership.members.keys() & set(run.membership.group.members)
-    reported, cohort = run.progress.reported_rounds, run.progress.last_cohort
+    reported = run.progress.reported_rounds
+    cohort = run.progress.last_cohort
     return [name for name in cohort if name in present and reported.get(name, 0) < last_round]
 
 
@@ -253,7 +263,8 @@ def drain_rounds(run: Run) -> Steps:
 
 def request_reports(run: Run) -> Wait:
     """Ask the agents to report the end of their blocks, and return a wait for those reports."""
-    group, ledger = run.membership.group, run.progress.ledger
+    group = run.membership.group
+    ledger = run.progress.ledger
     for name in () if run.planning.is_asynchronous else group.members:
         if name in run.membership.members:
             run.outbox.send(name, messages.FinishSync(group_version=group.version))
@@ -311,7 +322,8 @@ def common_batch(run: Run) -> int | None:
 
 def group_world(run: Run) -> World:
     """Return the group's devices, with the strategy's memory subtracted from their capacity."""
-    strategy, layout = run.planning.strategy, run.layout
+    strategy = run.planning.strategy
+    layout = run.layout
     assert strategy is not None
     assert layout is not None
     world = run.world.subset(run.membership.group.members)
@@ -323,7 +335,9 @@ def issue_async_rounds(run: Run) -> None:
 
     An agent needs one round to train on, and one for each fragment whose push may still be pending.
     """
-    plan, strategy, ledger = run.planning.plan, run.planning.strategy, run.progress.ledger
+    plan = run.planning.plan
+    strategy = run.planning.strategy
+    ledger = run.progress.ledger
     assert plan is not None
     assert strategy is not None
     present = run.membership.members.keys() & set(run.membership.group.members)

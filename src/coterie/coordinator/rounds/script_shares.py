@@ -11,12 +11,15 @@ from coterie.transport.control.messages import BatchDivision
 
 MAX_WHOLE_SLOWDOWN = 1.05  # of a step, for which micro-batches stay whole although they need not
 # The first agent prints the script's losses, so it takes whole steps unless it is much slower.
-MIN_FIRST_SPEED, MIN_FIRST_TRIAL_SPEED = 0.7, 0.2
+MIN_FIRST_SPEED = 0.7
+MIN_FIRST_TRIAL_SPEED = 0.2
 
 
 def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, int], bool]:
     """Return the shares of the next block, and whether agents must keep micro-batches whole."""
-    progress, division, strategy = run.progress, run.batch_division, run.planning.strategy
+    progress = run.progress
+    division = run.batch_division
+    strategy = run.planning.strategy
     if not run.needs_stable_shares or progress.script_shares.keys() != planned.keys():
         progress.script_shares = absorb_single_samples(planned)
     shares = progress.script_shares
@@ -47,7 +50,8 @@ def note_division(run: Run, division: BatchDivision) -> None:
     """Adopt an agent's finding. One against cuts overrules all others for the rest of the run."""
     if run.job.deterministic or division.cuts == "untested":
         return  # the shares of a deterministic run must not depend on when a message arrives
-    known, num_before = run.progress.batch_division, run.num_whole_parts
+    known = run.progress.batch_division
+    num_before = run.num_whole_parts
     is_stricter = known and division.cuts != "exact" and division.num_parts < known.num_parts
     if known is None or known.cuts == "exact" or is_stricter:
         run.progress.batch_division = division

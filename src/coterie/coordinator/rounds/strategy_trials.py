@@ -36,7 +36,8 @@ def find_alternative(run: Run) -> Option | None:
         return None
     if run.fraction() > LATEST_TRIAL_FRACTION:
         return None
-    plan, decision = planning.plan, planning.decisions[-1]
+    plan = planning.plan
+    decision = planning.decisions[-1]
     current_per_s = run.measurements.throughput.by_decision[decision.number].samples_per_s
     if not current_per_s or is_jump(current_per_s, plan.throughput_per_s):
         return None  # wait until the current plan's prediction is accurate
@@ -56,9 +57,11 @@ def find_alternative(run: Run) -> Option | None:
 
 def run_trial(run: Run, option: Option) -> Steps:
     """Train with an option for a few rounds, and adopt it if it did better. These rounds count."""
-    planning, measurements = run.planning, run.measurements
+    planning = run.planning
+    measurements = run.measurements
     assert planning.plan is not None
-    plan, began_s = planning.plan, run.now_s
+    plan = planning.plan
+    began_s = run.now_s
     yield from drain_rounds(run)
     if not run.is_interrupted:
         planning.plan = option
@@ -87,7 +90,8 @@ def run_trial(run: Run, option: Option) -> Steps:
 
 def _record_gain(run: Run, option: Option, trial_per_s: float, current_per_s: float) -> float:
     """Record a trial's result, and return the option's relative gain in goodput over the plan."""
-    plan, bandit = run.planning.plan, run.measurements.bandit
+    plan = run.planning.plan
+    bandit = run.measurements.bandit
     assert plan is not None
     # Remove the error that both predictions share, such as that of device and link speeds.
     shared_error = (

@@ -50,7 +50,8 @@ def survey_all(run: Run) -> Steps:
 
 def survey_group_again(run: Run) -> Steps:
     """Measure the links within the group again, and wait for the results."""
-    survey, members = run.membership.survey, run.membership.group.members
+    survey = run.membership.survey
+    members = run.membership.group.members
     survey.outdated |= set(map(frozenset, combinations(members, 2)))
     for name in members:
         survey.server_links.pop(name, None)
@@ -67,7 +68,8 @@ def survey_group_again(run: Run) -> Steps:
 
 def advance_survey(run: Run) -> None:
     """Begin the surveys of new agents, and send all requests that are due."""
-    membership, survey = run.membership, run.membership.survey
+    membership = run.membership
+    survey = run.membership.survey
     if not survey.is_active or run.is_ending or run.is_done:
         return
     fresh = [name for name in membership.members if _is_due(run, name)]
@@ -118,7 +120,8 @@ def _is_relayed(run: Run) -> bool:
 
 
 def _request_dials(run: Run) -> None:
-    membership, survey = run.membership, run.membership.survey
+    membership = run.membership
+    survey = run.membership.survey
     alive = [] if _is_relayed(run) else [name for name in _peers(run) if _is_alive(run, name)]
     agent_of = {membership.host_of(name): name for name in reversed(alive)}
     endpoints = defaultdict[str, dict[str, str]](dict)
@@ -137,14 +140,16 @@ def handle_reachability(run: Run, name: str, message: messages.HostReachability)
     membership = run.membership
     if name not in membership.members:
         return
-    origin, dials = membership.host_of(name), membership.survey.dials
+    origin = membership.host_of(name)
+    dials = membership.survey.dials
     hosts = {host: ok for host, ok in message.hosts.items() if dials.pop((origin, host), None)}
     _record_dials(run, name, hosts)
 
 
 def _record_dials(run: Run, name: str, hosts: dict[str, bool]) -> None:
     """Record the results, and log the hosts that have also failed to dial this agent's host."""
-    origin, results = run.membership.host_of(name), run.membership.dial_results
+    origin = run.membership.host_of(name)
+    results = run.membership.dial_results
     results |= {(origin, host): ok for host, ok in hosts.items()}
     failed = (host for host, ok in hosts.items() if not ok)
     if silent := sorted(host for host in failed if not results.get((host, origin), True)):
@@ -159,7 +164,8 @@ def _may_take_part(run: Run, name: str) -> bool:
 
     Before training has begun, the run ends instead if it has started both agents itself.
     """
-    requested, membership = run.planning.requested_strategy, run.membership
+    requested = run.planning.requested_strategy
+    membership = run.membership
     if requested is None or uses_server(requested) or name in membership.up_to_date:
         return True
     if all(membership.dial_results.values()):
@@ -187,7 +193,9 @@ def _may_take_part(run: Run, name: str) -> bool:
 
 def _unknown_peers(run: Run, name: str) -> list[str]:
     """Return the peers whose links an agent lacks. Among many agents, a sample has to do."""
-    links, outdated, peers = run.measurements.links, run.membership.survey.outdated, _peers(run)
+    links = run.measurements.links
+    outdated = run.membership.survey.outdated
+    peers = _peers(run)
     if len(peers) > MAX_FULL_MESH:
         peers = [peers[peers.index(name) - 1], *peers[:: math.ceil(len(peers) / NUM_LANDMARKS)]]
     pairs = ((peer, frozenset((name, peer))) for peer in dict.fromkeys(peers) if peer != name)
@@ -212,7 +220,8 @@ def _finish(run: Run, name: str) -> None:
         if lacking := [each for each in (name, peer) if each not in survey.server_links]:
             survey.add(lacking[0], SERVER)
             return
-        own, other = survey.server_links[name], survey.server_links[peer]
+        own = survey.server_links[name]
+        other = survey.server_links[peer]
         bytes_per_s = min(own.bytes_per_s, other.bytes_per_s)
         _record_link(run, Link(name, peer, own.latency_s + other.latency_s, bytes_per_s))
     survey.phases[name] = "done"
@@ -220,7 +229,8 @@ def _finish(run: Run, name: str) -> None:
 
 def handle_links(run: Run, name: str, message: messages.LinkMeasurements) -> None:
     """Record an agent's measured links, and the peer that it could not reach."""
-    membership, survey = run.membership, run.membership.survey
+    membership = run.membership
+    survey = run.membership.survey
     if name not in membership.members:
         return
     for peer, latency_s, bytes_per_s in message.links:
@@ -238,8 +248,10 @@ def handle_links(run: Run, name: str, message: messages.LinkMeasurements) -> Non
 
 
 def _record_link(run: Run, link: Link) -> None:
-    survey, (a, b) = run.membership.survey, sorted((link.a, link.b))
-    link, pair = replace(link, a=a, b=b), frozenset((a, b))
+    survey = run.membership.survey
+    (a, b) = sorted((link.a, link.b))
+    link = replace(link, a=a, b=b)
+    pair = frozenset((a, b))
     run.measurements.links[pair] = link
     survey.outdated.discard(pair)
     survey.remove(a, b)

@@ -179,7 +179,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             self._last_progress_s = now_s
             run.outbox.log(run.progress_report())
         if self._has_unsaved_state and now_s - self._last_saved_s >= CHECKPOINT_INTERVAL_S:
-            self._has_unsaved_state, self._last_saved_s = False, now_s
+            self._has_unsaved_state = False
+            self._last_saved_s = now_s
             run.add_checkpoint()
         if not run.is_grouped:
             self._update_groups()
@@ -197,7 +198,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
 
     def _check_progress(self) -> None:
         """Watch each agent by itself, because the others train on while one is stuck."""
-        run, learners = self.run, self.run.learners.values()
+        run = self.run
+        learners = self.run.learners.values()
         for name, agent in run.membership.members.items() if run.has_begun else ():
             num_steps = sum(each.num_steps for each in learners if each.agent == name)
             is_waiting = not agent.heartbeat.place
@@ -210,7 +212,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         run = self.run
         if not self._is_deserted:
             self._is_deserted = True
-            reason, silent = "an agent to train the tasks", [*run.membership.suspects]
+            reason = "an agent to train the tasks"
+            silent = [*run.membership.suspects]
             wait = Wait(lambda: False, reason, lambda: silent, timeout_s=ABSENCE_LIMIT_S)
             self._waits.begin(wait, run.now_s)
         elif self._waits.is_over(run.now_s):
@@ -221,7 +224,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
 
     def _check_agent(self, name: str, agent: AgentRecord) -> None:
         """Continue without a silent agent, and evict it after a long silence."""
-        run, membership = self.run, self.run.membership
+        run = self.run
+        membership = self.run.membership
         liveness = membership.liveness(name, run.now_s)
         is_member = name in membership.members
         # An agent that still builds its tasks has no work to hand over, and may be silent for long.
@@ -248,7 +252,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
 
     def _handle_leave_request(self, name: str) -> None:
         """Have an agent send its last states and leave, or dismiss it if it has none."""
-        run, reason = self.run, messages.LeaveRequest.REASON
+        run = self.run
+        reason = messages.LeaveRequest.REASON
         if name in run.capabilities:
             run.membership.members[name].is_leaving = True
             run.outbox.send(name, messages.Stop(reason=reason))
@@ -257,7 +262,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             self._remove_agent(name, reason)
 
     def _handle_hello(self, hello: messages.Hello) -> None:
-        run, outbox = self.run, self.run.outbox
+        run = self.run
+        outbox = self.run.outbox
         if hello.name == SERVER:
             if run.membership.server.hello != hello:
                 run.membership.server.hello = hello
@@ -288,7 +294,9 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         for learner_name, num_steps in capabilities.holds.items():
             learner = run.learners.get(learner_name)
             if learner is not None and learner.agent in ("", name) and not learner.failure:
-                learner.agent, learner.moving_to, learner.placed_at_s = name, "", run.now_s
+                learner.agent = name
+                learner.moving_to = ""
+                learner.placed_at_s = run.now_s
                 learner.num_saved_steps = max(learner.num_saved_steps, num_steps)
         self._placement.update(f"{name} joined")
 
@@ -307,7 +315,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         run.outbox.log(events.Agent(member=name, state="lost", reason=reason))
         for learner in run.learners.values():
             if learner.agent == name:
-                learner.agent, learner.moving_to = "", ""
+                learner.agent = ""
+                learner.moving_to = ""
         self._placement.update(f"{name} was lost")
 
     # -- learners ---------------------------------------------------------------------------------
@@ -329,7 +338,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             case StateSent():
                 self._handle_state_sent(name, learner, message.num_steps)
             case LearnerFailed(reason=reason) if not learner.failure:  # it may be sent twice
-                learner.failure, learner.moving_to = reason, ""
+                learner.failure = reason
+                learner.moving_to = ""
                 run.failure_traceback = message.traceback
                 if any(not other.failure for other in run.learners.values()):
                     text = (
@@ -343,7 +353,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
                 self._placement.update(f"{learner.name} has failed")
 
     def _handle_progress(self, name: str, learner: LearnerState, message: LearnerProgress) -> None:
-        run, was_done = self.run, learner.has_reached_limit(self.run.limits)
+        run = self.run
+        was_done = learner.has_reached_limit(self.run.limits)
         if message.metrics != learner.metrics:
             figures: dict[str, Any] = {"metrics": message.metrics, "steps": message.num_steps}
             run.outbox.log(events.TaskScores(pupil=learner.name, member=name, **figures))
@@ -371,7 +382,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         paths = files_of(learner.name, received)
         files = {path: data for path in paths if (data := received.pop(path)) is not None}
         if files and len(files) == len(paths):
-            learner.files, learner.num_saved_steps = files, num_steps
+            learner.files = files
+            learner.num_saved_steps = num_steps
             self._has_unsaved_state = True
 
     def _update_groups(self) -> None:
@@ -422,7 +434,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
     def _begin_ending(self) -> None:
         run = self.run
         run.end_reason = run.stop_reason or run.reached_limit()
-        run.is_ending, self._ending_since_s = True, run.now_s
+        run.is_ending = True
+        self._ending_since_s = run.now_s
         run.send_to_all(messages.Stop(reason=run.end_reason))
         members = run.membership.members
         wait = Wait(lambda: not members, "agents to send their last states", lambda: members)

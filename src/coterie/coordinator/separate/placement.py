@@ -23,7 +23,8 @@ class LearnerPlacement:
     """Decides which agent runs which learner, and starts the training."""
 
     def __init__(self, run: SeparateRun, is_restarted: bool) -> None:
-        self._run, self._is_restarted = run, is_restarted
+        self._run = run
+        self._is_restarted = is_restarted
         self._last_update_s = 0.0
         self._utility_loss = 0.0  # the cost of placing related tasks together
 
@@ -35,7 +36,8 @@ class LearnerPlacement:
         agent, and agents that trained under an earlier coordinator, are awaited as long as they are
         alive.
         """
-        run, since_s = self._run, self._run.started_s
+        run = self._run
+        since_s = self._run.started_s
         if self._is_restarted or not run.capabilities:
             since_s = max(since_s, run.membership.last_sign_s(*run.late_agents))
         timeout_s = RECONNECT_TIMEOUT_S if self._is_restarted else run.job.agents.join_timeout_s
@@ -64,7 +66,8 @@ class LearnerPlacement:
         assignment = assign_learners(
             run.learners_to_place(), run.available_agents(), run.affinity_weights
         )
-        self._last_update_s, self._utility_loss = run.now_s, assignment.utility_loss
+        self._last_update_s = run.now_s
+        self._utility_loss = assignment.utility_loss
         self._fail_untrainable(assignment)
         for name, agent in assignment.agent_of.items():
             learner = run.learners[name]
@@ -89,10 +92,12 @@ class LearnerPlacement:
 
     def _begin_training(self) -> None:
         run = self._run
-        run.training_began_s, run.placement = run.now_s, {}
+        run.training_began_s = run.now_s
+        run.placement = {}
         sharing = run.job.knowledge
         if sharing is not None and sharing.groups != "auto":
-            run.groups, run.is_grouped = sharing.groups_of(run.spec.students), True
+            run.groups = sharing.groups_of(run.spec.students)
+            run.is_grouped = True
             run.outbox.log(events.TaskGroups(groups=run.groups, by="the job"))
 
     def _place(self, learner: LearnerState, agent: str, is_start: bool = False) -> None:
@@ -107,7 +112,9 @@ class LearnerPlacement:
                     steps_again=max(0, learner.num_steps - learner.num_saved_steps),
                 )
             )
-        learner.agent, learner.moving_to, learner.placed_at_s = agent, "", run.now_s
+        learner.agent = agent
+        learner.moving_to = ""
+        learner.placed_at_s = run.now_s
 
     def _fail_untrainable(self, assignment: LearnerAssignment) -> None:
         """Fail the tasks that every agent refuses."""
@@ -146,7 +153,8 @@ PATIENCE_S = 30.0  # the wait for other learners' affinities after the first rep
 
 def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
     """Record a learner's affinities to the others, and warn about unknown ones."""
-    student, row = message.pupil, dict(message.affinities)
+    student = message.pupil
+    row = dict(message.affinities)
     if not run.affinities:
         run.first_affinity_s = run.now_s
     run.affinities[student] = row
@@ -186,7 +194,8 @@ def update_groups(run: SeparateRun) -> bool:
     if run.is_grouped and groups == run.groups:
         return False
     run.outbox.log(events.TaskGroups(groups=groups))
-    run.groups, run.is_grouped = groups, True
+    run.groups = groups
+    run.is_grouped = True
     return True
 
 

@@ -164,7 +164,8 @@ class SeparateRun(BaseRun):
         reports = [r.last_report for r in self.learners.values() if r.last_report]
         losses = [t.loss for t in reports if t.loss == t.loss]
         rates = {report.learning_rate for report in reports}
-        done, num_samples = self.done(), sum(t.num_samples for t in reports)
+        done = self.done()
+        num_samples = sum(t.num_samples for t in reports)
         # A resumed learner's first report contains all of its earlier work.
         is_timed = all(r.last_report or r.failure for r in self.learners.values())
         return events.Progress(

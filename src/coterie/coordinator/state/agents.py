@@ -67,7 +67,8 @@ class AgentRecord:
 
     def follow(self, heartbeat: Heartbeat) -> bool:
         """Adopt a heartbeat's facts, and return whether the agent has reconnected or moved."""
-        self.detector.round_trip_s, self.waiting_s = heartbeat.round_trip_s, heartbeat.waiting_s
+        self.detector.round_trip_s = heartbeat.round_trip_s
+        self.waiting_s = heartbeat.waiting_s
         has_reconnected = heartbeat.num_connections > self.num_connections > 0
         self.num_connections = heartbeat.num_connections or self.num_connections
         if heartbeat.endpoint in ("", self.hello.endpoint):

@@ -6,9 +6,11 @@ import math
 from dataclasses import dataclass
 
 NUM_FREE_FAILURES = 2  # After these, an agent may return at once.
-FIRST_WAIT_S, MAX_WAIT_S = 5.0, 600.0
+FIRST_WAIT_S = 5.0
+MAX_WAIT_S = 600.0
+MAX_SILENCES = 5
 # An agent that responds again after a silence is probably well, so its wait is shorter.
-MAX_SILENCES, MAX_WAIT_AFTER_SILENCE_S = 5, 30.0
+MAX_WAIT_AFTER_SILENCE_S = 30.0
 FORGIVEN_AFTER_S = 60.0  # of work without a failure
 
 
@@ -39,7 +41,9 @@ class BackOff:
         self.num_failures = max(self.num_failures, NUM_FREE_FAILURES * is_lasting) + 1
         num_doublings = min(self.num_failures - NUM_FREE_FAILURES - 1, 16)
         wait_s = min(MAX_WAIT_S, FIRST_WAIT_S * 2.0**num_doublings) if num_doublings >= 0 else 0.0
-        self.until_s, self.reason, self.working_since_s = now_s + wait_s, reason, math.inf
+        self.until_s = now_s + wait_s
+        self.reason = reason
+        self.working_since_s = math.inf
         return wait_s
 
     def add_silence(self, now_s: float, reason: str) -> None:

@@ -27,7 +27,8 @@ class BaseRun:
     membership: AgentRegistry
 
     def __init__(self, job: Job, num_agents: int) -> None:
-        self.job, self.num_agents = job, num_agents
+        self.job = job
+        self.num_agents = num_agents
         # The agents that the run starts; None means all.
         self.own_agents: Collection[str] | None = None
         self.staging_folder: Path | None = None  # where local agents write large files

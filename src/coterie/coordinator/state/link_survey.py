@@ -61,7 +61,8 @@ class LinkSurvey:
 
     def next_pairs(self) -> list[tuple[str, str]]:
         """Open all measurements that can begin, and return the measuring agents and their peers."""
-        pairs, free, self._free = [], self._free, {}
+        pairs = []
+        free, self._free = self._free, {}
         for name in free:
             peers = (peer for peer in self._queues[name] if peer not in self.partners)
             if name not in self.partners and (peer := next(peers, None)) is not None:

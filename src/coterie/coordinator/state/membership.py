@@ -43,7 +43,8 @@ class ServerState:
 
     def await_another(self, now_s: float) -> None:
         """Record that the server is gone, and that a new one is awaited."""
-        self.hello, self.awaited_since_s = None, now_s
+        self.hello = None
+        self.awaited_since_s = now_s
 
 
 class AgentRegistry:
@@ -170,7 +171,8 @@ class GroupMembership(AgentRegistry):
 
     def abort(self, reason: str) -> None:
         """Have the group formed again, although no agent was lost."""
-        self.is_aborted, self.abort_reason = True, reason
+        self.is_aborted = True
+        self.abort_reason = reason
 
     def host_of(self, name: str) -> str:
         """Return an agent's address, with a machine ID in case machines share it."""

@@ -106,7 +106,8 @@ class Measurements:
         self.link_probe_interval_s = LINK_PROBE_INTERVAL_S
         self.sync_cost = SYNC_COST_PRIOR  # regresses measured on predicted times
         self.first_sync_overhead_s = FIRST_SYNC_OVERHEAD_S
-        self.fluctuation, self.prediction_errors = FluctuationMeter(), PredictionErrors()
+        self.fluctuation = FluctuationMeter()
+        self.prediction_errors = PredictionErrors()
         self.compared_throughput: dict[int, Throughput] = {}  # by decision, at the last comparison
         self.bandit = Bandit()  # results of strategy trials
         self.total_trial_s = 0.0

@@ -109,7 +109,8 @@ class TrainingProgress:
         if data_epoch >= self.num_ended_epochs:
             num_samples = self.num_loss_samples
             self.epoch_loss = self.loss_sum / num_samples if num_samples else None
-            self.loss_sum, self.num_loss_samples = 0.0, 0
+            self.loss_sum = 0.0
+            self.num_loss_samples = 0
             self.num_ended_epochs = data_epoch + 1
         return self.epoch_loss
 
@@ -134,9 +135,11 @@ class RunResults:
         self.evaluator = ""  # the agent that computed them
         self.num_scored_samples: int | None = None  # those trained when they were requested
         self.undivided_scores: Scores | None = None  # the last ones that describe their batches
-        self.last_scored_s, self.last_scored_epoch = 0.0, 0
+        self.last_scored_s = 0.0
+        self.last_scored_epoch = 0
         self.partial_checkpoint: PartialCheckpoint | None = None
-        self.last_saved_s, self.last_saved_round = 0.0, 0
+        self.last_saved_s = 0.0
+        self.last_saved_round = 0
         self.last_save_pause_s = 0.0
         # The state from which an idle agent can take over.
         self.standby_copy: CheckpointData | None = None
@@ -164,7 +167,8 @@ class RunResults:
         if self.frozen_sender == name:
             self.frozen_sender = None
         if self.awaited_best is not None and self.awaited_best.member == name:
-            self.awaited_best, self.has_lost_best = None, True
+            self.awaited_best = None
+            self.has_lost_best = True
         if self.partial_checkpoint and name in self.partial_checkpoint.meta["members"]:
             self.partial_checkpoint = None
 

@@ -16,7 +16,8 @@ from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Opt
 
 def progress_report(run: Run) -> events.Progress:
     """Return the next `progress` event."""
-    done, throughput = run.done(), run.measurements.throughput
+    done = run.done()
+    throughput = run.measurements.throughput
     in_group = set(run.membership.group.members)
     members = [name for name in run.membership.members if name in in_group]
     equal_per_s = throughput.by_arm["equal"].samples_per_s or run.planning.equal_shares_per_s
@@ -55,7 +56,8 @@ def _measured_vs_equal(run: Run) -> float | None:
     The baseline runs no evaluations, so their time is left out.
     """
     by_arm = run.measurements.throughput.by_arm
-    ours, equal = by_arm["ours"].training_samples_per_s, by_arm["equal"].training_samples_per_s
+    ours = by_arm["ours"].training_samples_per_s
+    equal = by_arm["equal"].training_samples_per_s
     return ours / equal if ours and equal else None
 
 
@@ -64,7 +66,8 @@ def _predicted_vs_equal(planning: PlanningState) -> float | None:
 
     Both speeds are predictions, so an error that they have in common cancels.
     """
-    plan, equal_per_s = planning.plan, planning.equal_shares_per_s
+    plan = planning.plan
+    equal_per_s = planning.equal_shares_per_s
     if plan is None or not equal_per_s or len(plan.shares) < 2:
         return None
     return plan.throughput_per_s / equal_per_s

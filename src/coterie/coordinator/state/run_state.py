@@ -115,14 +115,16 @@ class Run(BaseRun):
     @property
     def world(self) -> World:
         """The estimated devices, and the links among them."""
-        cost, probed = self.measurements.sync_cost, self.probed_world
+        cost = self.measurements.sync_cost
+        probed = self.probed_world
         links = tuple(replace(k, bytes_per_s=k.bytes_per_s / cost.slope) for k in probed.links)
         return replace(probed, links=links, meeting_s=self.measurements.sync_overhead_s)
 
     @property
     def probed_world(self) -> World:
         """The estimated devices with the links as probed, not corrected by synchronisations."""
-        members, batch = self.membership.members.values(), self.job.batch
+        members = self.membership.members.values()
+        batch = self.job.batch
         measured = [m.device.with_data_cost(m.data_s, batch) for m in members if m.device]
         devices = [self.membership.as_observed(device) for device in measured]
         devices = [self.membership.survey.with_server_link(device) for device in devices]
@@ -192,7 +194,8 @@ class Run(BaseRun):
 
     def make_step_probe(self) -> messages.ProbeSteps:
         """Return a request to time steps at two batch sizes."""
-        sizes, cuts = sizes_to_time(self.job.batch), cuts_of(self.planning.requested_strategy)
+        sizes = sizes_to_time(self.job.batch)
+        cuts = cuts_of(self.planning.requested_strategy)
         return messages.ProbeSteps(batch_sizes=sizes, seconds=PROBE_S, cuts=cuts)
 
     def stop_message(self) -> messages.Stop:

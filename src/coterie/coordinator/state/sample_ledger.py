@@ -194,7 +194,8 @@ class SampleLedger:
         self, shares: Mapping[str, int], steps_per_sync: int, num_rounds: int, max_epochs: float
     ) -> LeasedBlock | None:
         """Lease rounds like `lease_rounds`, but never mix samples of two of a loader's batches."""
-        data_epoch, grid = self.next_epoch, sum(shares.values())
+        data_epoch = self.next_epoch
+        grid = sum(shares.values())
         if data_epoch not in self.free and data_epoch >= max_epochs:
             return None
         free = self.free.get(data_epoch, ((0, self.num_train),))
@@ -207,7 +208,8 @@ class SampleLedger:
         self, shares: Mapping[str, int], steps_per_sync: int, num_steps: int, max_epochs: float
     ) -> LeasedBlock | None:
         """Lease the samples of some steps for timed rounds, whose agents divide them as they go."""
-        data_epoch, batch = self.next_epoch, sum(shares.values())
+        data_epoch = self.next_epoch
+        batch = sum(shares.values())
         if data_epoch not in self.free and data_epoch >= max_epochs:
             return None
         free = self.free.get(data_epoch, ((0, self.num_train),))
@@ -278,7 +280,8 @@ class SampleLedger:
         >>> ledger.num_steps, ledger.issued[2].num_samples
         (2, 4)
         """
-        issued, previous = self.issued[number], self.issued.get(number - 1)
+        issued = self.issued[number]
+        previous = self.issued.get(number - 1)
         assert issued.timed is not None
         if previous and previous.timed and previous.timed.last_round >= number:
             return
@@ -438,7 +441,8 @@ class SampleLedger:
                 self.num_epochs += 1
 
     def _replay_block(self, event: Mapping[str, Any]) -> None:
-        epoch, spans = event["data_epoch"], _to_spans(event["spans"])
+        epoch = event["data_epoch"]
+        spans = _to_spans(event["spans"])
         free = self.free.get(epoch, ((0, self.num_train),))
         self.free[epoch] = subtract_spans(free, spans)
         if event.get("first_step") is not None:
@@ -447,7 +451,8 @@ class SampleLedger:
             return
         parts = [EpochPart(part["stop"], part["shares"]) for part in event.get("parts", ())]
         self.partitioned_epochs |= {epoch} if parts else set()
-        min_samples, grid = event.get("least", MIN_MEMBER_SAMPLES), event.get("grid", 0)
+        min_samples = event.get("least", MIN_MEMBER_SAMPLES)
+        grid = event.get("grid", 0)
         rounds = cut_block(
             spans, event["shares"], event["every"], event["batch"], parts, min_samples, grid
         )
@@ -468,8 +473,10 @@ class SampleLedger:
 
     def take_unlogged(self) -> tuple[list[tuple[int, RoundLeases]], list[int]]:
         """Return the rounds and epochs that have become final since the last call."""
-        final, finished = self.unlogged_rounds, self.unlogged_epochs
-        self.unlogged_rounds, self.unlogged_epochs = [], []
+        final = self.unlogged_rounds
+        finished = self.unlogged_epochs
+        self.unlogged_rounds = []
+        self.unlogged_epochs = []
         return final, finished
 
     def _release(self, issued: RoundLeases, keep: Collection[str]) -> RoundLeases:

@@ -41,12 +41,14 @@ class ShownOutput:
 
     def __init__(self) -> None:
         self._held = defaultdict[str, deque[_Line]](deque)
-        self._printed, self._shown = defaultdict[str, _Counts](_Counts), _Counts()
+        self._printed = defaultdict[str, _Counts](_Counts)
+        self._shown = _Counts()
         self._shown_by = ""  # the agent that has begun the newest round on the screen
 
     def hold(self, name: str, round_number: int, lines: list[str]) -> None:
         """Add lines that an agent has printed after a round."""
-        counts, held = self._printed[name].enter(round_number), self._held[name]
+        counts = self._printed[name].enter(round_number)
+        held = self._held[name]
         while held and (len(held) > MAX_HELD_LINES or held[0].round < self._shown.round):
             held.popleft()
         for text in lines:

@@ -81,7 +81,8 @@ class _Uploader:
 
     def record(self, num_bytes: int, now_s: float) -> None:
         decay = math.exp(min(0.0, self.heard_s - now_s))
-        self.recent_bytes, self.heard_s = decay * self.recent_bytes + num_bytes, now_s
+        self.recent_bytes = decay * self.recent_bytes + num_bytes
+        self.heard_s = now_s
 
 
 class Uploads:
@@ -173,7 +174,9 @@ class Uploads:
         if uploader.recent_bytes > FAST_BYTES_PER_S:
             chunk_bytes = max(chunk_bytes, PIECE_BYTES)
         while (queue := uploader.queue) and len(uploader.requests) < MAX_OPEN_REQUESTS:
-            upload, indices, num_bytes = queue[0][0], [], 0
+            upload = queue[0][0]
+            indices = []
+            num_bytes = 0
             while queue and queue[0][0] is upload and num_bytes < request_bytes:
                 if (piece_id := upload.ids[index := queue.popleft()[1]]) in unrequested:
                     unrequested.remove(piece_id)
@@ -199,7 +202,8 @@ class Uploads:
         if (data := request.response.files.get(chunk.file)) is None:
             return False
         if not data:
-            request.upload.is_held, self._unrequested = False, None
+            request.upload.is_held = False
+            self._unrequested = None
         stop = 0
         for each in request.ids if data else ():
             piece = data[stop : (stop := stop + each[1])]

@@ -92,5 +92,6 @@ def sample_cells(cells: Column) -> list[str]:
 
 def locate(table: CsvTable, name: str, row: int | np.integer[Any]) -> str:
     """Quote a cell and its line for a message."""
-    cell, line = table.cells(name)[int(row)], table.line_numbers[int(row)]
+    cell = table.cells(name)[int(row)]
+    line = table.line_numbers[int(row)]
     return f"{cell.strip()!r:.60} in {table.row_word} {line}"

@@ -74,7 +74,8 @@ def fit_offsets(cells: Column) -> list[float]:
 
 def note_other_times(table: CsvTable, column: ColumnSpec) -> Iterator[str]:
     """Warn about a time zone that the training data lacked, and about dates that lack a time."""
-    name, cells = column.name, table.cells(column.name)
+    name = column.name
+    cells = table.cells(column.name)
     if iso_seconds(cells) is None:
         known = {None, *(column.utc_offsets_h or ())}
         if len(rows := np.flatnonzero(cells.map(lambda c: utc_offset_h(c) not in known, bool))):

@@ -48,7 +48,8 @@ def split_unit(cell: str) -> tuple[str, str | None]:
         return cell, None
     sign = ""
     if text.endswith(")") and "(" in text:  # Accountants write negative amounts like this.
-        sign, text = "-", text[:-1].replace("(", "", 1)
+        sign = "-"
+        text = text[:-1].replace("(", "", 1)
     if found := _BEFORE.fullmatch(text):
         return sign + found[1] + found[3], found[2]
     if found := _AFTER.fullmatch(text):
@@ -98,7 +99,8 @@ def fit_notations(
         groups = [(replace(bare, decimal=""), [name]) for name, unit in units.items() if unit]
     else:
         groups = [(bare, [*units])]
-    marks, notes = dict[str, str | None](), list[str]()
+    marks = dict[str, str | None]()
+    notes = list[str]()
     for part, names in groups:
         mark = _fit_decimal(part, {name: units[name] for name in names}, notes)
         marks |= dict.fromkeys(names, mark)

@@ -28,7 +28,8 @@ from coterie.errors import JobError
 
 FEW_VALUES = 20
 MIN_TEXT_WORDS = 4  # on average; shorter phrases are texts only if they rarely repeat
-CONSTANT, IDENTIFIER = "it is constant or empty", "it looks like an identifier"
+CONSTANT = "it is constant or empty"
+IDENTIFIER = "it looks like an identifier"
 _PADDED_CODE = re.compile(r"0\d{3,}")  # such as a postal code
 
 
@@ -50,9 +51,12 @@ def infer_types(
     table: CsvTable, label: str, is_classification: bool | None, date_order: str | None = None
 ) -> tuple[dict[str, TypedColumn], list[str]]:
     """Return the type of each column, and warnings. The label is a number or a category."""
-    found, units, notes = dict[str, TypedColumn](), dict[str, str | None](), list[str]()
+    found = dict[str, TypedColumn]()
+    units = dict[str, str | None]()
+    notes = list[str]()
     for name in table.names:
-        cells, is_label = table.cells(name), name == label
+        cells = table.cells(name)
+        is_label = name == label
         if not is_label and (keys := fit_date_format(table, name, date_order)):
             found[name] = _of_dates(table, name, keys)
             continue
@@ -72,7 +76,8 @@ def infer_types(
 
 def _of_dates(table: CsvTable, name: str, keys: dict[str, str]) -> TypedColumn:
     if keys["type"] == "time":
-        seconds, first_year = read_times(table, name), None
+        seconds = read_times(table, name)
+        first_year = None
     else:
         seconds, first_year = fit_century(table, name, keys.get("order"))
     found = {**keys, "first_year": first_year, "utc_offsets_h": fit_offsets(table.cells(name))}
@@ -100,7 +105,8 @@ def _find_unit(
     is_absent = lacks_label if may_be_classes else is_blank
     others = count_cells(cells if len(rows) == len(cells) else cells.take(rows))
     words = {cell: num for cell, num in others.items() if not is_absent(cell)}
-    num_numbers, unit = len(cells) - len(rows), ""
+    num_numbers = len(cells) - len(rows)
+    unit = ""
     if not may_be_classes and any(map(unit_of, [*words][:FEW_VALUES])):
         units = {cell: found for cell in words if (found := unit_of(cell))}
         examples = {found: cell.strip() for cell, found in units.items()}
@@ -143,7 +149,8 @@ def _report_words(
 ) -> None:
     """Raise JobError for a few words among many numbers, and warn about more."""
     found = locate(table, name, table.column(name).index(next(iter(words))))
-    num_words, values = sum(words.values()), table.cells(name).distinct[0]
+    num_words = sum(words.values())
+    values = table.cells(name).distinct[0]
     has_many = sum(cell not in words and not is_blank(cell) for cell in values) > FEW_VALUES
     if num_words == 1 or (has_many and num_words <= MAX_WRONG_SHARE * (num_words + num_numbers)):
         raise JobError(

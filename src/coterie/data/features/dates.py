@@ -13,7 +13,8 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-DAY_S, YEAR_S = 86_400, 31_556_952
+DAY_S = 86_400
+YEAR_S = 31_556_952
 EPOCH = datetime(1970, 1, 1)
 PART_SIZES = {"month": 12, "day": 31, "weekday": 7, "hour": 24, "minute": 60}
 MAX_DATE_CHARS = 64

@@ -54,13 +54,15 @@ def first_equal(columns: Sequence[Column], rows_S: NDArray[Any]) -> NDArray[np.i
     array([0, 1, 0])
     """
     first_S = np.arange(len(rows_S))
-    places, hashes = first_S.copy(), np.zeros(len(rows_S), np.uint64)
+    places = first_S.copy()
+    hashes = np.zeros(len(rows_S), np.uint64)
     # Numbers are cheap to hash, and usually leave few rows for which the texts matter.
     for num, cells in enumerate(sorted(columns, key=lambda each: not is_number(each[0])), start=1):
         hashes = combine([hashes, hash_cells(cells, rows_S[places])])
         if num % 3 == 0 or not is_number(cells[0]):
             _, groups, sizes = np.unique(hashes, return_inverse=True, return_counts=True)
-            places, hashes = places[sizes[groups] > 1], hashes[sizes[groups] > 1]
+            places = places[sizes[groups] > 1]
+            hashes = hashes[sizes[groups] > 1]
             if not len(places):
                 return first_S
     _, firsts, groups = np.unique(hashes, return_index=True, return_inverse=True)

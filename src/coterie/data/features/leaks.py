@@ -19,7 +19,9 @@ MIN_ROWS, MAX_ROWS, MAX_CELLS = 30, 20_000, 4_000_000  # of the sample that is e
 MIN_CONSECUTIVE = 20  # Measurements with this many consecutive values would also have equal ones.
 MAX_YEARS = 300  # Fewer consecutive numbers that start above 1 may be years or ages.
 # These are fractions of the error of a prediction from a random row.
-MAX_CLASS_ERROR, MAX_NUMBER_ERROR, MAX_LINEAR_ERROR = 0.04, 0.01, 1e-6
+MAX_CLASS_ERROR = 0.04
+MAX_NUMBER_ERROR = 0.01
+MAX_LINEAR_ERROR = 1e-6
 MAX_LINEAR_COLUMNS = 100
 
 
@@ -51,7 +53,8 @@ def note_leaks(
         return []
     rows = np.random.RandomState(0).permutation(rows)[: min(MAX_ROWS, MAX_CELLS // len(inputs))]
     numbers = {n: c.values for n, c in inputs.items() if c.keys["type"] == "number"}
-    targets, notes = targets_S[rows], []
+    targets = targets_S[rows]
+    notes = []
     if counters := [name for name, values_S in numbers.items() if _may_count_rows(values_S)]:
         notes.append(
             f"The values of {list_columns(counters)} look like row numbers. If they are, leave "

@@ -98,7 +98,8 @@ def _positions(values_S: NDArray[Any], edges: Sequence[float]) -> NDArray[Any]:
 def _tokens(
     cells: Sequence[str], column: ColumnSpec, tokenize: Tokenize | None
 ) -> Iterator[list[int]]:
-    num_buckets, limit = column.num_buckets, num_tokens(column)
+    num_buckets = column.num_buckets
+    limit = num_tokens(column)
     if column.kind == "category":
         indices_V = category_indices(cells, column.categories or ())
         for cell, index in zip(cells, indices_V, strict=True):

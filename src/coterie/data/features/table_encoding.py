@@ -45,7 +45,8 @@ def map_cells(cells: Sequence[str], mapping: Mapping[str, str | None]) -> list[s
     >>> map_cells(["m", "-999.0", "x"], {"M": "male", "-999": None})
     ['male', '', 'x']
     """
-    values, indices_S = [*mapping.values()], category_indices(cells, [*mapping])
+    values = [*mapping.values()]
+    indices_S = category_indices(cells, [*mapping])
     return [c if n < 0 else values[n] or "" for c, n in zip(cells, indices_S, strict=True)]
 
 
@@ -114,7 +115,8 @@ def unknown_categories(table: CsvTable, columns: Iterable[ColumnSpec]) -> list[s
     """Describe the undeclared values of each column that does not expect any."""
     found = []
     for column in (c for c in columns if c.categories and not c.other and not c.buckets):
-        cells, categories = table.cells(column.name), column.categories or ()
+        cells = table.cells(column.name)
+        categories = column.categories or ()
         if len(rows := np.flatnonzero(category_indices(cells, categories) == UNKNOWN)):
             found.append(_not_listed(table, column.name, rows, "categories", categories))
     return found
@@ -130,7 +132,8 @@ def unfamiliar_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpe
 def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
     notes = []
     for name, (low, *_, high) in ((each.name, each.bins) for each in columns if each.bins):
-        values_S, margin = raw[name], RANGE_MARGIN * (high - low)
+        values_S = raw[name]
+        margin = RANGE_MARGIN * (high - low)
         if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
             notes.append(
                 f"The column {name} has {values_S[rows[0]]:.12g} in {table.row_word} "
@@ -138,7 +141,8 @@ def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -
                 f"{high:.12g}. The model reads numbers outside this range as its nearest edge."
             )
     for name, (low, *_, high) in ((each.name, each.years) for each in columns if each.years):
-        values_S, margin = as_years(raw[name]), high - low  # Somewhat later dates are expected.
+        values_S = as_years(raw[name])
+        margin = high - low  # Somewhat later dates are expected.
         if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
             notes.append(
                 f"The column {name} has {locate(table, name, rows[0])}, which is far from the "

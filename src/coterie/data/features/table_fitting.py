@@ -39,15 +39,20 @@ from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
-MAX_BINS, ROWS_PER_BIN = 48, 100
-MAX_CATEGORIES, MIN_CATEGORY_ROWS = 100, 2
+MAX_BINS = 48
+ROWS_PER_BIN = 100
+MAX_CATEGORIES = 100
+MIN_CATEGORY_ROWS = 2
 MAX_FEATURES = 4000  # Wide tables get fewer bins and categories, to keep the job file small.
 MAX_COLUMNS = 4000
-MAX_CLASSES, MAX_NUMERIC_CLASSES = 1000, 20
+MAX_CLASSES = 1000
+MAX_NUMERIC_CLASSES = 20
 MAX_CATEGORY_CHARS = 100
 OUTLIER_IQRS = 3  # An outlier lies this many interquartile ranges beyond the nearer quartile.
 MIN_TOKENS, MAX_TOKENS = 32, 512
-BUCKETS_PER_VALUE, MIN_BUCKETS, MAX_BUCKETS = 8, 1 << 10, 1 << 16
+BUCKETS_PER_VALUE = 8
+MIN_BUCKETS = 1 << 10
+MAX_BUCKETS = 1 << 16
 # A part of a date is used only if the training data covers its cycle.
 MIN_SPAN_DAYS = {"month": 330, "day": 90, "weekday": 6, "hour": 0, "minute": 0}
 MAX_MINUTES = 12  # More distinct minutes than in a timetable are noise.
@@ -94,7 +99,8 @@ def fit_table(
     keys, targets_S, rows_S = _read_label(table, label, target, is_classification, notes)
     labelled = LabelledRows(table, (), rows_S, targets_S[rows_S])
     fitted, is_held_S = _split_and_fit(inputs, labelled, split or Split())
-    train_S, labelled = rows_S[~is_held_S], fitted.labelled
+    train_S = rows_S[~is_held_S]
+    labelled = fitted.labelled
     if "classes" in keys:
         notes += _note_untrained(keys["classes"], targets_S[train_S])
     else:
@@ -115,7 +121,8 @@ def _split_and_fit(
     """Fit the columns on the training rows, and return which rows are held out."""
     labelled = replace(labelled, inputs=[name for name, each in inputs.items() if not each.reason])
     split = labelled.fit_split(wanted, any(each.keys["type"] == "text" for each in inputs.values()))
-    is_held_S, notes = labelled.held_out(split), list[str]()
+    is_held_S = labelled.held_out(split)
+    notes = list[str]()
     columns, reasons = _fit_columns(inputs, labelled.rows_S[~is_held_S], notes)
     if reasons.keys() & labelled.inputs:  # Without these columns, more rows may be duplicates.
         labelled = replace(labelled, inputs=[name for name in inputs if name not in reasons])
@@ -163,7 +170,8 @@ def _are_classes(values_S: NDArray[Any]) -> bool:
 
 def _merge_spellings(counts: Counter[str], name: str, notes: list[str]) -> Counter[str]:
     """Count each cell under the most frequent of the spellings that mean the same."""
-    main, totals = dict[str, str](), Counter[str]()
+    main = dict[str, str]()
+    totals = Counter[str]()
     found = {
         cell: main.setdefault(spelling(cell), cell.strip()) for cell, _ in counts.most_common()
     }
@@ -217,7 +225,8 @@ def _fit_columns(
 ) -> tuple[list[dict[str, Any]], dict[str, str]]:
     """Return the keys of each column, and the reason for each one that is ignored."""
     budget = max(2, MAX_FEATURES // max(1, len(inputs)))
-    columns, reasons = [], {}
+    columns = []
+    reasons = {}
     for name, column in inputs.items():
         match column.keys["type"]:
             case "number":

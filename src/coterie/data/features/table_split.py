@@ -100,7 +100,8 @@ class LabelledRows:
         """
         if wanted.kind != "distinct":
             return wanted
-        num_rows, num_repeats = len(self.rows_S), self.is_repeat_S.sum()
+        num_rows = len(self.rows_S)
+        num_repeats = self.is_repeat_S.sum()
         if num_rows - num_repeats < MIN_DISTINCT_ROWS:
             return replace(wanted, kind="random")
         num_conflicts = (self.targets_S != self.targets_S[self.first_S]).sum()
@@ -117,7 +118,8 @@ class LabelledRows:
 
     def describe(self, split: Split, is_held_S: NDArray[Any]) -> list[str]:
         """Say which rows are held out, and what their score depends on."""
-        notes, name = [], split.column or ""
+        notes = []
+        name = split.column or ""
         if split.kind == "time":
             row = self.rows_S[is_held_S][self._times(name, split.date_order)[is_held_S].argmin()]
             notes.append(

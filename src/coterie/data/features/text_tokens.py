@@ -57,7 +57,8 @@ def pretrained_tokenizer(name: str | None, root: str | Path) -> Tokenize | None:
     """Load the tokenizer of a table's pretrained model, if it has one."""
     if name is None:
         return None
-    tokenizer, lock = load_tokenizer(find_folder(name, root) or name), threading.Lock()
+    tokenizer = load_tokenizer(find_folder(name, root) or name)
+    lock = threading.Lock()
 
     def tokenize(texts: Sequence[str], max_tokens: int) -> list[list[int]]:
         with lock:  # Truncation changes the tokenizer's settings.

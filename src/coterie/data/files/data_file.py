@@ -23,7 +23,8 @@ from coterie.data.tables.excel import sheet_as_csv
 from coterie.errors import JobError, quoted
 from coterie.runs.log.event_text import join_some
 
-EXCEL, PARQUET = ".xlsx", ".parquet"
+EXCEL = ".xlsx"
+PARQUET = ".parquet"
 UNSUPPORTED = (".xls", ".xlsb", ".ods", ".tar", ".tgz", ".7z", ".rar")
 WITHOUT_LINES = (EXCEL, PARQUET, ".json", ".npy", ".npz")
 CHUNK_BYTES = 1 << 20
@@ -59,7 +60,8 @@ class DataFile:
             raise JobError(
                 "This type of file is not supported. Save the data as CSV, Parquet or .xlsx."
             )
-        content, line_bytes = io.BytesIO(), 0
+        content = io.BytesIO()
+        line_bytes = 0
         for chunk in self._chunks():
             content.write(chunk)
             if self.suffix not in WITHOUT_LINES:

@@ -9,7 +9,8 @@ from coterie.errors import JobError
 MAX_RECORD_BYTES = 64_000_000
 # A compressed file may expand by this factor, kept between the two sizes below.
 MAX_EXPANSION = 200
-ALWAYS_EXPANDED_BYTES, MAX_EXPANDED_BYTES = 256_000_000, 4_000_000_000
+ALWAYS_EXPANDED_BYTES = 256_000_000
+MAX_EXPANDED_BYTES = 4_000_000_000
 
 
 def check_record(num_bytes: int, find_line: Callable[[], int]) -> None:

@@ -28,7 +28,9 @@ def download_lock(folder: Path) -> Iterator[None]:
     Raises JobError if its holder is suspended or gone. The lock cannot be taken from such a holder,
     because it might continue to write.
     """
-    lock, holder, released = transfer_lock(folder), folder.with_suffix(".holder"), threading.Event()
+    lock = transfer_lock(folder)
+    holder = folder.with_suffix(".holder")
+    released = threading.Event()
     _acquire(lock, holder, folder)
     thread = threading.Thread(target=_touch_until, args=(holder, released), daemon=True)
     try:

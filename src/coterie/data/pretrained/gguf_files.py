@@ -11,7 +11,8 @@ from pathlib import Path
 from coterie.data.pretrained.model_files import download_file, is_hub_name
 from coterie.errors import JobError
 
-MAGIC, SUFFIX = b"GGUF", ".gguf"
+MAGIC = b"GGUF"
+SUFFIX = ".gguf"
 PART = re.compile(r"-\d{5}-of-(\d{5})(?=\.gguf$)", re.IGNORECASE)
 
 

@@ -23,8 +23,10 @@ from coterie.errors import CoterieError
 if TYPE_CHECKING:
     from filelock import BaseFileLock
 
-MODELS, LAYERS = "models", "weights"
-ROUNDED, TOKENS = "rounded", "tokens"
+MODELS = "models"
+LAYERS = "weights"
+ROUNDED = "rounded"
+TOKENS = "tokens"
 NAME_FILE = ".name"
 DISK_REMEDY = (
     "Free some space, for example with `coterie cache clear`, or set HF_ASSETS_CACHE to another "

@@ -18,8 +18,10 @@ from coterie.errors import JobError, quoted
 HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 
 
-CONFIG_FILE, ADAPTER_FILE = "config.json", "adapter_config.json"
-SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
+CONFIG_FILE = "config.json"
+ADAPTER_FILE = "adapter_config.json"
+SINGLE_FILE = "model.safetensors"
+INDEX_FILE = "model.safetensors.index.json"
 ADAPTER_WEIGHTS_FILE = "adapter_model.safetensors"
 TOKENIZER_SETTINGS_FILE = "tokenizer_config.json"
 TEMPLATES = "additional_chat_templates"
@@ -76,7 +78,8 @@ def holds_model(folder: Path) -> bool:
 
 
 def _defining_files(folder: Path) -> set[str]:
-    config, names = read_settings(folder / CONFIG_FILE), set[str]()
+    config = read_settings(folder / CONFIG_FILE)
+    names = set[str]()
     weights = (SINGLE_FILE, INDEX_FILE, "pytorch_model.bin", "pytorch_model.bin.index.json")
     # One sign is not enough, because a project's own config.json often has a `model_type`.
     signs = (

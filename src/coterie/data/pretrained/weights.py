@@ -144,7 +144,8 @@ def local_weights(source: ModelSource) -> TensorFiles | None:
 
 def cached_tensors(source: ModelSource) -> dict[str, CachedTensor]:
     """Return every tensor of a model as an entry of this machine's cache."""
-    cache, tensors = source.cache, {}
+    cache = source.cache
+    tensors = {}
     for name, (dtype, shape, file, start) in tensor_listing(source).items():
         origin = HubFile(source.name, source.commit, file) if file else None
         info = TensorInfo(DTYPES[dtype], tuple(shape))

@@ -76,7 +76,8 @@ class WeightsCache:
     def __init__(self, model: str, version: str) -> None:
         if has_joined_run():  # The user's own runs must not load what another machine has sent.
             version = f"received {version}"
-        self.folder, self._model = cache_folder() / LAYERS / _file_name(version), model
+        self.folder = cache_folder() / LAYERS / _file_name(version)
+        self._model = model
 
     def path(self, name: str) -> Path:
         """Return the file of a tensor."""

@@ -121,7 +121,8 @@ class TensorFiles:
     def parse(cls, file: ByteSource) -> TensorFiles:
         """Read the header of a safetensors file. Raise CheckpointError if it is invalid."""
         with header_errors(file):
-            header, places = Header.read(file), {}
+            header = Header.read(file)
+            places = {}
             for name, (dtype, shape, values) in header.tensors.items():
                 if dtype not in DTYPES:
                     raise ValueError(f"{name} has the unsupported type {dtype}")

@@ -65,7 +65,8 @@ def load_model(
     new = set(new_weights(model) if new_weights else ())
     missing = _without_optional(model, set(report["missing_keys"]) - new)
     if not needs_head and missing and missing <= head_weights(model):
-        model, missing = model.base_model, set()
+        model = model.base_model
+        missing = set()
     check_weights(source, missing, [m for m in report["mismatched_keys"] if m[0] not in new])
     if not new and (unused := [n for n in report["unexpected_keys"] if ".pooler." not in f".{n}"]):
         text = "%s does not use %d of the tensors in %s, such as %s."

@@ -120,7 +120,8 @@ def convert_image(image: Any, mode: str) -> Any:
         pixels = np.asarray(image).astype(np.uint16)
         if mode in DEEP_MODES:
             return Image.fromarray(pixels)
-        image, is_deep = Image.fromarray((pixels >> 8).astype(np.uint8)), False
+        image = Image.fromarray((pixels >> 8).astype(np.uint8))
+        is_deep = False
     if is_deep or mode == "P" or (mode in DEEP_MODES and mode != "F"):
         raise JobError(
             f"The model expects images in mode {mode}, and the pixel values of an image in mode "
@@ -160,7 +161,8 @@ class ImageTransform:
 
     def _in_fitting_mode(self, image: Any) -> Any:
         """Try the common modes, and prefer a result that has the model's input shape."""
-        samples, errors = [], []
+        samples = []
+        errors = []
         for mode in dict.fromkeys((image.mode, *COMMON_MODES)):
             try:
                 samples.append(self.transform(convert_image(image, mode)))

@@ -26,7 +26,8 @@ from coterie.data.tables.csv_table import CsvTable, CsvText, Record, note_lines
 from coterie.errors import JobError
 
 MIN_BYTES = 500_000  # Python reads a smaller file in the time that importing Arrow takes.
-HEAD_BYTES, BLOCK_BYTES = 1 << 16, 1 << 23
+HEAD_BYTES = 1 << 16
+BLOCK_BYTES = 1 << 23
 
 
 def parse_large_csv(
@@ -59,7 +60,8 @@ def head_of(content: bytes, wanted: Sequence[str]) -> str | None:
         return None
     if b"\r" in content and content.count(b"\r") != content.count(b"\r\n"):
         return None
-    size, needed = HEAD_BYTES, csv_table.NUM_PREVIEW_RECORDS
+    size = HEAD_BYTES
+    needed = csv_table.NUM_PREVIEW_RECORDS
     while True:
         end = content.find(b"\n", size) + 1 or len(content)
         try:
@@ -77,8 +79,10 @@ class _Body:
     """The part of a file below its header."""
 
     def __init__(self, content: bytes, start: int, source: CsvText, header: Record) -> None:
-        self._bytes, self._header = memoryview(content)[start:], header
-        self._separator, self._is_padded = source.separator, source.is_padded()
+        self._bytes = memoryview(content)[start:]
+        self._header = header
+        self._separator = source.separator
+        self._is_padded = source.is_padded()
         self._has_quotes = content.find(b'"', start) >= 0
         self._num_lines = content.count(b"\n", start) + (not content.endswith(b"\n"))
         self._first_line = header.last_line + 1
@@ -108,7 +112,8 @@ class _Body:
             for row in np.flatnonzero(spans_S > 1)
             for record in self._joined(int(lines_S[row]), int(spans_S[row]), rows[row])
         ]
-        labelled, texts = np.flatnonzero(is_labelled_S).tolist(), csv_table.text_places(names)
+        labelled = np.flatnonzero(is_labelled_S).tolist()
+        texts = csv_table.text_places(names)
         totals, verdicts = csv_table.find_totals(rows, lines_S.data, labelled, texts, classes)
         rows, lines_S = _without_rows(rows, [*totals]), np.delete(lines_S, [*totals])
         is_like_S = compute.equal(as_arrow(rows.columns[0]), self._header.cells[0]).to_numpy()
@@ -127,7 +132,8 @@ class _Body:
         memoryview(buffer).cast("B")[:] = self._bytes
         if bytes(self._bytes[:3]) == codecs.BOM_UTF8 or not self._has_regular_quotes(buffer):
             return []
-        names, batches = [str(place) for place in range(len(self._header.cells))], []
+        names = [str(place) for place in range(len(self._header.cells))]
+        batches = []
         options = (
             csv.ReadOptions(column_names=names, block_size=BLOCK_BYTES, use_threads=False),
             csv.ParseOptions(
@@ -192,7 +198,8 @@ def _scan_first_values(
     """Return the rows without values, and whether the first value of each row names a total."""
     from pyarrow import compute
 
-    rows, is_labelled_S = np.arange(len(arrays[0])), np.zeros(len(arrays[0]), bool)
+    rows = np.arange(len(arrays[0]))
+    is_labelled_S = np.zeros(len(arrays[0]), bool)
     known = {name.strip().casefold() for name in classes}
     for array in arrays:
         if not len(rows):

@@ -172,7 +172,8 @@ class ColumnRows(Sequence[tuple[str, ...]]):
     """Presents columns as a sequence of rows."""
 
     def __init__(self, columns: Sequence[Column], num_rows: int) -> None:
-        self.columns, self._num_rows = tuple(columns), num_rows
+        self.columns = tuple(columns)
+        self._num_rows = num_rows
 
     def __len__(self) -> int:
         return self._num_rows

@@ -149,7 +149,8 @@ class CsvText:
 
     def _split_loosely(self, start: int, end: int, is_padded: bool) -> list[str]:
         """Split a single line in which something follows a closing quote."""
-        line, separator = self.lines[start].rstrip("\r\n"), self.separator
+        line = self.lines[start].rstrip("\r\n")
+        separator = self.separator
         if end > start + 1 or line.count('"') % 2:
             raise JobError(
                 f"A quote in line {start + self.first_line} is not closed at the end of its cell: "
@@ -184,7 +185,8 @@ def _with_single_spaces(lines: Sequence[str], wanted: Sequence[str]) -> list[str
 
     A comment that holds only numbers stays, because it may be a sample.
     """
-    rows, names = [line.split() for line in lines], {name.casefold() for name in wanted}
+    rows = [line.split() for line in lines]
+    names = {name.casefold() for name in wanted}
     first = next(n for n, line in enumerate(lines) if line.strip() and not line.startswith("#"))
     for n, line in enumerate(lines):
         if line.startswith("#") and any(map(_is_word, words := line[1:].split())):
@@ -443,7 +445,8 @@ def _table_of(
     body = [record for record in records if record.line >= start_line]
     width = len(names) or _usual(len(record.cells) for record in body if not record.is_empty)
     kept = [record for record in body if not record.is_empty or (width == 1 and _is_null(record))]
-    all_cells, places = [record.cells for record in kept], text_places(names, texts)
+    all_cells = [record.cells for record in kept]
+    places = text_places(names, texts)
     skipped, totals = find_totals(all_cells, _lines(kept), range(len(kept)), places, classes)
     samples = [(record.line, record.cells) for n, record in enumerate(kept) if n not in skipped]
     if not samples:
@@ -558,7 +561,8 @@ def _uneven_rows(samples: Sequence[tuple[int, Cells]], names: Cells) -> list[str
     """Report rows in which a missing or extra separator may have shifted the values."""
     if not names:
         return []
-    usual, needed = _usual(len(cells) for _, cells in samples), _filled_width(names)
+    usual = _usual(len(cells) for _, cells in samples)
+    needed = _filled_width(names)
     lines = [n for n, cells in samples if not needed <= len(cells) <= max(usual, len(names))]
     return note_lines(f"Check for shifted values, as the number of cells is not {needed}", lines)
 
@@ -627,7 +631,9 @@ def find_totals(
     Returns:
         Their indices, and a warning for each row with such a label.
     """
-    totals, notes, group_start = set[int](), list[str](), 0
+    totals = set[int]()
+    notes = list[str]()
+    group_start = 0
     class_names = {name.strip().casefold() for name in classes}
     for index in filter(None, candidates):  # The first row has nothing to add up.
         row = rows[index]

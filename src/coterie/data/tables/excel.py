@@ -39,7 +39,8 @@ def sheet_as_csv(content: bytes, name: str) -> bytes:
             f"The file is not a readable Excel workbook ({quoted(error):.200}). Save it again as "
             ".xlsx, without a password."
         ) from None
-    text, width = io.StringIO(), max(map(len, rows), default=0)
+    text = io.StringIO()
+    width = max(map(len, rows), default=0)
     writer = csv.writer(text, quoting=csv.QUOTE_ALL)
     for row in rows:
         writer.writerow(row and row + [""] * (width - len(row)))
@@ -57,7 +58,9 @@ def _read_sheet(content: bytes, name: str) -> list[list[str]]:
         is_stale = any(_NOT_CALCULATED.search(archive.read(n)) for n in parts if "workbook" in n)
     book = load_workbook(io.BytesIO(content), read_only=True, data_only=True)
     sizes = {each.title: each.max_row or 0 for each in book.worksheets}
-    sheet, rows, num_cells = _choose_sheet(book.worksheets, name), [], 0
+    sheet = _choose_sheet(book.worksheets, name)
+    rows = []
+    num_cells = 0
     with progress(f"Reading the rows of {sheet.title}", sizes[sheet.title]) as advance:
         for cells in _rows(sheet):
             rows.append([_text(cell) for cell in cells])

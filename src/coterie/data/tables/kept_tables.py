@@ -77,7 +77,8 @@ def kept_table(data: Data, names: Sequence[str], known: Collection[str]) -> CsvT
         by_file = {name: np.load(folder / f"lines-{place}.npy").data for place, name in files}
     except (OSError, ValueError):
         return None
-    lines, notes = by_file.get("") or FileLines(by_file), tuple(index.pop("notes"))
+    lines = by_file.get("") or FileLines(by_file)
+    notes = tuple(index.pop("notes"))
     has_totals = any(note.endswith((SKIPPED_AS_TOTAL, READ_AS_SAMPLE)) for note in notes)
     if has_totals and any(v == ANY_SENTENCE or names_total(v.strip(), ()) for v in known):
         return None  # The job's categories may change which rows are totals.

@@ -191,7 +191,8 @@ def json_cells(samples: JsonSamples, names: Sequence[str]) -> CsvTable:
     >>> json_cells(JsonSamples([{"job": None, "Age": 39}, [50, "clerk"]]), ["age", "job"]).rows
     (('39', ''), ('50', 'clerk'))
     """
-    rows, word = samples.rows(names), "line" if samples.lines else "record"
+    rows = samples.rows(names)
+    word = "line" if samples.lines else "record"
     numbers = samples.lines or tuple(range(1, len(rows) + 1))
     for number, row in zip(numbers, rows, strict=True):
         for name, value in zip(names, row, strict=True):

@@ -104,7 +104,8 @@ class _Container:
             self._mount_of(str(runs))
 
     def _command_line(self) -> list[str]:
-        fields, args = self.fields, self.fields.get("args", [])
+        fields = self.fields
+        args = self.fields.get("args", [])
         is_ours = self.pod.labels.get(at.PART_OF) == "coterie" and fields["name"] in at.CONTAINERS
         has_our_image = posixpath.basename(fields["image"]).startswith("coterie")
         command = fields.get("command", ["coterie" if is_ours or (args and has_our_image) else ""])

@@ -51,7 +51,8 @@ class UndecidedRule(ValidationError):  # type: ignore[misc]
 
 def defined_schemas(definition: Manifest) -> dict[tuple[str, str], Fields]:
     """Return the schemas of a CustomResourceDefinition, by apiVersion and kind."""
-    group, kind = definition.get("spec.group"), definition.get("spec.names.kind")
+    group = definition.get("spec.group")
+    kind = definition.get("spec.names.kind")
     return {
         (f"{group}/{each['name']}", kind): _closed(value_at(each, "schema.openAPIV3Schema", {}))
         for each in definition.get("spec.versions", ())
@@ -88,7 +89,8 @@ def with_defaults(value: Any, schema: Any) -> Any:
         return value
     if isinstance(value, list):
         return [with_defaults(each, schema.get("items")) for each in value]
-    fields, others = schema.get("properties", {}), schema.get("additionalProperties")
+    fields = schema.get("properties", {})
+    others = schema.get("additionalProperties")
     defaults = {key: each["default"] for key, each in fields.items() if "default" in each}
     return {k: with_defaults(v, fields.get(k, others)) for k, v in (defaults | value).items()}
 
@@ -159,7 +161,8 @@ class Schemas:
 
     def check(self, manifest: Manifest) -> Iterator[Problem]:
         """Yield the problems and notes for an object."""
-        body, key = manifest.body, (str(manifest.get("apiVersion", "?")), manifest.kind)
+        body = manifest.body
+        key = (str(manifest.get("apiVersion", "?")), manifest.kind)
         if schema := self.built_in.get(key):
             yield from self._check(manifest, body, {"allOf": [schema, NAMED]})
         elif schema := self.defined.get(key):
@@ -232,7 +235,8 @@ def _types(version: str) -> dict[str, Fields]:
 
 
 def _sentence(error: ValidationError, found: str, remedy: str) -> str:
-    wanted, value = error.validator_value, error.instance
+    wanted = error.validator_value
+    value = error.instance
     match error.validator:
         case "additionalProperties":
             known = error.schema.get("properties", {})

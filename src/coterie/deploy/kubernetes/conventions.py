@@ -1,9 +1,16 @@
 """The names, paths and ports that the image, the generated files and their check share."""
 
 USER_ID = 10001  # the ID of the image's user and group
-COORDINATOR_PORT, HTTP_PORT, DASHBOARD_PORT = 7000, 8080, 8900
+COORDINATOR_PORT = 7000
+HTTP_PORT = 8080
+DASHBOARD_PORT = 8900
 
-CODE, DATA, JOB, KEYS, MODELS, RUNS = "/app", "/data", "/job", "/keys", "/models", "/runs"
+CODE = "/app"
+DATA = "/data"
+JOB = "/job"
+KEYS = "/keys"
+MODELS = "/models"
+RUNS = "/runs"
 JOB_FILE = f"{JOB}/job.yaml"
 TOKEN = f"{KEYS}/token"
 

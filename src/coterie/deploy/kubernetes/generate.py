@@ -88,7 +88,8 @@ def instructions(
     """Return the README as Markdown that is also readable in a terminal."""
     kubectl = "kubectl" + (f" -n {settings.namespace}" if settings.namespace else "")
     if isinstance(work, Training):
-        facts, uses = _training_facts(settings, work), _training_commands(settings, work, kubectl)
+        facts = _training_facts(settings, work)
+        uses = _training_commands(settings, work, kubectl)
     else:
         facts, uses = _serving_facts(settings, work), _serving_commands(settings, kubectl)
     commands = [
@@ -199,7 +200,8 @@ def _language_model_facts(spec: LanguageModelSpec) -> Iterator[str]:
 
 
 def _training_commands(settings: Settings, training: Training, kubectl: str) -> Iterator[str]:
-    name, federation = settings.name, training.job.federation
+    name = settings.name
+    federation = training.job.federation
     if federation and settings.using == "kubeedge":
         for guest in federation.names:
             yield f"kubectl label node NODE {GUEST_LABEL}={guest_label(guest)}"

@@ -93,7 +93,8 @@ def _secret(settings: Settings, guest: str, keys: Mapping[str, str]) -> Fields:
 
 
 def _guest(settings: Settings, training: Training, guest: str) -> Fields:
-    name, part = training.job.name, _part(guest)
+    name = training.job.name
+    part = _part(guest)
     folder = f"{at.RUNS}/{name}"
     args = [
         *("join", training.address or f"{settings.name}:{at.COORDINATOR_PORT}"),

@@ -26,7 +26,8 @@ def ray_training_objects(
     settings: Settings, training: Training, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
     """Run the coordinator on the head, with the volume, and an agent on each worker."""
-    num, num_awaited = training.num_agents, training.num_awaited(settings)
+    num = training.num_agents
+    num_awaited = training.num_awaited(settings)
     head_bytes = settings.needs.coordinator_bytes(num)
     head = _head(settings, coordinator_mounts(settings, training), head_bytes)
     cluster = _cluster(

@@ -111,7 +111,8 @@ def near_volume(settings: Settings, template: Fields, claim: str) -> Fields:
     """Schedule all pods that use a claim on one node, unless nodes can share the volume."""
     if settings.shared_volume or not claim:
         return template
-    label, spec = {"coterie/volume": claim}, template["spec"]
+    label = {"coterie/volume": claim}
+    spec = template["spec"]
     term = {"labelSelector": {"matchLabels": label}, "topologyKey": HOSTNAME}
     together = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
     affinity = (spec.get("affinity") or {}) | together

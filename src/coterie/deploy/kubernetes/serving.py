@@ -14,7 +14,8 @@ from coterie.deploy.manifest_yaml import Fields
 UNLIST_S = 10  # the time until all nodes stop routing to a terminating pod
 FINISH_S = 50  # to finish the pending requests
 LOAD_S = 600  # for opening the model
-WAITING_METRIC, WAITING_TARGET = "coterie_waiting_rows", 16
+WAITING_METRIC = "coterie_waiting_rows"
+WAITING_TARGET = 16
 CPU_TARGET_PERCENT = 70
 
 

@@ -98,7 +98,8 @@ def coordinator_mounts(settings: Settings, training: Training) -> list[mounts.Mo
 
 def _job_files(settings: Settings, training: Training) -> dict[str, str]:
     on_ray = settings.using == "kuberay"
-    num_awaited, limit_bytes = training.num_awaited(settings), memory_limit_bytes(settings.needs)
+    num_awaited = training.num_awaited(settings)
+    limit_bytes = memory_limit_bytes(settings.needs)
     job = cluster_job(training.job, at.CODE, num_awaited, on_ray, limit_bytes)
     return {"job.yaml": dump_job(job)}
 
@@ -118,7 +119,8 @@ def _service(settings: Settings, address: str) -> Fields:
 
 
 def _coordinator(settings: Settings, training: Training) -> Fields:
-    needs, has_guests = settings.needs, training.job.federation is not None
+    needs = settings.needs
+    has_guests = training.job.federation is not None
     args = ["up", at.JOB_FILE, "--wait", training.num_awaited(settings), "--listen", LISTEN]
     resources = pods.resources(needs.coordinator_bytes(training.num_agents), 0.5)
     if has_guests:  # The owner evaluates the model, and holds an update from each guest.

@@ -53,7 +53,8 @@ def read_to_end(process: subprocess.Popen[str], max_silence_s: float) -> tuple[s
     >>> read_to_end(subprocess.Popen(["echo", "a"], stdout=pipe, text=True), max_silence_s=9.0)
     ('a\\n', None)
     """
-    monitor, active_s = ActivityMonitor(), time.monotonic()
+    monitor = ActivityMonitor()
+    active_s = time.monotonic()
     while True:
         try:
             return process.communicate(timeout=min(POLL_S, max_silence_s))

@@ -31,7 +31,8 @@ class DataSourceProcess:
         self._run_folder = run_folder
         self._popen: subprocess.Popen[bytes] | None = None
         self._starts = RestartCounter(time.monotonic(), num_starts=0)
-        self._has_loaded, self._failure = threading.Event(), ""
+        self._has_loaded = threading.Event()
+        self._failure = ""
         self._is_closed = False
 
     def offer(self, job: Job, broker: FetchBroker) -> None:

@@ -216,7 +216,8 @@ class LocalAgents(AgentSupervisor):
                 yield AgentExit(name, reason, process.starts.num_starts, str(log))
             elif process.restart_at_s is not None and now_s >= process.restart_at_s:
                 started = self._activate_spare(process) or self._start_agent(name, process.throttle)
-                process.popen, process.restart_at_s = started, None
+                process.popen = started
+                process.restart_at_s = None
                 process.starts.record_start(time.monotonic())
 
     def _activate_spare(self, process: AgentProcess) -> StartedProcess | None:

@@ -71,9 +71,12 @@ class AgentPlacer:
     """Keeps an agent running on every node that the job asks for."""
 
     def __init__(self, job: Job, run_folder: Path, endpoint: str, out: IO[str]) -> None:
-        self._job, self._endpoint, self._out = job, endpoint, out
+        self._job = job
+        self._endpoint = endpoint
+        self._out = out
         key = JoinKey.read(run_folder / OWN_KEY_FILE)
-        self._key, self._run_id = key.text(), hashlib.sha256(key.server_public).hexdigest()[:16]
+        self._key = key.text()
+        self._run_id = hashlib.sha256(key.server_public).hexdigest()[:16]
         self._cluster = connect(job.engine.address)
         self._placements: dict[str, AgentPlacement] = {}
         self._actors: dict[str, Any] = {}
@@ -196,7 +199,8 @@ class AgentPlacer:
                 self._report("placed", member=name, node=node, pid=agent_placement.pid)
 
     def _handle_exit(self, name: str, reference: Any) -> None:
-        agent_placement, now_s = self._placements[name], time.monotonic()
+        agent_placement = self._placements[name]
+        now_s = time.monotonic()
         try:
             exit_code, last_line = ray.get(reference)
         except RayError as error:

@@ -44,8 +44,10 @@ AccessReply = Literal["accepted", "refused", "silent"]
 
 DIAL_TIMEOUT_S = 2.0
 # These limit silence, because Ray's client takes a long time to load on a busy machine.
-ACCESS_TIMEOUT_S, COUNT_TIMEOUT_S = 8.0, 45.0
-AUTH_MODE_VAR, AUTH_TOKEN_VAR = "RAY_AUTH_MODE", "RAY_AUTH_TOKEN"
+ACCESS_TIMEOUT_S = 8.0
+COUNT_TIMEOUT_S = 45.0
+AUTH_MODE_VAR = "RAY_AUTH_MODE"
+AUTH_TOKEN_VAR = "RAY_AUTH_TOKEN"
 AUTH_TOKEN_PATH_VAR = "RAY_AUTH_TOKEN_PATH"
 AUTOSCALE_TIMEOUT_S = 600.0  # for nodes that an autoscaler starts, unless the job sets a time
 
@@ -60,7 +62,9 @@ def resolve_ray_job(job: Job) -> Job:
             "`engine.kind: ray` needs Ray, which is not installed. Run pip install "
             "'coterie[ray]' here and on the nodes."
         )
-    engine, agents, listen = job.engine, job.agents, job.listen
+    engine = job.engine
+    agents = job.agents
+    listen = job.listen
     if engine.address == LOCAL:
         num_fitting = _fit_on_this_machine(engine, agents.local)
     else:
@@ -95,7 +99,8 @@ def resolve_ray_job(job: Job) -> Job:
 
 def _fit_on_this_machine(engine: Engine, num_agents: int | Literal["auto"]) -> int:
     """Return the number of agents for a local cluster. Raise JobError if too many."""
-    num_cpus, num_gpus = local_cpus(), len(visible_gpus())
+    num_cpus = local_cpus()
+    num_gpus = len(visible_gpus())
     num_wanted = (num_gpus or 1) if num_agents == AUTO else num_agents
     resources = {CPU: float(num_cpus)} | ({GPU: float(num_gpus)} if num_gpus else {})
     num_fitting = num_fitting_agents(

@@ -119,7 +119,8 @@ class NodeAgent:
             folder.chmod(0o700)
 
     def _run_agent(self) -> int:
-        key_file, log_file = self._folder / "join.key", self._folder / "agent.log"
+        key_file = self._folder / "join.key"
+        log_file = self._folder / "agent.log"
         JoinKey.parse(self._spec.key).write(key_file)
         limit = limit_environment(self._spec.memory_bytes)
         with log_file.open("ab") as log_stream:

@@ -19,7 +19,8 @@ from coterie.transport.control.admission import to_agent_name
 RESTART_DELAY_S = 1.0  # until an agent that died is started again
 SLOW_START_S = 15.0  # warn if a node has had no room for its agent for this long
 EXIT_LOST = EXIT_FAILED  # stands for the exit code of an agent whose node was lost
-CPU, GPU = "CPU", "GPU"
+CPU = "CPU"
+GPU = "GPU"
 ROUNDING = 1e-6  # 0.3 / 0.1 is a little less than 3
 CPU_PARTS = 1000  # Ray accepts fractional CPUs
 MAX_NODE_NAME_LENGTH = 55  # leaves room for a number in the agent's name
@@ -134,7 +135,8 @@ def num_fitting_agents(node: Node, engine: Engine) -> int:
     """
     if not engine.labels.items() <= node.labels.items():
         return 0
-    num_wanted, cpus = int(node.resources.get(GPU, 0)) or 1, required_cpus(engine)
+    num_wanted = int(node.resources.get(GPU, 0)) or 1
+    cpus = required_cpus(engine)
     if engine.address == LOCAL and GPU not in node.resources and isinstance(engine.most, int):
         num_wanted = engine.most
         cpus = cpus / num_wanted if engine.cpus == AUTO else cpus
@@ -181,7 +183,8 @@ def plan_placements(
     held_names = {
         name: agent_placement.slot.node_id for name, agent_placement in placements.items()
     }
-    num_kept, free_slots = 0, list[AgentSlot]()
+    num_kept = 0
+    free_slots = list[AgentSlot]()
     for slot in agent_slots(nodes, engine, held_names):
         agent_placement = placements.get(slot.name)
         if (

@@ -88,7 +88,8 @@ class EffectEngine(VirtualTimeEngine):
         """Run a coroutine until it waits for time or for other agents."""
         agent = self._agents[name]
         agent.resumed_s = self._now_s
-        coroutine.waits_for, coroutine.channel = "", ""
+        coroutine.waits_for = ""
+        coroutine.channel = ""
         coroutine.schedule_version += 1
         if coroutine.convert_answer is not None:
             convert, coroutine.convert_answer = coroutine.convert_answer, None
@@ -105,14 +106,16 @@ class EffectEngine(VirtualTimeEngine):
             except CoterieError as error:
                 self._finish_coroutine(name, coroutine, error)
                 return
-            coroutine.waits_for, coroutine.channel = "", ""
+            coroutine.waits_for = ""
+            coroutine.channel = ""
             answer = self._perform_effect(name, agent, coroutine, effect)
             if answer is PENDING:
                 return
 
     def _finish_coroutine(self, name: str, coroutine: AgentCoroutine, result: Any) -> None:
         agent = self._agents[name]
-        coroutine.result, coroutine.is_done = result, True
+        coroutine.result = result
+        coroutine.is_done = True
         if coroutine is agent.main_coroutine:
             if agent.worker is not None:
                 self._finished_workers[name] = agent.worker
@@ -152,7 +155,8 @@ class EffectEngine(VirtualTimeEngine):
             case effects.WatchMessages(kind):
                 return lambda: any(isinstance(message, kind) for message in agent.inbox)
             case effects.ReceiveAny(channel):
-                coroutine.waits_for, coroutine.channel = "message", channel
+                coroutine.waits_for = "message"
+                coroutine.channel = channel
                 if agent.inbox:
                     return agent.inbox.popleft()
                 return agent.take_server_message(channel) or PENDING
@@ -200,7 +204,8 @@ class EffectEngine(VirtualTimeEngine):
                 self._send_via_server(name, receiver, channel, data)
                 return None
             case effects.ReceiveBytes(channel, wait, patience_s):
-                coroutine.waits_for, coroutine.channel = "data", channel
+                coroutine.waits_for = "data"
+                coroutine.channel = channel
                 message = agent.take_server_message(channel)
                 if message is None and wait and patience_s is not None:
                     self._resume_later(name, coroutine, patience_s, None)
@@ -230,7 +235,8 @@ class EffectEngine(VirtualTimeEngine):
             return value if isinstance(value, CoterieError) else (value, True, seconds)
 
         coroutine.convert_answer = convert_total
-        version, total = coroutine.schedule_version, effects.AllReduce(torch.cat(parts))
+        version = coroutine.schedule_version
+        total = effects.AllReduce(torch.cat(parts))
         sum_s = self._sum_s(name, total)
         begins_s = seconds - overlapped_reduce_s(len(parts), sum_s, seconds)
 
@@ -254,7 +260,8 @@ class EffectEngine(VirtualTimeEngine):
             or self._last_sum[0] is not self._world
             or self._last_sum[1] != key
         ):
-            call, links = collective_call(name, 0, total), self._links_among(members)
+            call = collective_call(name, 0, total)
+            links = self._links_among(members)
             self._last_sum = self._world, key, collective_cost_s(call, members, links)
         return self._last_sum[2]
 
@@ -266,7 +273,8 @@ class EffectEngine(VirtualTimeEngine):
         answer: Any,
         is_internal: bool = True,
     ) -> None:
-        agent, version = self._agents[name], coroutine.schedule_version
+        agent = self._agents[name]
+        version = coroutine.schedule_version
 
         def resume() -> None:
             if self._agents.get(name) is agent and coroutine.schedule_version == version:

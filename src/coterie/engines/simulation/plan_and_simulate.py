@@ -89,12 +89,14 @@ def plan_several(
 
 def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobRequest:
     """Describe a job for the allocation of machines."""
-    known, strategy = cluster.for_job(job.name).task, _requested_strategy(job)
+    known = cluster.for_job(job.name).task
+    strategy = _requested_strategy(job)
     selects_parameters = strategy is not None and any(
         isinstance(transform, Only) for transform in strategy.transforms
     )
     if known.parameters is not None and known.samples is not None and not selects_parameters:
-        layout, num_train = approximate_layout(int(known.parameters)), known.samples
+        layout = approximate_layout(int(known.parameters))
+        num_train = known.samples
     else:
         learner = build_learner(job)
         layout, num_train = learner.layout, learner.task.num_train
@@ -138,7 +140,8 @@ def measure(job: Job, seconds: float = MEASURE_S) -> JobStepCost:
     from coterie.agents.profiling.speed import probe_steps
     from coterie.agents.runtime import effects
 
-    sizes, cuts = sizes_to_time(job.batch), cuts_of(_requested_strategy(job))
+    sizes = sizes_to_time(job.batch)
+    cuts = cuts_of(_requested_strategy(job))
     order = ProbeSteps(batch_sizes=sizes, seconds=seconds, cuts=cuts)
     with _torch_threads(max(1, int(granted_cores()))):
         probe = probe_steps(build_learner(job), order)

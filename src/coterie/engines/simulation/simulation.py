@@ -78,7 +78,8 @@ class Simulation(EffectEngine):
         self._setup = setup
         self._hellos: dict[str, messages.Hello] = {}
         self._granted_cores = {device.name: 1.0 for device in world.devices}
-        self._num_started, self._is_server_started = 0, False
+        self._num_started = 0
+        self._is_server_started = False
         for device in world.devices:
             self._schedule(0.0, partial(self._start_agent, device.name))
         for fault in faults:
@@ -93,7 +94,8 @@ class Simulation(EffectEngine):
                 break
         living_workers = {n: a.worker for n, a in self._agents.items() if a.worker is not None}
         workers = dict(sorted({**self._finished_workers, **living_workers}.items()))
-        driver, fields = self._driver, summary(self.coordinator.run).fields()
+        driver = self._driver
+        fields = summary(self.coordinator.run).fields()
         return SimulationResult(driver.events, fields, driver.checkpoints, workers, self._now_s)
 
     def _process_next_event(self) -> bool:
@@ -210,7 +212,8 @@ class Simulation(EffectEngine):
             agent.main_coroutine = AgentCoroutine(ParameterServer(self._hellos[name]).run_loop())
             self._resume(name, agent.main_coroutine, None)
             return
-        learner, hello = ModelLearner(self._setup), self._hellos[name]
+        learner = ModelLearner(self._setup)
+        hello = self._hellos[name]
         worker = Worker(
             name, learner, hello=hello, get_granted_cores=lambda: self._granted_cores[name]
         )
@@ -244,7 +247,9 @@ class ClusterSimulation(Simulation):
     ) -> None:
         cluster, world = described
         super().__init__(job, setup, world, faults)
-        self._restart_s, self._show, self._num_shown = cluster.restart_s, show, 0
+        self._restart_s = cluster.restart_s
+        self._show = show
+        self._num_shown = 0
         self._cached_links = lru_cache(maxsize=8)(cluster.links_among)
         self._first_machine = FirstMachine(world.links)
         self._links_by_agent = defaultdict[str, list[Link]](list)

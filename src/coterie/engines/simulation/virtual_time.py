@@ -32,9 +32,11 @@ class CoordinatorDriver:
         end_agent: Callable[[str], None],
     ) -> None:
         self._make_coordinator = make_coordinator
-        self._send_to_agent, self._end_agent = send_to_agent, end_agent
+        self._send_to_agent = send_to_agent
+        self._end_agent = end_agent
         self.coordinator = make_coordinator(())
-        self.is_running, self.is_asleep = True, False
+        self.is_running = True
+        self.is_asleep = False
         self.incarnation = 1  # counts coordinators: the messages of a dead one are lost
         self._pids: dict[str, int] = {}
         self._identity_queries = IdentityQueries()
@@ -105,7 +107,8 @@ class CoordinatorDriver:
 
     def restart_coordinator(self, now_s: float) -> None:
         """Start a new coordinator, which knows the events but no agents yet."""
-        self.coordinator, self.is_running = self._make_coordinator(self.events), True
+        self.coordinator = self._make_coordinator(self.events)
+        self.is_running = True
         self.coordinator.start(now_s)
 
 
@@ -318,14 +321,18 @@ class VirtualTimeEngine(ABC):
 
     def _release_stuck(self, name: str, agent: SimulatedAgent) -> None:
         """Finish the computations of an agent that was stuck, in order."""
-        actions, agent.stuck_actions, agent.stuck_since_s = agent.stuck_actions or [], None, None
+        actions = agent.stuck_actions or []
+        agent.stuck_actions = None
+        agent.stuck_since_s = None
         for action in actions:
             if self._agents.get(name) is agent:
                 self._run_in_agent(name, action, is_internal=True)
 
     def _release_held(self, name: str, agent: SimulatedAgent) -> None:
         """Execute what was delayed while an agent was stopped or cut off, in order."""
-        actions, agent.held_actions, agent.is_stopped = agent.held_actions or [], None, False
+        actions = agent.held_actions or []
+        agent.held_actions = None
+        agent.is_stopped = False
         for action in actions:
             if self._agents.get(name) is agent:
                 action()

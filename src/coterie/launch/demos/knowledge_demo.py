@@ -21,8 +21,12 @@ from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.recorder import RunRecorder
 
-NUM_AGENTS, LABELS_PER_CLASS, NUM_CLASSES = 5, 5, 10
-STEPS, BATCH, SHARE_EVERY_STEPS = 200, 20, 10
+NUM_AGENTS = 5
+LABELS_PER_CLASS = 5
+NUM_CLASSES = 10
+STEPS = 200
+BATCH = 20
+SHARE_EVERY_STEPS = 10
 WIDTH = 16
 LEARNING_RATE = 0.002
 SEEDS = (2, 3, 4)  # The settings were tuned on 0 and 1.

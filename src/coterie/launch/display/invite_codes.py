@@ -114,7 +114,8 @@ def _make_inviter(job: Job, run_folder: Path, tell: Callable[[str], object]) -> 
 def _guest_inviter(job: Job, run_folder: Path, tell: Callable[[str], object]) -> Inviter:
     """Invite each guest once, even across a resume, because a key is a guest's identity."""
     assert job.federation is not None
-    folder, path = job.given_keys or run_folder, run_folder / INVITED_FILE
+    folder = job.given_keys or run_folder
+    path = run_folder / INVITED_FILE
     keys = {name: JoinKey.read(folder / guest_key_file(name)) for name in job.federation.names}
     invited = set(path.read_bytes().split() if path.exists() else ())
     waiting = {name: key for name, key in keys.items() if key.agent_public not in invited}

@@ -48,7 +48,8 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
     from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
     from coterie.transport.control.keys import JoinKey
 
-    folder, minutes = Path(event["folder"]), job.agents.key_minutes
+    folder = Path(event["folder"])
+    minutes = job.agents.key_minutes
     key_file = folder / (RUN_KEY_FILE if minutes is None else GUEST_KEY_FILE)
     code_option = " --accept-code" if job.agents.ship else ""
     try:

@@ -128,8 +128,10 @@ class SeparateTasksEngine:
         compute_cost: ComputeCost = measured_cost,
         resume: ResumeState | None = None,
     ) -> None:
-        self.job, self._record = job, record
-        self._setups, self._compute_cost = setups, compute_cost
+        self.job = job
+        self._record = record
+        self._setups = setups
+        self._compute_cost = compute_cost
         self.now_s = self._last_tick_s = 0.0
         self._stop_reason = ""  # until the coordinator has it
         self.coordinator = SeparateCoordinator(job, len(agent_names), resume)

@@ -75,7 +75,8 @@ class SingleDeviceRun:
 
     def train(self, warning: str = "") -> RunEnd:
         """Train until a limit is reached. The caller handles exceptions with `fail_by`."""
-        run, began_cpu_s = self.run, time.process_time()
+        run = self.run
+        began_cpu_s = time.process_time()
         run.start_clock()
         self._record.progress(0.0, None)  # The speed is measured from here.
         self._callbacks.begin_training(
@@ -115,7 +116,8 @@ class SingleDeviceRun:
         return not torch.equal(self.learner.vector(), params_N)
 
     def _train_epoch(self) -> None:
-        learner, record = self.learner, self._record
+        learner = self.learner
+        record = self._record
         lease = record.begin_epoch()
         learner.end_epoch(record.data_epoch, None)
         learner.hooks.before_epoch()
@@ -166,7 +168,8 @@ class SingleDeviceRun:
 
     def _evaluate(self) -> None:
         self._log_data_warnings()
-        began_s, self._is_saved = time.monotonic(), False
+        began_s = time.monotonic()
+        self._is_saved = False
         try:
             metrics = self.learner.score()
         except BaseException:  # keep the training progress after a faulty metric or Ctrl-C
@@ -180,8 +183,10 @@ class SingleDeviceRun:
     def _save(self) -> None:
         """Copy the learner's state, which a thread writes while training continues."""
         self._log_committed()
-        self._last_saved_step, self._is_saved = self.num_steps, True
-        learner, began_s = self.learner, time.monotonic()
+        self._last_saved_step = self.num_steps
+        self._is_saved = True
+        learner = self.learner
+        began_s = time.monotonic()
         snapshot = Snapshot(
             round=self.num_steps,
             strategy="",
@@ -197,7 +202,8 @@ class SingleDeviceRun:
     # -- events -----------------------------------------------------------------------------------
 
     def _log_start(self, warning: str) -> None:
-        run, job = self.run, self.job
+        run = self.run
+        job = self.job
         run.start(self._record.start_event(STRATEGY_TEXT), self._resumed, warning)
         meta = self._resumed.meta if self._resumed else {}
         if changed := checkpoint.changed_order_warning(self.learner.order_digest, meta):

@@ -37,7 +37,9 @@ DEFAULT_BATCH = 8
 GRPO_BATCH = 4  # prompts, each of which gives a group of responses
 # Of the learning rate for imitation. Preferences and rewards give noisier gradients.
 LR_FACTORS = {"dpo": 0.1, "grpo": 0.5, "distillation": 1.0}
-MIN_EPOCHS, MAX_EPOCHS, MIN_STEPS = 3, 10, 60
+MIN_EPOCHS = 3
+MAX_EPOCHS = 10
+MIN_STEPS = 60
 # The schedule ends above zero, so that a run that is resumed with more epochs still learns.
 FINAL_LR_FACTOR = 0.1
 SAMPLE_TOKENS = 48
@@ -165,7 +167,8 @@ def _complete_values(
 ) -> dict[str, Any]:
     """Return the job's keys, with a limit and a schedule that suit the number of samples."""
     job, spec, has_limit = _draft(name, task, lr, overrides)
-    steps_per_epoch, until = math.ceil(num_train / job.batch), job.until if has_limit else {}
+    steps_per_epoch = math.ceil(num_train / job.batch)
+    until = job.until if has_limit else {}
     default = _epochs(steps_per_epoch, 1 if spec.objective else MIN_EPOCHS)
     default = {} if until.keys() & {"epochs", "steps", "minutes"} else default
     limits = {**default, **until}

@@ -28,7 +28,8 @@ from coterie.errors import JobError
 from coterie.machine.torch_internals import BatchNorm
 from coterie.tasks.image_models import locate_model, pretrained_classifier, pretrained_input
 
-HOLDOUT, MAX_HELD_OUT = 0.2, 5000
+HOLDOUT = 0.2
+MAX_HELD_OUT = 5000
 MAX_SIDE_PIXELS = 64  # for the small network, which should train in minutes on a CPU
 FINE_TUNING_ADAMW = "coterie.tasks.optimizers:fine_tuning_adamw"
 FINAL_RATE = 0.05  # the learning rate of the last epoch, relative to the first

@@ -45,10 +45,12 @@ def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
     # Without their schemas, a record that lists tools would be refused.
     read = spec.model_copy(update={"ignore": [*spec.ignore, "tools"]})
     data = PostTrainingData.load(read if spec.online and spec.online.tools else spec, root)
-    train, num_held_out = data.records.train, len(data.records.validation)
+    train = data.records.train
+    num_held_out = len(data.records.validation)
     counts = f"{len(train):,} for training and {num_held_out:,} for validation."
     if spec.dpo:
-        lines, example = [f"Objective: DPO. Pairs: {counts}"], train[0].chosen[0]
+        lines = [f"Objective: DPO. Pairs: {counts}"]
+        example = train[0].chosen[0]
     else:
         lines, example = (
             [f"Objective: {_objective(spec)}. Prompts: {counts}"],
@@ -57,7 +59,8 @@ def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
     if not {*rewards}.isdisjoint(WITH_ANSWER):
         fields = ", ".join(f"`{name}`" for name in dict.fromkeys(p.answer_field for p in train))
         lines.append(f"The right answers are read from {fields}.")
-    parts, records = example_parts(data.tokenizer, example), data.records
+    parts = example_parts(data.tokenizer, example)
+    records = data.records
     rejected = example_parts(data.tokenizer, train[0].rejected[0]) if spec.dpo else []
     notes = (*records.notes, *(_note_solutions(train) if "exact" in rewards else ()))
     return CheckedData(len(train), lines, notes, parts, rejected, records.template_options)

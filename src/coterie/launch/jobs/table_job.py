@@ -23,7 +23,9 @@ from coterie.launch.jobs.held_out import HeldOutOptions, with_validation
 from coterie.launch.jobs.table_schema import describe_schema, with_embeddings, with_encoder
 from coterie.runs.log.event_text import join_some
 
-MIN_STEPS, MIN_EPOCHS, MAX_EPOCHS = 1000, 10, 100
+MIN_STEPS = 1000
+MIN_EPOCHS = 10
+MAX_EPOCHS = 100
 DEFAULT_SPLIT = HeldOutOptions()
 
 

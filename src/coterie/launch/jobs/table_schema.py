@@ -18,8 +18,11 @@ from coterie.data.tables.csv_table import MAX_LISTED_COLUMNS, CsvTable, list_col
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some, printable
 
-ENCODER_BATCH, ENCODER_STEPS, MAX_ENCODER_TOKENS = 16, 300, 512
-MANY_CLASSES, WIDE_EMBEDDING = 8, 64
+ENCODER_BATCH = 16
+ENCODER_STEPS = 300
+MAX_ENCODER_TOKENS = 512
+MANY_CLASSES = 8
+WIDE_EMBEDDING = 64
 LINEAR_RATE = 0.004
 
 
@@ -64,7 +67,8 @@ def _details(column: ColumnSpec, pretrained: str | None) -> str:
 def with_embeddings(job: dict[str, Any]) -> dict[str, Any]:
     """Return the keys of a job whose network and optimizer suit its embeddings, if it has any."""
     job = deepcopy(job)
-    task, optimizer = job["task"], job["optimizer"]["with"]
+    task = job["task"]
+    optimizer = job["optimizer"]["with"]
     inputs = [column for column in task["columns"] if column["type"] != "ignored"]
     texts = [column for column in inputs if column["type"] == "text"]
     if any("buckets" in column for column in inputs):
@@ -74,7 +78,8 @@ def with_embeddings(job: dict[str, Any]) -> dict[str, Any]:
         for column in texts:
             column["width"] = WIDE_EMBEDDING
     if texts == inputs:  # On words alone, hidden layers overfit.
-        task["model"]["with"], optimizer["lr"] = {"depth": 0}, LINEAR_RATE
+        task["model"]["with"] = {"depth": 0}
+        optimizer["lr"] = LINEAR_RATE
     return job
 
 

@@ -32,7 +32,9 @@ class AgentConnections:
     """Registers agents that introduce themselves, and asks the others to do so."""
 
     def __init__(self, control_server: ControlServer, run: BaseRun, log: events.Log) -> None:
-        self._control_server, self._run, self._log = control_server, run, log
+        self._control_server = control_server
+        self._run = run
+        self._log = log
         self._identities: dict[str, bytes] = {}  # the connection of each agent
         self._names: dict[bytes, str] = {}  # the agent of each connection
         self._identity_queries = IdentityQueries()
@@ -45,7 +47,9 @@ class AgentConnections:
         for identity in self._names:
             self._control_server.refuse(identity, Relaunch.STOP_REASON)
         self._outdated.update(self._names)
-        self._run, self._names, self._identities = run, {}, {}
+        self._run = run
+        self._names = {}
+        self._identities = {}
 
     def receive(self) -> Iterator[tuple[str, Any]]:
         """Yield the messages of registered agents, with a BadMessage for invalid ones."""

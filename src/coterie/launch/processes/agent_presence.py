@@ -44,11 +44,14 @@ class AgentPresence:
     """Fills an agent's heartbeats, and takes the messages that must not wait for its worker."""
 
     def __init__(self, client: ControlClient, transports: AgentTransports) -> None:
-        self._client, self._transports = client, transports
+        self._client = client
+        self._transports = transports
         self._prober = LinkProber(client.send, transports.dial, transports.measure_link)
         self._waiting_since_s: float | None = None
-        self._moved_bytes, self._moved_s = 0, 0.0
-        self._thread_id, self._meter = threading.get_ident(), ActivityMeter()
+        self._moved_bytes = 0
+        self._moved_s = 0.0
+        self._thread_id = threading.get_ident()
+        self._meter = ActivityMeter()
         self._effect_s = self._looked_s = time.monotonic()
         self._seen: dict[str, str] = {}
         self._num_connections = client.num_connections
@@ -96,14 +99,17 @@ class AgentPresence:
         return True
 
     def _heartbeat_fields(self) -> dict[str, Any]:
-        client, transports, now_s = self._client, self._transports, time.monotonic()
+        client = self._client
+        transports = self._transports
+        now_s = time.monotonic()
         if self._num_connections != client.num_connections:
             self._prober.abort()
             with suppress(JoinError, OSError):  # Without a route, the next heartbeat tries again.
                 transports.move(address_towards(client.endpoint), client.endpoint)
                 self._num_connections = client.num_connections
         if (moved_bytes := transports.moved_bytes) != self._moved_bytes:
-            self._moved_bytes, self._moved_s = moved_bytes, now_s
+            self._moved_bytes = moved_bytes
+            self._moved_s = now_s
         since_s = self._waiting_since_s
         waiting_s = 0.0 if since_s is None else max(0.0, now_s - max(since_s, self._moved_s))
         fields = {"endpoint": transports.contact, "waiting_s": waiting_s}

@@ -183,7 +183,8 @@ def _join_once(
     """Take part once, and return why that ended and whether to join again."""
     _check_byte_order(sys.byteorder)
     key = settings.key if isinstance(settings.key, JoinKey) else JoinKey.read(settings.key)
-    endpoint, forwarder = settings.endpoint, settings.forwarder_endpoint
+    endpoint = settings.endpoint
+    forwarder = settings.forwarder_endpoint
     client = _connect(name, key, settings)
     transports = None
     try:
@@ -224,7 +225,8 @@ def _work_for_pool(
     from coterie.stages.processes import AgentStart
     from coterie.transport.data.calls import ServerLost
 
-    offer, is_training = welcome.job, bool(welcome.job.get("trains"))
+    offer = welcome.job
+    is_training = bool(welcome.job.get("trains"))
     root = _accept(settings, welcome.model_copy(update={"job": offer["run"]}), client, is_training)
     client.close()  # The pool knows this agent by its other connection.
     start = AgentStart(offer, key, root, settings.endpoint, forwarder=settings.endpoint)
@@ -276,7 +278,9 @@ def _train(
     rest_s: Callable[[float], float],
     learner: ModelLearner | None,
 ) -> tuple[str, bool]:
-    name, client, forwarder = joined.hello.name, joined.client, settings.forwarder_endpoint
+    name = joined.hello.name
+    client = joined.client
+    forwarder = settings.forwarder_endpoint
     joined.transports.file_sender.serve(client, name)
     with closing(AgentPresence(client, joined.transports)) as presence:
         executor = presence.watching(AgentEffectExecutor(name, client, joined.transports, rest_s))
@@ -289,7 +293,10 @@ def _train(
 def _run_job(
     fields: dict[str, Any], joined: _Joined, execute: Execute, learner: ModelLearner | None
 ) -> tuple[str, bool]:
-    hello, files, client, transports = joined.hello, joined.files, joined.client, joined.transports
+    hello = joined.hello
+    files = joined.files
+    client = joined.client
+    transports = joined.transports
     sender = transports.file_sender
     try:
         job = parse_job(fields)

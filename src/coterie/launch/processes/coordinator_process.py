@@ -108,7 +108,8 @@ class CoordinatorProcess:
     ) -> None:
         self.job = load_job(run_folder / "job.yaml")
         self._offer = RunOffer.of(self.job)
-        self._run_folder, self._past_events = run_folder, () if after_model_loss else past_events
+        self._run_folder = run_folder
+        self._past_events = () if after_model_loss else past_events
         own_names = local_agent_names(self.job) if self.job.engine.kind == "local" else ()
         self._control_server, self._broker = _open_control_server(
             self.job, run_folder, past_events, own_names
@@ -194,7 +195,8 @@ class CoordinatorProcess:
 
     def _await_script_exits(self, wakeup_socket: socket.socket) -> None:
         """Wait for the threads and `atexit` handlers of the user's script, which may save files."""
-        run, wait = self.coordinator.run, ScriptExitWait(self._recorder.log, time.monotonic())
+        run = self.coordinator.run
+        wait = ScriptExitWait(self._recorder.log, time.monotonic())
         if not isinstance(run, Run) or run.job.script is None or run.is_model_lost:
             return
         if run.is_abandoned:
@@ -245,7 +247,8 @@ class CoordinatorProcess:
             self._backup.finish()
 
     def _start_run(self) -> None:
-        run, endpoint = self.coordinator.run, self._control_server.endpoint
+        run = self.coordinator.run
+        endpoint = self._control_server.endpoint
         start = _start_event(run, self._run_folder, endpoint, self._resume is not None)
         if self.job.agents.remote:
             start.offers = self._offer.describe()
@@ -283,10 +286,12 @@ class CoordinatorProcess:
 
     def _handle_requests(self) -> None:
         """Pass on a request to save or to stop, which takes effect at the end of the round."""
-        recorder, run = self._recorder, self.coordinator.run
+        recorder = self._recorder
+        run = self.coordinator.run
         recorder.poll_requests()
         if recorder.is_save_requested:
-            run.is_save_requested, recorder.is_save_requested = True, False
+            run.is_save_requested = True
+            recorder.is_save_requested = False
         if recorder.is_interrupted and not run.stop_reason:
             self.coordinator.stop(INTERRUPTED)
 
@@ -374,7 +379,8 @@ class CoordinatorProcess:
 
     def _inject_drill_fault(self) -> None:
         """Kill the drill's agent, within a second after the drill's point in the run."""
-        drill, now_s = self.job.drill, time.monotonic()
+        drill = self.job.drill
+        now_s = time.monotonic()
         if drill is None or not self.coordinator.run.has_begun:
             return
         if self._kill_at_s is None and self.coordinator.run.fraction() >= drill.at:
@@ -426,7 +432,8 @@ class CoordinatorProcess:
         run.outbox.clear()
 
     def _finish(self) -> int:
-        run, recorder = self.coordinator.run, self._recorder
+        run = self.coordinator.run
+        recorder = self._recorder
         self._flush()
         saved = recorder.newest_checkpoint()
         if run.is_model_lost and run.has_begun and not run.stop_reason:
@@ -540,7 +547,8 @@ def _start_event(run: BaseRun, run_folder: Path, endpoint: str, has_checkpoint: 
         logs=name_script_logs(run.job, run_folder),
     )
     if run.is_auto_resumed and not has_checkpoint:
-        event.resumed_from, event.resumed_round = "its start", 0
+        event.resumed_from = "its start"
+        event.resumed_round = 0
     return event
 
 

@@ -44,7 +44,9 @@ class SourceServer:
     """Responds to the requests in a pipe."""
 
     def __init__(self, requests: IO[bytes], responses: IO[bytes]) -> None:
-        self.source, self._requests, self._responses = SampleSource(), requests, responses
+        self.source = SampleSource()
+        self._requests = requests
+        self._responses = responses
         self._request: bytes | None = None  # received, but not yet responded to
 
     def serve(self, is_complete: bool) -> None:
@@ -61,7 +63,8 @@ class SourceServer:
 
     def load_and_serve(self, key: str, read: Read) -> LoadedData:
         """Pause a script after it has created a dataset, until an agent needs a later one."""
-        data, states = self.source.load(key, read), get_rng_states()
+        data = self.source.load(key, read)
+        states = get_rng_states()
         self.serve(is_complete=False)
         set_rng_states(states)
         return data
@@ -74,7 +77,8 @@ def _run_script(job: Job, server: SourceServer) -> None:
     assert job.script is not None
     current_agent.set(stop)
     register_optimizer_step_pre_hook(stop)
-    path, seeds = job.script.locate(job.root), ScriptSeeds(job.seed, "")
+    path = job.script.locate(job.root)
+    seeds = ScriptSeeds(job.seed, "")
     with as_main(path, job.script.args), seeds.common(), loading_with(server.load_and_serve):
         runpy.run_path(str(path), run_name="__main__")
 

@@ -10,7 +10,8 @@ Outcome = tuple[bool, str]  # whether a check has passed, and what it has found
 Check = Callable[[], Outcome]
 
 # These are relative errors. GPUs may round convolutions to 10 bits (TF32), and bfloat16 has 7.
-TOLERANCE, HALF_TOLERANCE = 0.01, 0.1
+TOLERANCE = 0.01
+HALF_TOLERANCE = 0.1
 
 
 def compare(found_N: Tensor, expected_N: Tensor, tolerance: float = TOLERANCE) -> Outcome:

@@ -23,7 +23,8 @@ from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import LearnerSetup, ModelLearner
 
 NUM_TRIALS = 5  # The fastest one counts, because the first also loads kernels.
-WIDTH, BATCH = 1024, 256
+WIDTH = 1024
+BATCH = 256
 Step = Callable[[], object]
 
 
@@ -59,7 +60,8 @@ def of_fine_tuning(trial: runs.Trial) -> Outcome:
     """Compare a LoRA step on the same number of tokens, in the same precision."""
     import peft
 
-    device, dtype = trial.device, training_dtype("auto", trial.device)
+    device = trial.device
+    dtype = training_dtype("auto", trial.device)
 
     def with_coterie() -> Step:
         learner = ModelLearner(setup_from_job(trial.language_job(), device))
@@ -129,7 +131,9 @@ def _measure(build: Callable[[], Step], device: str) -> tuple[float, int]:
     backend = torch.get_device_module(device)
     has_peak = hasattr(backend, "reset_peak_memory_stats")  # Neither the CPU nor MPS records one.
     gc.collect()
-    before_bytes, step, times_s = used_bytes(device), build(), []
+    before_bytes = used_bytes(device)
+    step = build()
+    times_s = []
     if has_peak:
         backend.reset_peak_memory_stats()
     for _ in range(NUM_TRIALS):

@@ -16,7 +16,10 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.serialization import copy_to_cpu
 
-NUM_STEPS, BATCH, WIDTH, NUM_CLASSES = 6, 16, 8, 3
+NUM_STEPS = 6
+BATCH = 16
+WIDTH = 8
+NUM_CLASSES = 3
 # With the default epsilon, Adam would amplify the rounding errors of gradients near zero.
 _ADAM = partial(torch.optim.AdamW, lr=0.01, eps=1e-3)
 _SGD = partial(torch.optim.SGD, lr=0.02, momentum=0.9)
@@ -42,7 +45,8 @@ def _compare(pair: Callable[[str], tuple[Tensor, Tensor]], device: str) -> Outco
 
 
 def _measure(device: str) -> Outcome:
-    began_s, num_bytes = device_time_s(), free_bytes(device)
+    began_s = device_time_s()
+    num_bytes = free_bytes(device)
     return num_bytes > 0 and device_time_s() >= began_s, f"{num_bytes / 2**30:.1f} GiB free"
 
 

@@ -76,7 +76,8 @@ class SelfTestReport:
 
 def run_self_test(on_start: Callable[[str], object] = lambda name: None) -> SelfTestReport:
     """Run all checks on the device that agents would use. `on_start` receives each one's name."""
-    device, results = best_device(), []
+    device = best_device()
+    results = []
     with tempfile.TemporaryDirectory(prefix="coterie-", ignore_cleanup_errors=True) as folder:
         for name, (check, packages) in all_checks(device, Path(folder)).items():
             on_start(name)
@@ -85,7 +86,8 @@ def run_self_test(on_start: Callable[[str], object] = lambda name: None) -> Self
         f"Coterie {coterie.__version__}, PyTorch {torch.__version__}, Python "
         f"{platform.python_version()}, {platform.system()} {platform.machine()}"
     )
-    precision, notice = dtype_name(tuned_dtype("auto", device)), tuple(device_notice())
+    precision = dtype_name(tuned_dtype("auto", device))
+    notice = tuple(device_notice())
     return SelfTestReport(device, system, tuple(results), precision, notice)
 
 

@@ -32,9 +32,15 @@ from coterie.runs.log.event_log import read
 from coterie.serving.loading.load import load
 from coterie.training.sharded_state import trained_tensors
 
-NUM_STEPS, BATCH, RANK = 4, 8, 8
-NUM_WORDS, NUM_EXAMPLES, EXAMPLE_WORDS, NEW_TOKENS = 512, 40, 32, 16
-WIDTH, NUM_BLOCKS = 128, 4
+NUM_STEPS = 4
+BATCH = 8
+RANK = 8
+NUM_WORDS = 512
+NUM_EXAMPLES = 40
+EXAMPLE_WORDS = 32
+NEW_TOKENS = 16
+WIDTH = 128
+NUM_BLOCKS = 4
 PROMPTS = [tuple(range(3 + n, 6 + 3 * n)) for n in range(8)]
 SGD = {"call": "torch.optim:SGD", "with": {"lr": 0.02, "momentum": 0.5}}
 TASK_SOURCE = """

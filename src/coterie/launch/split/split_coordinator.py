@@ -74,7 +74,9 @@ class _Coordinator:
     """Opens the pool of agents, and responds to requests while the training loop awaits them."""
 
     def __init__(self, job: Job, run: RunRecorder, loop: SplitLoop) -> None:
-        self._job, self._run, self._loop = job, run, loop
+        self._job = job
+        self._run = run
+        self._loop = loop
         self._pool: AgentPool | None = None
         self._ray: RayAgents | None = None
         self._backup = BackupProvider(job, run.folder, run.log) if job.backup_on else None
@@ -90,7 +92,9 @@ class _Coordinator:
         remove_keys(self._run.folder)
 
     async def run(self) -> RunEnd:
-        run, training, failure = self._run, asyncio.create_task(self._train()), ""
+        run = self._run
+        training = asyncio.create_task(self._train())
+        failure = ""
         stalls = SplitStalls(run)
         while not training.done():
             mark_alive()
@@ -151,7 +155,8 @@ class _Coordinator:
         )
 
     async def _train(self) -> RunEnd:
-        job, before_crash = self._job, self._loop.before_crash
+        job = self._job
+        before_crash = self._loop.before_crash
         settings = PoolSettings(
             local_names=local_agent_names(job) if job.engine.kind == "local" else (),
             memory_bytes=job.agents.memory,
@@ -187,7 +192,8 @@ class _Coordinator:
             self._ray.start()  # After a crash, it adopts the agents that still run.
 
     async def _wait_for_agents(self, pool: AgentPool) -> None:
-        agents, before_crash = self._job.agents, self._loop.before_crash
+        agents = self._job.agents
+        before_crash = self._loop.before_crash
         num_awaited = before_crash.num_agents if before_crash else agents.num_requested
         assert num_awaited is not None
         if len(pool.agents) >= num_awaited:

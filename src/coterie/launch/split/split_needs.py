@@ -29,7 +29,8 @@ def predict_stage_needs(job: Job, num_stages: int) -> StageNeeds:
     idle_bytes = max(PROCESS_BYTES, psutil.Process().memory_info().rss)
     task = task_type(job)
     optimizer_values = check_per_parameter(optimizer_factory(job), task.layout)
-    work, limit_bytes = replace(task.work, optimizer_values=optimizer_values), job.agents.memory
+    work = replace(task.work, optimizer_values=optimizer_values)
+    limit_bytes = job.agents.memory
     machines = [StageMachine(str(n), limit_bytes or 0, idle_bytes, 1, 1) for n in range(num_stages)]
     model_bytes = BYTES_PER_VALUE * task.size.params
     if limit_bytes:

@@ -25,14 +25,17 @@ class BeforeCrash:
         >>> BeforeCrash.read([*start, *start, {"kind": "coordinator"}, *start])
         BeforeCrash(endpoint='pi:7000', elapsed_s=10.0, num_agents=0, num_lost=0)
         """
-        found, started_s, is_restart = cls(), 0.0, False
+        found = cls()
+        started_s = 0.0
+        is_restart = False
         for event in events:
             match event["kind"]:
                 case "coordinator" | "stopped":
                     is_restart = event["kind"] == "coordinator"
                 case "run":
                     found = found if is_restart else cls(event.get("endpoint", ""))
-                    started_s, is_restart = found.elapsed_s, False
+                    started_s = found.elapsed_s
+                    is_restart = False
                 case "progress":
                     found.elapsed_s = started_s + (event.get("elapsed_s") or 0.0)
                 case "decision":

@@ -60,7 +60,9 @@ class SplitLoop:
         before_crash: BeforeCrash | None = None,
     ) -> None:
         self.before_crash = before_crash
-        self._job, self._task, self._run = job, task, run
+        self._job = job
+        self._task = task
+        self._run = run
         spent_s = before_crash.elapsed_s if before_crash else 0.0
         self._record = EpochRecord(job, task.data.num_train, ALL_STAGES, spent_s)
         self._optimizer_values = check_per_parameter(optimizer_factory(job), task.layout)
@@ -96,7 +98,8 @@ class SplitLoop:
 
     async def train(self, pool: AgentPool) -> None:
         """Train on the agents of a pool until a limit is reached, and save the result."""
-        run, task = self._run, self._task
+        run = self._run
+        task = self._task
 
         def new_learner(state: ShardedState | None = None) -> SplitLearner:
             return SplitLearner(task, self._placement, run.folder, run.log, state)
@@ -104,12 +107,14 @@ class SplitLoop:
         context = FeedContext(pool, run.log, lambda: run.is_interrupted, new_learner)
         self._feed = feed_of(task, context)
         work = replace(task.work, optimizer_values=self._optimizer_values)
-        agents, engine = self._job.agents, self._job.engine
+        agents = self._job.agents
+        engine = self._job.engine
         can_grow = agents.remote > 0 or (engine.kind == "ray" and engine.most != agents.local)
         can_grow = can_grow or bool(self.before_crash)
         self._placement = Placement(pool, task, work, run.log, can_grow, self._feed.narrow)
+        self._learner = new_learner(self._resumed_state)
         # The state's files take disk space for as long as they are open.
-        self._learner, self._resumed_state = new_learner(self._resumed_state), None
+        self._resumed_state = None
         try:
             await self._feed.prepare()
             await self._learner.prepare()
@@ -159,7 +164,8 @@ class SplitLoop:
         return chain.from_iterable(starmap(order.batches, self._record.later_leases()))
 
     async def _train_epoch(self) -> None:
-        record, order = self._record, sample_order_of(self._task.data, self._job.seed)
+        record = self._record
+        order = sample_order_of(self._task.data, self._job.seed)
         lease = record.begin_epoch()
         self._schedule.begin_epoch(record.data_epoch)
         for indices in order.batches(record.data_epoch, lease):
@@ -174,7 +180,8 @@ class SplitLoop:
             await self._between_steps()
 
     async def _step(self, indices: Sequence[int]) -> None:
-        number, groups = self._record.num_steps + 1, hyperparameters(self._schedule.optimizer)
+        number = self._record.num_steps + 1
+        groups = hyperparameters(self._schedule.optimizer)
         samples = await self._feed.samples(self._learner, indices)
         loss = await self._learner.step(Step(number, samples, groups, self._job.seed))
         self._schedule.end_step()
@@ -193,8 +200,10 @@ class SplitLoop:
             await self._evaluate()
 
     async def _between_steps(self) -> None:
-        learner, is_due = self._learner, self._run.is_checkpoint_due()
-        cause, num_losses = self._placement.reason_to_move(), learner.num_losses
+        learner = self._learner
+        is_due = self._run.is_checkpoint_due()
+        cause = self._placement.reason_to_move()
+        num_losses = learner.num_losses
         if cause or (is_due and self._run.is_save_requested):
             await self._try_snapshot()
             if is_due:
@@ -208,7 +217,8 @@ class SplitLoop:
 
     async def _evaluate(self) -> None:
         state = await self._try_snapshot()  # A failed evaluation then loses no training.
-        record, began_s = self._record, time.monotonic()
+        record = self._record
+        began_s = time.monotonic()
         metrics = await self._feed.evaluate(self._learner)
         self._run.log(record.add_evaluation(metrics, time.monotonic() - began_s))
         if state is None or (self._feed.evaluate_every and not record.num_steps):
@@ -243,7 +253,8 @@ class SplitLoop:
 
     def _begin_snapshot(self, is_checkpoint: bool) -> None:
         """Take a snapshot in the background, with the schedule and the counts of this step."""
-        trainer, meta = self._schedule.state(), self._commit()
+        trainer = self._schedule.state()
+        meta = self._commit()
 
         def keep(state: ShardedState) -> None:
             self._unsaved = replace(state, trainer=trainer), meta
@@ -271,11 +282,14 @@ class SplitLoop:
 
     def log_start(self, endpoint: str, offers: Sequence[str] = ()) -> None:
         """Log the start of the run, with the address at which other machines can join."""
-        run, job, resumed = self._run, self._job, self._resumed
+        run = self._run
+        job = self._job
+        resumed = self._resumed
         start = replace(self._record.start_event(job.strategy), endpoint=endpoint)
         start.offers = offers or events.OPTIONAL
         if self.before_crash and resumed is None:
-            start.resumed_from, start.resumed_round = "its start", 0
+            start.resumed_from = "its start"
+            start.resumed_round = 0
         run.start(start, resumed, self._skipped_warning)
         if self.before_crash:
             origin = "its last checkpoint" if resumed else "its start"
@@ -301,10 +315,13 @@ class SplitLoop:
 
     def finish(self, num_rejoined: int) -> RunEnd:
         """Wait for the last checkpoint, and log the summary."""
-        report, learner, seconds = self._placement.report, self._learner, self._run.elapsed_s
+        report = self._placement.report
+        learner = self._learner
+        seconds = self._run.elapsed_s
         self._run.log_written(wait=True)
         report.end_plan()
-        plan, counts = self._placement.plan, audit(self._logged_events())
+        plan = self._placement.plan
+        counts = audit(self._logged_events())
         summary = replace(
             self._record.summary(seconds, report.strategy, report.shares),
             reasons=list(plan.reasons) if plan else [],

@@ -23,14 +23,18 @@ class SplitStalls:
     """Asks the agents of a pool where they stand while no step ends."""
 
     def __init__(self, run: RunRecorder) -> None:
-        self._run, self._stalls, self._deadline = run, StallReporter(run.log), StopDeadline()
+        self._run = run
+        self._stalls = StallReporter(run.log)
+        self._deadline = StopDeadline()
         self._places: dict[str, str] = {}  # of the agents that are running a command
         self._asking: dict[RemoteAgent, asyncio.Task[None]] = {}
         self._computing_s = -BUSY_STOP_TIMEOUT_S
 
     def check(self, pool: AgentPool, num_steps: int) -> bool:
         """Report a stall if that is due, and return whether a stopped run should give up."""
-        now_s, run, stalls = time.monotonic(), self._run, self._stalls
+        now_s = time.monotonic()
+        run = self._run
+        stalls = self._stalls
         self._places = {name: self._places[name] for name in self._places.keys() & pool.agents}
         stalls.check(now_s, num_steps, lambda: self._places)
         self._asking = {agent: task for agent, task in self._asking.items() if not task.done()}

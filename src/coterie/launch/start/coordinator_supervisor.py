@@ -55,7 +55,8 @@ def supervise_run(
 ) -> RunResult:
     """Start the coordinator of a run and show the run's events until it ends."""
     events_file = run_folder / EVENTS_FILE
-    num_seen, ending = count_events(events_file), dict[str, dict[str, Any]]()
+    num_seen = count_events(events_file)
+    ending = dict[str, dict[str, Any]]()
     latest: dict[str, dict[str, Any]] = {}  # by kind
     has_decided = False  # before a first decision, agents hold nothing that could be lost
     coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server, is_split)
@@ -122,9 +123,11 @@ class _CoordinatorSupervisor:
         fork_server: ForkServer | None = None,
         is_split: bool = False,
     ) -> None:
-        self._fork_server, self._is_split = fork_server, is_split
+        self._fork_server = fork_server
+        self._is_split = is_split
         self._earlier_checkpoints = checkpoint.run_checkpoints(run_folder)
-        self._run_folder, self._resume = run_folder, resume
+        self._run_folder = run_folder
+        self._resume = resume
         self._saved_at_exit = self._earlier_checkpoints
         self._remaining_signals = iter(STOP_SIGNALS)
         self.is_stop_requested = False
@@ -185,9 +188,11 @@ class _CoordinatorSupervisor:
         is_killed = self.popen.returncode < 0 and has_decided
         # The stages of a split model may have been in different steps, so their state is useless.
         if self.popen.returncode == EXIT_MODEL_LOST or (is_killed and self._is_split):
-            resume, mode = self._run_folder if self._has_saved() else self._resume, "restart"
+            resume = self._run_folder if self._has_saved() else self._resume
+            mode = "restart"
         elif is_killed:
-            resume, mode = None, "take over"
+            resume = None
+            mode = "take over"
         else:
             return False
         self._starts.record_start(time.monotonic())

@@ -25,7 +25,8 @@ def load_or_make_keys(
     ...     load_or_make_keys(Path(run), is_new_run=False) == keys
     True
     """
-    join_path, own_path = run_folder / RUN_KEY_FILE, run_folder / COORDINATOR_KEY_FILE
+    join_path = run_folder / RUN_KEY_FILE
+    own_path = run_folder / COORDINATOR_KEY_FILE
     if given is not None:
         (keys,) = read_key_files(given)
         keys.join_key.write(join_path)  # the parameter server admits the keys of this folder

@@ -15,7 +15,8 @@ def pin_script_mode(job: Job, meta: Mapping[str, Any]) -> Job:
     """Fix `ranks`, and `script_mode` if the options or a resumed checkpoint's `meta` decide it."""
     if job.script is None:
         return job
-    stored, mode = meta.get("job", {}), job.script_mode
+    stored = meta.get("job", {})
+    mode = job.script_mode
     ranks = job.ranks or stored.get("ranks") or job.num_ranks
     if meta:
         mode = "real-ranks" if meta.get("has_real_ranks") else "shared-batches"

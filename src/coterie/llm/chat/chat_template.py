@@ -45,7 +45,8 @@ PLAIN_TEMPLATE = (
 )
 REASONING_FIELDS = ("reasoning_content", "thinking", "reasoning")
 # These texts stand for the parts of a message in the conversations that probe a template.
-ANSWER, REASONING = "CoterieAnswer", "CoterieReasoning"
+ANSWER = "CoterieAnswer"
+REASONING = "CoterieReasoning"
 QUESTION: Message = {"role": "user", "content": "CoterieQuestion"}
 PLAIN_RESPONSE: Message = {"role": "assistant", "content": ANSWER}
 REASONED_RESPONSE: Message = {**PLAIN_RESPONSE, **dict.fromkeys(REASONING_FIELDS, REASONING)}
@@ -151,7 +152,8 @@ class ChatTemplate:
 
     def _content_form(self) -> ContentForm:
         """Find out whether the template reads a message's text as a string or as parts."""
-        source, probe = str(self.tokenizer.chat_template), (QUESTION, PLAIN_RESPONSE)
+        source = str(self.tokenizer.chat_template)
+        probe = (QUESTION, PLAIN_RESPONSE)
         if source not in _content_forms:
             found: ContentForm = "none"
             forms: dict[ContentForm, Any] = {"parts": [*map(_with_parts, probe)], "text": probe}

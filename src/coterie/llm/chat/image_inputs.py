@@ -111,7 +111,8 @@ def _process(processor: Any, text: str, files: Sequence[bytes]) -> ImageInputs:
         raise JobError(
             f"The model's processor refuses the images ({quoted(error):.200}). Check their sizes."
         ) from None
-    of_images, shape = processor.image_processor.model_input_names, found["input_ids"].shape
+    of_images = processor.image_processor.model_input_names
+    shape = found["input_ids"].shape
     by_token = {
         name: value
         for name, value in found.items()

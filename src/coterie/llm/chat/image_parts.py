@@ -73,7 +73,9 @@ def joined_parts(parts: Iterable[str | Mapping[str, Any]]) -> dict[str, Any]:
     {'content': 'Isa cat?\\nBe brief.', 'images': [{'url': 'a.png', 'offset': 2}]}
     """
     pieces: list[str] = []
-    images, length, follows_text = _Images(), 0, False
+    images = _Images()
+    length = 0
+    follows_text = False
     for part in parts:
         if isinstance(part, str):
             pieces.append(f"\n{part}" if follows_text else part)
@@ -90,7 +92,9 @@ def content_parts(message: Mapping[str, Any]) -> list[dict[str, Any]]:
     >>> content_parts(joined_parts([{"type": "image", "image": "a.png"}, "A cat?"]))
     [{'type': 'image'}, {'type': 'text', 'text': 'A cat?'}]
     """
-    parts, text, start = [], message["content"], 0
+    parts = []
+    text = message["content"]
+    start = 0
     for image in images_of([message]):
         parts += [{"type": "text", "text": text[start : image["offset"]]}, {**IMAGE_PART}]
         start = image["offset"]

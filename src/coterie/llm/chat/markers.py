@@ -96,7 +96,8 @@ def _find(tokenizer: Any, source: str) -> tuple[set[str], set[str]]:
     added = [each for each in tokenizer.added_tokens_decoder.values() if each.content[1:].strip()]
     special = {each.content for each in added if each.special}
     special |= {each for each in tokenizer.all_special_tokens if each[1:].strip()}
-    probe, system = ChatTemplate(tokenizer).probe, {**QUESTION, "role": "system"}
+    probe = ChatTemplate(tokenizer).probe
+    system = {**QUESTION, "role": "system"}
     call = {**REASONED_RESPONSE, "content": "", "tool_calls": [PROBE_CALL]}
     asked = probe([QUESTION]) + probe([system, QUESTION])
     responses = [probe([QUESTION, REASONED_RESPONSE]), probe([QUESTION, call], [PROBE_TOOL])]

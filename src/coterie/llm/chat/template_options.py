@@ -69,7 +69,8 @@ def check_options(tokenizer: Any, options: Options) -> None:
     """Raise JobError if the chat template refuses an option, or if the option has no effect."""
     if not options:
         return
-    template, names = ChatTemplate(tokenizer), _names(tokenizer)
+    template = ChatTemplate(tokenizer)
+    names = _names(tokenizer)
     for name in options:
         if name not in names:
             close = difflib.get_close_matches(name, names, n=1, cutoff=0.7)

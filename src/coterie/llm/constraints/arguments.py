@@ -68,7 +68,9 @@ def arguments(grammar: Grammar, calls: CallFormat, schema: Schema, declared: obj
 
 class _Compiler:
     def __init__(self, grammar: Grammar, calls: CallFormat, schema: Schema) -> None:
-        self._grammar, self._calls, self._schema = grammar, calls, schema
+        self._grammar = grammar
+        self._calls = calls
+        self._schema = schema
         self._is_bare = calls.syntax == "bare"
         self._comma = grammar.terminal("/, ?/")
         self._rules: dict[str, str] = {}
@@ -84,7 +86,8 @@ class _Compiler:
         """Return an expression for all arguments. `types` are those that the reader expects."""
         if len(roots := [*self._options(self._schema)]) != 1:
             raise _NeedsJson
-        root, tags = roots[0], self._calls.tags
+        root = roots[0]
+        tags = self._calls.tags
         if self._is_bare:
             result = self._value(root)
         elif root.get("additionalProperties") is not False:
@@ -125,7 +128,8 @@ class _Compiler:
 
     def _members(self, node: Schema, member: Callable[[str, Any], str], comma: str = "") -> str:
         """Allow the declared properties in any order, but each only once."""
-        declared, required = node.get("properties", {}), {*node.get("required", ())}
+        declared = node.get("properties", {})
+        required = {*node.get("required", ())}
         keys = sorted(declared, key=lambda key: key not in required)
         is_writable = all(re.fullmatch(_KEY, key) for key in keys)
         if not (is_writable and required <= declared.keys() and len(keys) <= MAX_PROPERTIES):
@@ -155,7 +159,8 @@ class _Compiler:
         return f"{quote(key + '=')} {either(values)}"
 
     def _tagged(self, tags: ArgumentTags, key: str, schema: Any, types: set[str]) -> str:
-        literal, options = self._grammar.literal, [*self._options(schema)]
+        literal = self._grammar.literal
+        options = [*self._options(schema)]
         strings = [each for each in options if each["type"] == "string"]
         others = [self._one_type(each) for each in options if each["type"] != "string"]
         constants = [each["const"] for each in strings if "const" in each]
@@ -195,7 +200,8 @@ class _Compiler:
         return self._json_string(node)
 
     def _object(self, node: Schema) -> str:
-        colon, extra = self._grammar.terminal("/: ?/"), node.get("additionalProperties")
+        colon = self._grammar.terminal("/: ?/")
+        extra = node.get("additionalProperties")
 
         def member(key: str, schema: Any) -> str:
             return (
@@ -214,14 +220,17 @@ class _Compiler:
         return f"({entry} ({self._comma} {entry})*)?"
 
     def _items(self, node: Schema) -> str:
-        low, high, item = node.get("minItems", 0), node.get("maxItems"), node.get("items", {})
+        low = node.get("minItems", 0)
+        high = node.get("maxItems")
+        item = node.get("items", {})
         if prefix := node.get("prefixItems"):
             if not low == high == len(prefix):
                 raise _NeedsJson
             return f" {self._comma} ".join(map(self._value, prefix))
         if isinstance(item, list) or (high is not None and high < max(low, 1)):
             raise _NeedsJson
-        value, count = self._value(item), f"{max(low - 1, 0)},{'' if high is None else high - 1}"
+        value = self._value(item)
+        count = f"{max(low - 1, 0)},{'' if high is None else high - 1}"
         items = value if high == 1 else f"{value} ({self._comma} {value}){{{count}}}"
         return items if low else f"({items})?"
 

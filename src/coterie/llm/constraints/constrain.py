@@ -106,7 +106,8 @@ def _grammar(
     tool_schemas: Mapping[str, Schema],
     is_native: bool,
 ) -> str:
-    grammar, tools = Grammar(vocabulary, json.dumps([schema, tool_schemas], ensure_ascii=False)), {}
+    grammar = Grammar(vocabulary, json.dumps([schema, tool_schemas], ensure_ascii=False))
+    tools = {}
     if markup.calls is not None:
         calls = markup.calls if is_native else replace(markup.calls, syntax="json")
         for function in rules.functions:
@@ -118,7 +119,8 @@ def _grammar(
 
 
 def _tool_schema(function: Mapping[str, Any]) -> Schema:
-    name, parameters = function["name"], function.get("parameters")
+    name = function["name"]
+    parameters = function.get("parameters")
     with _blaming("tools", f"The schema of the tool {name!r:.100}"):
         try:
             return _of_arguments(enforceable({} if parameters is None else parameters))

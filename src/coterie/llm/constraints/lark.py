@@ -63,7 +63,8 @@ def avoiding(terminal: str, markers: Iterable[str]) -> str:
     Unlike `without`, this needs no negation, which exhausts the lexer beside a maximum length.
     """
     for marker in markers:
-        first, rest = escape(marker[0]), ""
+        first = escape(marker[0])
+        rest = ""
         for each in map(escape, reversed(marker[1:].partition(marker[0])[0])):
             rest = f"([^{first}{each}][^{first}]*{f'|{each}{rest}' if rest else ''})?"
         terminal += f" & /[^{first}]*{f'({first}{rest})*' if rest else ''}/"

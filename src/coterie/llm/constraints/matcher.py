@@ -130,7 +130,9 @@ class Matcher:
         thought_token: int | None,
         generated: Iterable[int],
     ) -> None:
-        self._matcher, self._end_tokens, self._thought_token = matcher, end_tokens, thought_token
+        self._matcher = matcher
+        self._end_tokens = end_tokens
+        self._thought_token = thought_token
         self.advance(*generated)
 
     def advance(self, *tokens: int) -> None:
@@ -149,7 +151,8 @@ class Matcher:
 
     def masks_after(self, tokens: Iterable[int]) -> tuple[Mask, ...]:
         """Return the mask after each token, as far as the response could continue with them."""
-        trial, masks = copy.copy(self), []
+        trial = copy.copy(self)
+        masks = []
         trial._matcher = self._matcher.deep_copy()
         with suppress(GenerationError):
             for token in tokens:

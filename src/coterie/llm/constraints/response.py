@@ -33,7 +33,10 @@ class ResponseGrammar:
     def __init__(
         self, grammar: Grammar, markup: Markup, rules: OutputRules, tools: Mapping[str, str]
     ) -> None:
-        self._grammar, self._markup, self._rules, self._tools = grammar, markup, rules, tools
+        self._grammar = grammar
+        self._markup = markup
+        self._rules = rules
+        self._tools = tools
         self._literal = grammar.literal
         self._marker = ""
         if markup.calls and tools:
@@ -43,7 +46,8 @@ class ResponseGrammar:
 
     def text(self, schema: Schema | None) -> str:
         """Return the grammar. `schema` is the rewritten schema of the text."""
-        markup, options = self._markup, []
+        markup = self._markup
+        options = []
         is_sectioned = bool(markup.answer_opening)
         opening = self._literal(markup.answer_opening.lstrip(), PADDING) if is_sectioned else ""
         if not self._rules.must_call:
@@ -55,7 +59,8 @@ class ResponseGrammar:
         return self._grammar.text(f"{self._reasoning()} {either(options)}")
 
     def _reasoning(self) -> str:
-        thought, state = self._thought, self._markup.thought_state
+        thought = self._thought
+        state = self._markup.thought_state
         if thought is None or state == "closed":
             return ""
         # A thought may draft calls, so it may have any of their special tokens.
@@ -116,7 +121,9 @@ class ResponseGrammar:
         return f"{self._grammar.terminal(PADDING)} {self._grammar.json(schema, style)}"
 
     def _calls(self, calls: CallFormat, follows_text: bool) -> str:
-        markup, opening, before = self._markup, calls.opening.lstrip(), ""
+        markup = self._markup
+        opening = calls.opening.lstrip()
+        before = ""
         follows_text = follows_text and not self._rules.must_call
         if markup.answer_opening:
             first = self._call(calls, calls.opening)

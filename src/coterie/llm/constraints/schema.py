@@ -19,7 +19,9 @@ Schema = dict[str, Any]
 
 MAX_SCHEMA_BYTES = 100_000
 MAX_DEPTH = 64  # of nested subschemas, also through references
-MAX_EXACT, MAX_BOUND = 2**53, 2**63 - 1  # llguidance reads numbers as floats, and then as int64.
+# llguidance reads numbers as floats, and then as int64.
+MAX_EXACT = 2**53
+MAX_BOUND = 2**63 - 1
 BOUND_MARGIN = 10_000  # more than the rounding error of a float up to `MAX_BOUND`
 DEFINITIONS = "#/$defs/"
 
@@ -85,7 +87,8 @@ def _unsupported(what: str, path: str) -> Unenforceable:
 
 class _Rewriter:
     def __init__(self, root: Any, max_steps: int) -> None:
-        self._root, self._remaining_steps = root, max_steps
+        self._root = root
+        self._remaining_steps = max_steps
         self._names: dict[tuple[str, str | None], str] = {}
         self.definitions: dict[str, Schema | bool] = {}
 
@@ -122,14 +125,16 @@ class _Rewriter:
             raise Unenforceable("Its references repeat too many subschemas. Simplify it.")
 
     def _rewrite_list(self, node: Schema, key: str, path: str, depth: int, tag: str | None) -> None:
-        options, new_key = node[key], key
+        options = node[key]
+        new_key = key
         if key == "anyOf" and any(_mapping(each).get("type") == "number" for each in options):
             # Pydantic describes a Decimal as a number, or as a string with such a pattern.
             options = [
                 o for o in options if not _LOOKAROUND.search(str(_mapping(o).get("pattern")))
             ]
         if key == "oneOf" and "anyOf" not in node and (found := self._discriminator(options)):
-            new_key, tag = "anyOf", found
+            new_key = "anyOf"
+            tag = found
             del node[key]
         elif key not in ("anyOf", "oneOf"):
             tag = None

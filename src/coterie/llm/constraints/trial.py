@@ -52,7 +52,8 @@ def _main() -> None:
         for name, limit in limits.items():
             with contextlib.suppress(ValueError, OSError):  # macOS does not limit memory.
                 resource.setrlimit(getattr(resource, f"RLIMIT_{name}"), (limit, limit))
-    grammar, errors = sys.stdin.buffer.read().decode(), []
+    grammar = sys.stdin.buffer.read().decode()
+    errors = []
     threading.stack_size(STACK_BYTES)
     thread = threading.Thread(target=lambda: errors.append(LLMatcher.validate_grammar(grammar)))
     thread.start()

@@ -81,7 +81,8 @@ def _is_linear_in_weight(layer: Any) -> bool:
     inner = layer.get_base_layer()
     if not isinstance(inner, nn.Linear) or type(inner).forward is nn.Linear.forward:
         return True
-    delta, inputs = layer.get_delta_weight("default"), torch.ones(1, 1, inner.in_features).cumsum(2)
+    delta = layer.get_delta_weight("default")
+    inputs = torch.ones(1, 1, inner.in_features).cumsum(2)
     zeros = {name: torch.zeros(each.shape) for name, each in inner.named_parameters()}
     found = torch.func.functional_call(inner, {**zeros, "weight": delta}, inputs.sin())
     expected = nn.functional.linear(inputs.sin(), delta)
@@ -116,7 +117,8 @@ def save_adapter(model: Any, named: Any, rename: Rename, folder: Path) -> Any:
         config = copy.deepcopy(model.active_peft_config)
         stacks = [name for name, own in trained.items() if hasattr(own[0], "parameter_name")]
         config.target_modules = [n.removesuffix(".weight") for n in trained if n not in stacks]
-        config.target_parameters, config.inference_mode = stacks or None, True
+        config.target_parameters = stacks or None
+        config.inference_mode = True
         config.save_pretrained(str(folder))
         state = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
         weights = {PEFT_PREFIX + rename(n.removeprefix(PEFT_PREFIX)): v for n, v in state.items()}

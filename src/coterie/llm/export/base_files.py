@@ -15,7 +15,8 @@ from coterie.data.pretrained.model_files import CONFIG_FILE, TEMPLATES, TEXT_SUF
 from coterie.llm.chat.chat_template import end_token_ids
 from coterie.llm.quantization.quantized import without_quantization
 
-GENERATION_FILE, TEMPLATE_FILE = "generation_config.json", "chat_template.jinja"
+GENERATION_FILE = "generation_config.json"
+TEMPLATE_FILE = "chat_template.jinja"
 DTYPE_KEYS = ("dtype", "torch_dtype")
 # The Hub is asked for the same patterns. No format of weights matches them.
 COMPANIONS = (

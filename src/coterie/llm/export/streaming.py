@@ -67,7 +67,9 @@ class ModelWriter:
     """Writes the files of a base model again, in floating point and with the trained values."""
 
     def __init__(self, model: Any, pretrained: TensorFiles, changes: Changes) -> None:
-        self._model, self._pretrained, self._changes = model, pretrained, changes
+        self._model = model
+        self._pretrained = pretrained
+        self._changes = changes
         self._state: dict[str, Tensor] = model.state_dict(keep_vars=True)
         self._packed = packed_weights(pretrained.index, stored_quantization(model))
         groups = stored_groups(model, pretrained.index)
@@ -136,17 +138,20 @@ class ModelWriter:
     def _unchanged(self, name: str, spool: LocalFile) -> TensorPlace:
         if name not in self._packed:
             return self._pretrained.places[name]
-        read, group = self._pretrained.read, self._groups.get(name)
+        read = self._pretrained.read
+        group = self._groups.get(name)
         weight: Any = group.read_member(self._model, read, name) if group else None
         weight = self._packed[name].read(read) if weight is None else weight
-        dtype, start = self._packed[name].exact_dtype, spool.num_bytes
+        dtype = self._packed[name].exact_dtype
+        start = spool.num_bytes
         for rows in weight.slices():
             spool.append(bytes_of(rows.to(dtype)))
         return TensorPlace(TensorInfo(dtype, tuple(weight.shape)), spool, start)
 
     def _fused_places(self, group: StoredGroup, spool: LocalFile) -> dict[str, TensorPlace]:
         """Return the places of tensors that transformers converts when it loads them."""
-        model, read = self._model, self._pretrained.read
+        model = self._model
+        read = self._pretrained.read
         targets = group.describe(model, self._pretrained.index)
         if not any(self._state[name] in self._changes for name in targets):
             return {name: self._unchanged(name, spool) for name in group.members}
@@ -184,7 +189,9 @@ def _spooled(
     slices: Iterable[tuple[Tensor, Tensor]], shape: Sequence[int], spool: LocalFile
 ) -> TensorPlace | None:
     """Append a tensor's trained values to the spool. Return None if they are unchanged."""
-    start, is_changed, dtype = spool.num_bytes, False, torch.float32
+    start = spool.num_bytes
+    is_changed = False
+    dtype = torch.float32
     for before, after in slices:
         dtype = _wide(before.new_empty(0)).dtype
         is_changed = is_changed or not torch.equal(before.to(dtype), after.to(dtype))

@@ -100,11 +100,9 @@ def lora_reader(layer: Any) -> Callable[[], Update] | None:
     is_plain = name in layer.lora_A and not (layer.lora_variant or layer.lora_bias[name])
     if not is_plain or layer.merged or layer.disable_adapters:
         return None
-    down_RI, up_OR, scaling = (
-        layer.lora_A[name].weight,
-        layer.lora_B[name].weight,
-        layer.scaling[name],
-    )
+    down_RI = layer.lora_A[name].weight
+    up_OR = layer.lora_B[name].weight
+    scaling = layer.scaling[name]
     return lambda: Update(down_RI.detach().float(), up_OR.detach().float() * scaling)
 
 

@@ -59,7 +59,8 @@ class Response:
     @property
     def draw(self) -> Draw:
         """How the next token is chosen."""
-        request, tokens = self.request, self.sequence.tokens
+        request = self.request
+        tokens = self.sequence.tokens
         return Draw(request.sampling, tokens, len(request.prompt), request.logprobs, self.mask)
 
     @property
@@ -76,7 +77,8 @@ class BaseEngine(ABC):
     outage = ""  # why a server must refuse new requests for now
 
     def __init__(self, tokenizer: Any, end_tokens: Collection[int], max_running: int) -> None:
-        self.tokenizer, self.max_running = tokenizer, max_running
+        self.tokenizer = tokenizer
+        self.max_running = max_running
         self._tokenizers = {"": (tokenizer, end_tokens)}  # by adapter
         self._responses: dict[int, Response] = {}
         self._ids = itertools.count()
@@ -159,7 +161,8 @@ class BaseEngine(ABC):
 
     def _accept(self, chunk: Chunk, rows: list[Sampled | Exception]) -> StepOutputs:
         """Add the tokens that were sampled for a chunk, up to the first that was not drafted."""
-        response, outputs = self._responses[chunk.id], StepOutputs()
+        response = self._responses[chunk.id]
+        outputs = StepOutputs()
         num_accepted = count_accepted(chunk.draft, rows)
         if chunk.num_drafted and isinstance(rows[num_accepted], Exception):
             # A mask does not hide values that are not finite, so the draft may be the cause.
@@ -188,7 +191,8 @@ class BaseEngine(ABC):
         """Add a token to a response, and end the response if that was its last."""
         sequence = response.sequence
         scored = range(1, len(response.request.prompt)) if response.is_scoring else ()
-        scores, sequence.num_targets = tuple(map(response.scores.pop, scored)), 0
+        scores = tuple(map(response.scores.pop, scored))
+        sequence.num_targets = 0
         sequence.tokens.append(sampled.token)
         text, reason = self._decode(response, sampled.token)
         if reason is not None:
@@ -211,7 +215,8 @@ class BaseEngine(ABC):
         )
 
     def _decode(self, response: Response, token: int) -> tuple[str, FinishReason | None]:
-        request, stream = response.request, response.text
+        request = response.request
+        stream = response.text
         _, ends = self._tokenizers[request.adapter]
         if token in ends and not request.ignore_eos:
             return stream.finish(), "stop"

@@ -84,8 +84,12 @@ def compile_block(
 
 class _Phases:
     def __init__(self, graph: Graph, block: Any, layers: Mapping[str, IntegerLayer]) -> None:
-        self._graph, self._op, self._block, self._layers = graph, graph.op, block, layers
-        self._attention, self._config = block.self_attn, block.self_attn.config
+        self._graph = graph
+        self._op = graph.op
+        self._block = block
+        self._layers = layers
+        self._attention = block.self_attn
+        self._config = block.self_attn.config
 
     def project(self) -> list[str]:
         normed = self._norm("hidden", self._block.input_layernorm)
@@ -93,7 +97,8 @@ class _Phases:
         return [self._op("Concat", *parts, axis=2)]
 
     def attend(self, projected: str, window: int | None) -> list[str]:
-        num_queries, num_keys = self._config.num_attention_heads, self._config.num_key_value_heads
+        num_queries = self._config.num_attention_heads
+        num_keys = self._config.num_key_value_heads
         widths = torch.tensor([num_queries, num_keys, num_keys]) * self._attention.head_dim
         rows = self._op("Gather", projected, "rows", axis=1)
         query, key, value = self._graph.multi_op(3, "Split", rows, widths, axis=2)

@@ -44,7 +44,8 @@ class CacheLayout:
 
     def num_bytes(self, capacity: int, snapshots: Iterable[int] = ()) -> int:
         """Return the size of a cache for `capacity` tokens, with snapshots at some positions."""
-        kinds, value_bytes = self._kinds, self.value_bytes
+        kinds = self._kinds
+        value_bytes = self.value_bytes
         return sum(n * size.num_bytes(capacity, value_bytes) for size, n in kinds) + sum(
             n * size.snapshot_bytes(each, value_bytes) for each in snapshots for size, n in kinds
         )

@@ -130,7 +130,8 @@ def packed_choices(
     release_memory: Callable[[], None] | None = None,
 ) -> Iterator[Choice]:
     """Yield the packed runner, if the attention is standard and compiled blocks agree with it."""
-    blocks, longest = integer_blocks(all_modules(part)), part.context_tokens
+    blocks = integer_blocks(all_modules(part))
+    longest = part.context_tokens
     if layers is not None and all(
         min(each.window or longest, longest) == (layers[each.layer].window or longest)
         for each in blocks
@@ -178,7 +179,8 @@ def _kinds(modules: Iterable[object]) -> str:
 
 def _replay(part: ModelPart, runner: Runner, example: Example) -> Tensor:
     """Return a runner's outputs for the example, each computed beside another sequence."""
-    tokens, rows = example.tokens, []
+    tokens = example.tokens
+    rows = []
     num_prompt = len(tokens) - len(example.expected_NW) + 1
     steps = [*_prompt_steps(tokens, num_prompt, runner.layout)]
     steps += [((), Chunk(2, n, tokens[n : n + 1], True)) for n in range(num_prompt, len(tokens))]
@@ -195,7 +197,8 @@ def _prompt_steps(
     tokens: Sequence[int], num_prompt: int, layout: CacheLayout
 ) -> Iterator[tuple[tuple[Change, ...], Chunk]]:
     """Read a prompt in chunks, the first of which are reused from a sequence that went on."""
-    capacity, fork = len(tokens), num_prompt // 2
+    capacity = len(tokens)
+    fork = num_prompt // 2
     if not layout.splits_prompts or fork < 2:
         yield (Allocate(2, capacity, 2, 0),), Chunk(2, 0, tuple(tokens[:num_prompt]), True)
         return

@@ -33,7 +33,8 @@ class KernelRunner:
     """Wraps a runner, and leaves the cores to the kernels while it computes a small batch."""
 
     def __init__(self, runner: Runner) -> None:
-        self._runner, self.layout = runner, runner.layout
+        self._runner = runner
+        self.layout = runner.layout
 
     def run(self, batch: Batch, hidden_1TW: Tensor | None = None) -> Tensor:
         """Compute a batch, and return an output of the shape (1, rows, width)."""
@@ -93,7 +94,8 @@ def _compile(
     block: Any, layers: Mapping[str, IntegerLayer], needs_check: bool
 ) -> IntegerBlock | None:
     """Compile a block, or return None and leave it unchanged."""
-    attention, mlp = block.self_attn, block.mlp
+    attention = block.self_attn
+    mlp = block.mlp
     children = dict(attention.named_children())
     try:
         expected = _example_change(block.forward, attention) if needs_check else None

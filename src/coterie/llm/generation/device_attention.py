@@ -102,7 +102,8 @@ class DeviceBatch:
             return _Call(rows, partial(_decode, [[each] for each in group[0].visible_LCD], None))
         lengths = tuple(each.num_keys for each in group)
         mask_B11L = self._padding_mask(lengths)
-        width, token_shape = mask_B11L.shape[-1], group[0].new_SCD[0].shape[1:]
+        width = mask_B11L.shape[-1]
+        token_shape = group[0].new_SCD[0].shape[1:]
         # Unlike arbitrary memory, zeros cannot hold a NaN, which a mask would not hide.
         zeros_LCD = self._zeros((width - min(lengths), *token_shape))
         paddings = [zeros_LCD[: width - length] for length in lengths]
@@ -111,7 +112,8 @@ class DeviceBatch:
         return _Call(rows, partial(_decode, parts, mask_B11L))
 
     def _prompt_call(self, chunk: _Cached, window: int | None) -> _Call:
-        size, num_keys = len(chunk.rows), chunk.num_keys
+        size = len(chunk.rows)
+        num_keys = chunk.num_keys
         window = window if window is not None and window < num_keys else None
         band = None if num_keys == size and window is None else self._band(size, num_keys, window)
         return _Call(chunk.rows, partial(_read_prompt, chunk.visible_LCD, band))
@@ -134,7 +136,8 @@ def padded_groups(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
 
 
 def _cached(chunk: Chunk, rows: range, caches: KvCaches) -> _Cached:
-    held, end = caches.room_for(chunk), chunk.start + len(rows)
+    held = caches.room_for(chunk)
+    end = chunk.start + len(rows)
     starts = chunk.start, caches.first_visible(chunk.start)
     new, visible = (held.between(start, end)[:, 0].transpose(1, 2).unbind() for start in starts)
     return _Cached(rows, new, visible)
@@ -162,15 +165,18 @@ def _read_prompt(
     scale: float | None,
 ) -> Tensor:
     """Treat each head of the keys as a sample, whose heads are the queries that share it."""
-    cached_LCD, size = layers[place], len(query_SQD)
+    cached_LCD = layers[place]
+    size = len(query_SQD)
     queries = torch.unflatten(query_SQD, 1, (cached_LCD.shape[1] // 2, -1)).permute(1, 2, 0, 3)
     keys, values = cached_LCD.transpose(0, 1)[:, None].expand(-1, queries.shape[1], -1, -1).chunk(2)
     if band is None:
         output = scaled_dot_product_attention(queries, keys, values, is_causal=True, scale=scale)
         return output.permute(2, 0, 1, 3).flatten(1, 2)
-    tiles, parts = torch.split(queries, len(band), 2), []
+    tiles = torch.split(queries, len(band), 2)
+    parts = []
     for index, tile in enumerate(tiles):
-        num_rows, offset = tile.shape[2], (len(tiles) - 1 - index) * len(band)
+        num_rows = tile.shape[2]
+        offset = (len(tiles) - 1 - index) * len(band)
         end = len(cached_LCD) - size + index * len(band) + num_rows
         mask = band[:num_rows, offset : offset + end]
         output = scaled_dot_product_attention(

@@ -112,7 +112,8 @@ def _masked(logits_RV: Tensor, masks: Sequence[bytes | None]) -> Tensor:
 
 
 def _penalized(logits_RV: Tensor, rows: Sequence[_Row]) -> Tensor:
-    places, terms = [], []
+    places = []
+    terms = []
     for index, row in enumerate(rows):
         if has_penalties(row.draw.sampling) or row.draw.sampling.logit_bias:
             tokens_P, terms_3P = _penalties(row.draw)

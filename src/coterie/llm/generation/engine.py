@@ -37,7 +37,8 @@ from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model
 
 CACHE_SHARE = 0.25  # of the device's free memory, which several replicas may share
-CPU_BATCH_TOKENS, GPU_BATCH_TOKENS = 256, 2048
+CPU_BATCH_TOKENS = 256
+GPU_BATCH_TOKENS = 2048
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -75,7 +76,8 @@ class Engine(BaseEngine):
         options: EngineOptions | None = None,
         adapters: Mapping[str, Any] | None = None,
     ) -> None:
-        options, tokenizers = options or EngineOptions(), adapters or {"": tokenizer}
+        options = options or EngineOptions()
+        tokenizers = adapters or {"": tokenizer}
         self.module = module
         model: Any = base_model(module)
         config = model.config.get_text_config()
@@ -142,7 +144,8 @@ class Engine(BaseEngine):
 
     def _score(self, chunk: Chunk, logits_NV: Tensor) -> None:
         """Record the log-probabilities of the prompt's tokens that a chunk predicts."""
-        response, start = self._responses[chunk.id], 0
+        response = self._responses[chunk.id]
+        start = 0
         if chunk.targets:
             _record_scores(response, chunk.start, logits_NV[: len(chunk.targets)])
         elif response.is_scoring and not self._runner.layout.splits_prompts:
@@ -172,7 +175,8 @@ class Engine(BaseEngine):
 
     def _fail_running(self, cause: Exception) -> StepOutputs:
         """End the running requests, whose caches may be half written. The others keep waiting."""
-        failed, waiting = self._scheduler.running, self._scheduler.waiting
+        failed = self._scheduler.running
+        waiting = self._scheduler.waiting
         kept = {sequence.id: self._responses[sequence.id] for sequence in waiting}
         self.reset()
         self._responses = kept
@@ -189,7 +193,8 @@ class Engine(BaseEngine):
 
 
 def _record_scores(response: Response, start: int, logits_NV: Tensor) -> None:
-    prompt, num_top = response.request.prompt, response.request.prompt_logprobs or 0
+    prompt = response.request.prompt
+    num_top = response.request.prompt_logprobs or 0
     targets = (Target(token, num_top) for token in prompt[start + 1 :])
     scores = choose_tokens([*zip(logits_NV, targets, strict=False)])
     response.scores.update(enumerate(map(checked, scores), start + 1))

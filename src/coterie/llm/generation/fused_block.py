@@ -35,12 +35,15 @@ class FusedBlock:
     """Replaces the `forward` method of a block. Ordinary calls still go to the original."""
 
     def __init__(self, block: Any) -> None:
-        attention, config = block.self_attn, block.self_attn.config
+        attention = block.self_attn
+        config = block.self_attn.config
         self._block = weakref.ref(block)  # A cycle would keep a replaced model in memory.
         self._original = type(block).forward
-        self._layer, self._scale = attention.layer_idx, attention.scaling
+        self._layer = attention.layer_idx
+        self._scale = attention.scaling
         self._head_size = attention.head_dim
-        num_queries, num_keys = config.num_attention_heads, config.num_key_value_heads
+        num_queries = config.num_attention_heads
+        num_keys = config.num_key_value_heads
         self._head_counts = [num_queries, 2 * num_keys]
         self._num_rotated = num_queries + num_keys
         self._qkv = _join(attention, "q_proj", "k_proj", "v_proj")
@@ -71,7 +74,8 @@ class FusedBlock:
     def _attend(
         self, normed_TH: Tensor, batch: PackedBatch, angles: tuple[Tensor, Tensor]
     ) -> Tensor:
-        qkv, num_tokens = self._qkv.unscaled(normed_TH), batch.num_tokens
+        qkv = self._qkv.unscaled(normed_TH)
+        num_tokens = batch.num_tokens
         if self._qkv.bias_O is not None:
             qkv += self._qkv.bias_O
         heads = qkv.view(1, num_tokens, -1, self._head_size)
@@ -107,7 +111,8 @@ class _Columns(nn.Module):
 
     def __init__(self, joined: FastLinear, start: int, end: int) -> None:
         super().__init__()
-        self._joined, self._columns = joined, slice(start, end)
+        self._joined = joined
+        self._columns = slice(start, end)
 
     def forward(self, inputs: Tensor) -> Tensor:
         outputs: Tensor = self._joined(inputs)
@@ -136,7 +141,8 @@ def can_fuse(block: Any) -> bool:
 def _join(parent: nn.Module, *names: str) -> FastLinear:
     """Join the named layers of a module into one, and replace them by its columns."""
     layers = [each for name in names if (each := linear_weights(getattr(parent, name)))]
-    joined, start = FastLinear(layers), 0
+    joined = FastLinear(layers)
+    start = 0
     for name, layer in zip(names, layers, strict=True):
         setattr(parent, name, _Columns(joined, start, start + len(layer.weight_OI)))
         start += len(layer.weight_OI)

@@ -22,7 +22,8 @@ class ImageResponses:
     """Takes the sequences with images out of the scheduler's batches, and computes them."""
 
     def __init__(self, module: Any, context_tokens: int) -> None:
-        self._module, self._context_tokens = module, context_tokens
+        self._module = module
+        self._context_tokens = context_tokens
         self._running: dict[int, _Generation] = {}
         self._held: list[Change] = []  # of other sequences, until a batch has one of their chunks
 
@@ -42,7 +43,8 @@ class ImageResponses:
         own = [chunk for chunk in batch.chunks if chunk.id in ids]
         if not (others := tuple(chunk for chunk in batch.chunks if chunk.id not in ids)):
             return Batch((), ()), own
-        changes, self._held = tuple(self._held), []
+        changes = tuple(self._held)
+        self._held = []
         return Batch(changes, others), own
 
     @torch.inference_mode()

@@ -18,7 +18,8 @@ from coterie.llm.generation.packed_runner import PackedBatch
 from coterie.llm.kernels.graph import Run
 
 MIN_QUERIES = 2
-MAX_KEPT_BUFFERS, MAX_KEPT_TOKENS = 6, 32
+MAX_KEPT_BUFFERS = 6
+MAX_KEPT_TOKENS = 32
 
 _ZEROS = {name: torch.zeros(1, dtype=dtype, device="cpu") for name, dtype in INPUTS.items()}
 _TRUE = torch.ones(1, dtype=torch.bool, device="cpu")
@@ -28,8 +29,10 @@ class IntegerBlock:
     """Replaces the `forward` method of a block. Ordinary calls still use the model's attention."""
 
     def __init__(self, block: Any, layers: Mapping[str, IntegerLayer], window: int | None) -> None:
-        self.window, self.kernels = window, {layer.kernel for layer in layers.values()}
-        self._graph, self._attention = compile_block(block, layers, window), block.self_attn
+        self.window = window
+        self.kernels = {layer.kernel for layer in layers.values()}
+        self._graph = compile_block(block, layers, window)
+        self._attention = block.self_attn
         self.layer: int = block.self_attn.layer_idx
         self._widths = [layers[f"{each}_proj"].matrix.shape[0] for each in "qkv"]
         self._min_rows = max(2 if each.update else each.kernel.min_rows for each in layers.values())
@@ -39,7 +42,8 @@ class IntegerBlock:
         bounds = itertools.pairwise(itertools.accumulate(self._widths, initial=0))
         for name, (start, end) in zip("qkv", bounds, strict=True):
             setattr(self._attention, f"{name}_proj", _Columns(start, end))
-        self._attention.o_proj, block.mlp = nn.Identity(), None
+        self._attention.o_proj = nn.Identity()
+        block.mlp = None
 
     def __call__(self, hidden_BTH: Tensor, **options: Any) -> Tensor:
         """Return the block's output. That of a packed batch is valid until the next batch."""
@@ -65,7 +69,8 @@ class IntegerBlock:
 
     def _buffers(self, batch: PackedBatch, width: int) -> _Buffers:
         """Return the buffers of a recent batch with chunks of the same sizes, or new ones."""
-        key, widths = (self._min_rows, self.window, *batch.sizes), self._widths
+        key = (self._min_rows, self.window, *batch.sizes)
+        widths = self._widths
         buffers: _Buffers = batch.recent.pop(key, None) or _Buffers(
             batch.sizes, self._min_rows, (width, sum(widths), widths[0]), self._attention.head_dim
         )
@@ -76,7 +81,9 @@ class IntegerBlock:
         return buffers
 
     def _bind(self, buffers: _Buffers, caches: Sequence[Tensor]) -> Iterator[Run]:
-        graph, hidden, is_single = self._graph, buffers.hidden, len(caches) == 1
+        graph = self._graph
+        hidden = buffers.hidden
+        is_single = len(caches) == 1
         if not is_single:
             yield self._projection(hidden, buffers.projected)
         for (own, inputs), cache in zip(buffers.chunks, caches, strict=True):

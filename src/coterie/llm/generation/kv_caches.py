@@ -30,7 +30,9 @@ class KvCaches:
     """
 
     def __init__(self, layers: Sequence[int], like: Tensor, window: int | None) -> None:
-        self.layers, self.window, self._like = layers, window, like
+        self.layers = layers
+        self.window = window
+        self._like = like
         self._held: dict[int, Held] = {}
         self._snapshots: dict[int, dict[int, Held]] = {}
 
@@ -54,9 +56,11 @@ class KvCaches:
 
     def room_for(self, chunk: Chunk) -> Held:
         """Return the cache of a chunk's sequence, after moving its window on if necessary."""
-        held, size = self._held[chunk.id], len(chunk.tokens)
+        held = self._held[chunk.id]
+        size = len(chunk.tokens)
         if self.window is not None:
-            room, slack = held.tensor.shape[-2] - self._like.shape[-2], max(size, SLACK_TOKENS)
+            room = held.tensor.shape[-2] - self._like.shape[-2]
+            slack = max(size, SLACK_TOKENS)
             if chunk.start + size > held.first + room or room > self.window + slack:
                 held = self._held[chunk.id] = self._copy(held, chunk.start, None, slack)
         return held

@@ -112,13 +112,15 @@ class Lockstep:
     """Joins the calls of some modules. Outside of `map`, the modules are left as they are."""
 
     def __init__(self, joints: Mapping[nn.Module, Joint], device: torch.device) -> None:
-        self.joints, self._device = joints, device.type
+        self.joints = joints
+        self._device = device.type
 
     def map(self, functions: Sequence[Callable[[], T]]) -> list[T]:
         """Return the result of each function. Between two modules, they run in the given order."""
         if len(functions) == 1 or not self.joints:
             return [function() for function in functions]
-        lanes, modes = [_Lane(each) for each in functions], _Modes.current(self._device)
+        lanes = [_Lane(each) for each in functions]
+        modes = _Modes.current(self._device)
         is_nested = isinstance(getcurrent(), _Lane)
         with intercepting([] if is_nested else [*self.joints], self._meet):
             try:
@@ -146,7 +148,8 @@ class Lockstep:
         return [results[lane] for lane in lanes]
 
     def _meet(self, module: nn.Module, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        lane, call = getcurrent(), Call(args, kwargs)
+        lane = getcurrent()
+        call = Call(args, kwargs)
         if not isinstance(lane, _Lane) or form_of(call) != self.joints[module].form:
             return forward(*args, **kwargs)
         lane.waits_for = module, forward, call, _Modes.current(self._device)

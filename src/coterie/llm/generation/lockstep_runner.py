@@ -36,8 +36,10 @@ class LockstepRunner:
         lockstep: Lockstep,
         forgetful: Sequence[nn.Module] = (),
     ) -> None:
-        self._part, self.layout = part, layout
-        self._lockstep, self._forgetful = lockstep, forgetful
+        self._part = part
+        self.layout = layout
+        self._lockstep = lockstep
+        self._forgetful = forgetful
         self._caches = SequenceCaches()
 
     def run(self, batch: Batch, hidden_1TW: Tensor | None = None) -> Tensor:

@@ -43,7 +43,8 @@ class PackedRunner:
         release_memory: Callable[[], None] | None = None,
         num_padding: int = 0,
     ) -> None:
-        self._part, self._release_memory = part, release_memory
+        self._part = part
+        self._release_memory = release_memory
         set_attention(part.model, ATTENTION, _attention)
         # Given a mask with four dimensions, the model does not spend time on building its own.
         self._unused_mask = torch.ones(1, 1, 1, 1, dtype=torch.bool, device=part.device)
@@ -130,7 +131,8 @@ class PackedBatch:
         row, chunks = self._layers.pop(layer)  # Masks are freed after their last layer.
         if len(chunks) == 1:
             return chunks[0].attend(row, query, new, scale)
-        queries, news = query.split_with_sizes(self.sizes, 2), new.split_with_sizes(self.sizes, 2)
+        queries = query.split_with_sizes(self.sizes, 2)
+        news = new.split_with_sizes(self.sizes, 2)
         parts = zip(chunks, queries, news, strict=True)
         return torch.cat([chunk.attend(row, q, kv, scale) for chunk, q, kv in parts], 1)
 
@@ -139,9 +141,11 @@ class _CachedChunk:
     """A chunk with its sequence's cache, which is sliced once for all layers to save calls."""
 
     def __init__(self, chunk: Chunk, caches: KvCaches) -> None:
-        held, self._size = caches.room_for(chunk), len(chunk.tokens)
+        held = caches.room_for(chunk)
+        self._size = len(chunk.tokens)
         end = chunk.start + self._size
-        self.held, self.start = held, chunk.start
+        self.held = held
+        self.start = chunk.start
         self._visible = caches.first_visible(chunk.start), end
         self._window = caches.window or end
         self._hidden: Tensor | None = None

@@ -13,7 +13,8 @@ from coterie.llm.generation.runner import ModelPart, all_modules, example_pass
 from coterie.llm.generation.sequence_caches import copy_of
 from coterie.llm.models.cache_size import cache_layers, tensors_in
 
-PROMPT_TOKENS, CHUNK_TOKENS = 5, 3
+PROMPT_TOKENS = 5
+CHUNK_TOKENS = 3
 
 
 def forgetful_modules(part: ModelPart) -> list[nn.Module]:

@@ -29,8 +29,9 @@ from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
 PREFIX_BLOCK_TOKENS = 16
 # In the next turn, a chat template may rewrite the response and this many tokens before it.
 REWRITTEN_TOKENS = 32
+SNAPSHOT_INTERVAL_TOKENS = 64
 # A response keeps two snapshots, because the template may also trim the text before the newer one.
-SNAPSHOT_INTERVAL_TOKENS, RESPONSE_SNAPSHOTS = 64, 2
+RESPONSE_SNAPSHOTS = 2
 MAX_SCORED_TOKENS = 128  # of one batch, because the logits of each can take a megabyte
 
 
@@ -64,7 +65,8 @@ class Sequence:
         """Have the last token computed again, and allow no more drafts."""
         if self.draft:
             self.num_computed -= 1
-        self.draft, self.may_draft = (), False
+        self.draft = ()
+        self.may_draft = False
 
 
 class Allocate(NamedTuple):
@@ -114,7 +116,8 @@ class Chunk(NamedTuple):
     @property
     def logit_rows(self) -> list[int]:
         """The indices of the tokens whose logits are needed."""
-        size, num_sampled = len(self.tokens), self.needs_logits + self.num_drafted
+        size = len(self.tokens)
+        num_sampled = self.needs_logits + self.num_drafted
         return [*range(len(self.targets)), *range(size - num_sampled, size)]
 
     def with_draft(self, draft: tuple[int, ...]) -> Chunk:
@@ -267,7 +270,8 @@ class Scheduler:
     def _start(self, sequence: Sequence) -> None:
         """Give a sequence its cache, with the longest prefix that has been computed already."""
         source, sequence.num_reused = self.longest_prefix(sequence)
-        sequence.capacity, sequence.snapshots = self._capacity_for(sequence), ()
+        sequence.capacity = self._capacity_for(sequence)
+        sequence.snapshots = ()
         sequence.stops = self._plan_stops(sequence)
         is_finished = source in self.finished
         if is_finished:
@@ -286,13 +290,15 @@ class Scheduler:
 
     def longest_prefix(self, sequence: Sequence) -> tuple[Sequence, int]:
         """Return the sequence whose cache has the longest prefix of this one, and its length."""
-        best, num_best = sequence, 0
+        best = sequence
+        num_best = 0
         for other in self._sources(sequence):
             num_shared = _shared_length(sequence, other, self.has_one_client)
             if self._rewind_tokens is not None and other.num_computed > self._rewind_tokens:
                 num_shared = max((n for n in other.snapshots if n <= num_shared), default=0)
             if num_shared > num_best:
-                best, num_best = other, num_shared
+                best = other
+                num_best = num_shared
         return best, num_best
 
     def _shares(self, sequence: Sequence) -> bool:
@@ -318,7 +324,8 @@ class Scheduler:
         """Take a snapshot, unless only running sequences could make room for it."""
         if self._rewind_tokens is None or not self._shares(sequence):
             return
-        position, before = sequence.num_computed, sequence.snapshots
+        position = sequence.num_computed
+        before = sequence.snapshots
         is_regular = position > sequence.num_prompt and position % SNAPSHOT_INTERVAL_TOKENS == 0
         if not (is_regular or position in sequence.stops):
             return
@@ -333,7 +340,8 @@ class Scheduler:
     def _choose_chunks(self) -> tuple[Chunk, ...]:
         """Take one token from each sequence that is decoding, and fill the batch with prompts."""
         chunks: list[Chunk] = []
-        budget, max_scored = self.max_batch_tokens, MAX_SCORED_TOKENS
+        budget = self.max_batch_tokens
+        max_scored = MAX_SCORED_TOKENS
         pending = [each for each in self.running if each.num_pending]
         for sequence in sorted(pending, key=lambda each: each.num_pending > 1):
             if budget <= 0:
@@ -348,7 +356,8 @@ class Scheduler:
             tokens = tuple(sequence.tokens[start : start + size])
             targets = sequence.tokens[start + 1 : min(start + size, sequence.num_targets) + 1]
             chunks.append(Chunk(sequence.id, start, tokens, size == num_pending, tuple(targets)))
-            budget, max_scored = budget - size, max_scored - len(targets)
+            budget = budget - size
+            max_scored = max_scored - len(targets)
         return tuple(chunks)
 
     def _capacity_for(self, sequence: Sequence) -> int:
@@ -375,11 +384,14 @@ class Scheduler:
         return True
 
     def _allocate(self, sequence: Sequence, source: Sequence, num_copied: int) -> None:
-        sequence.num_computed, sequence.draft = num_copied, ()
+        sequence.num_computed = num_copied
+        sequence.draft = ()
         self._changes.append(Allocate(sequence.id, sequence.capacity, source.id, num_copied))
 
     def _release(self, sequence: Sequence) -> None:
-        sequence.capacity, sequence.num_computed, sequence.snapshots = 0, 0, ()
+        sequence.capacity = 0
+        sequence.num_computed = 0
+        sequence.snapshots = ()
         sequence.draft = ()
         self._changes.append(Release(sequence.id))
 
@@ -392,8 +404,9 @@ def _shared_length(new: Sequence, cached: Sequence, is_exact: bool = False) -> i
     >>> _shared_length(Sequence(0, [1] * 40), Sequence(1, [1] * 35 + [2] * 5, num_computed=40))
     32
     """
+    length = 0
     # The last token is always computed, because its logits are needed.
-    length, limit = 0, min(cached.num_computed, len(new.tokens) - 1)
+    limit = min(cached.num_computed, len(new.tokens) - 1)
     while (end := length + PREFIX_BLOCK_TOKENS) <= limit:
         if new.tokens[length:end] != cached.tokens[length:end]:
             break

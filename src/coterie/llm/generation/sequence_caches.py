@@ -36,7 +36,8 @@ class SequenceCaches:
 
     def put(self, key: int, cache: Any, num_tokens: int) -> None:
         """Store the cache that the model has returned."""
-        self._caches[key], self._lengths[key] = cache, num_tokens
+        self._caches[key] = cache
+        self._lengths[key] = num_tokens
 
     def apply(self, changes: Sequence[Change]) -> None:
         """Copy and free caches as the scheduler has decided. They grow by themselves."""

@@ -68,7 +68,8 @@ def sees_beyond_its_cache(part: ModelPart) -> bool:
     """Check for a sliding-window cache without a mask to match, so that chunks would see less."""
     import transformers
 
-    masks, rules = transformers.AttentionMaskInterface, []
+    masks = transformers.AttentionMaskInterface
+    rules = []
     name = part.model.config.get_text_config()._attn_implementation
     if (original := masks().get(name)) is None:
         return False
@@ -113,7 +114,8 @@ class _Watcher:
     """Acts as a model's attention and mask functions for one pass, and watches its cache."""
 
     def __init__(self, cache: Any, context_tokens: int) -> None:
-        self._cache, self._context_tokens = cache, context_tokens
+        self._cache = cache
+        self._context_tokens = context_tokens
         self._layers: dict[int, Attention] = {}
         self._masks: list[tuple[Tensor, Callable[..., Tensor]]] = []
         self._checked: set[tuple[int, int | None]] = set()
@@ -162,7 +164,8 @@ class _Watcher:
         if (id(rule), window) in self._checked:
             return
         keys = torch.arange(min(self._context_tokens, MAX_CHECKED_TOKENS), device=mask.device)
-        queries, zero = keys[-3:, None], keys.new_zeros(())
+        queries = keys[-3:, None]
+        zero = keys.new_zeros(())
         expected = (keys <= queries) & (keys > queries - (window or len(keys)))
         if not torch.equal(rule(zero, zero, queries, keys), expected):
             raise _NotStandard("The mask is neither causal nor a sliding window.")

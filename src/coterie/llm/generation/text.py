@@ -69,16 +69,19 @@ class TextStream:
     def _release(self, new_text: str) -> str:
         if self.is_stopped:
             return ""
-        text, stops = self._held + new_text, self._request.stop
+        text = self._held + new_text
+        stops = self._request.stop
         if found := [(index, stop) for stop in stops if (index := text.find(stop)) >= 0]:
-            (end, self.stop), self._held = min(found), ""
+            (end, self.stop) = min(found)
+            self._held = ""
             return text[:end]
         end = _start_of_partial_stop(text, stops)
         self._held = text[end:]
         return text[:end]
 
     def _decode_new(self) -> str:
-        before, text = self._decode(self._context), self._decode(self._context + self._undecoded)
+        before = self._decode(self._context)
+        text = self._decode(self._context + self._undecoded)
         # SentencePiece replaces a whole run of bytes if one of them is invalid.
         return text[len(before) :] if text.startswith(before) else self._decode(self._undecoded)
 

@@ -65,10 +65,13 @@ def find_tokenwise(part: ModelPart) -> Tokenwise:
 def _record(part: ModelPart) -> dict[nn.Module, list[Any]]:
     """Return the calls of each module, with None for those that have other arguments."""
     seen: dict[nn.Module, list[_Seen | None]] = defaultdict(list)
-    device, cache, start = part.device.type, None, 0
+    device = part.device.type
+    cache = None
+    start = 0
 
     def record(module: nn.Module, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        calls, values = seen[module], Call(args, kwargs).values
+        calls = seen[module]
+        values = Call(args, kwargs).values
         if not values or not all(each is None or isinstance(each, Tensor) for each in values):
             calls.append(None)
             return forward(*args, **kwargs)
@@ -92,7 +95,8 @@ def _joint(order: int, calls: Sequence[Any]) -> Joint | None:
     first = calls[0].call
     if first.values[0] is None or not first.values[0].is_floating_point():
         return None
-    input_dims, output_dims = _dims(first.values), _dims(_outputs(calls[0].output))
+    input_dims = _dims(first.values)
+    output_dims = _dims(_outputs(calls[0].output))
     for each in calls:
         pairs = (each.call.values, input_dims), (_outputs(each.output), output_dims)
         if form_of(each.call) != form_of(first):

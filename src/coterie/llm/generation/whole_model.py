@@ -51,9 +51,11 @@ class WholeModel:
 
     def __init__(self, module: Any, context_tokens: int) -> None:
         self.model: Any = base_model(module)
-        self.device, self.context_tokens = device_of(module), context_tokens
+        self.device = device_of(module)
+        self.context_tokens = context_tokens
         self._cache_name = cache_name(module) or "cache"
-        self._takes_positions, self._takes_empty_cache = accepts(module, "position_ids"), False
+        self._takes_positions = accepts(module, "position_ids")
+        self._takes_empty_cache = False
         self._options = {"logits_to_keep": 1} if accepts(module, "logits_to_keep") else {}
 
     @property
@@ -132,7 +134,8 @@ class UncachedRunner:
     layout = CacheLayout(sizes=(), splits_prompts=False)
 
     def __init__(self, module: Any) -> None:
-        self._module, self._device = module, device_of(module)
+        self._module = module
+        self._device = device_of(module)
         self._options = {"logits_to_keep": 1} if accepts(module, "logits_to_keep") else {}
         self._tokens: dict[int, tuple[int, ...]] = {}
 

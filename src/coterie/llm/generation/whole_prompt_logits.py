@@ -39,7 +39,8 @@ def whole_prompt_logits(module: Any, prompt: Sequence[int], max_rows: int) -> It
 @torch.inference_mode()
 def _logits(module: Any, tokens: Sequence[int], head_input: Callable[[Tensor], Tensor]) -> Tensor:
     model: Any = base_model(module)
-    head, thread = model.get_output_embeddings(), threading.get_ident()
+    head = model.get_output_embeddings()
+    thread = threading.get_ident()
 
     def replace_input(_: object, inputs: tuple[Tensor, ...]) -> Tensor | None:
         is_own = threading.get_ident() == thread  # A server also computes logits for `predict`.

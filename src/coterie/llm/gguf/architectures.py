@@ -13,8 +13,10 @@ from coterie.llm.gguf.settings import Settings
 
 Config = dict[str, Any]
 
-RMS_EPSILON, EPSILON = "attention.layer_norm_rms_epsilon", "attention.layer_norm_epsilon"
-FULL, SLIDING = "full_attention", "sliding_attention"
+RMS_EPSILON = "attention.layer_norm_rms_epsilon"
+EPSILON = "attention.layer_norm_epsilon"
+FULL = "full_attention"
+SLIDING = "sliding_attention"
 SOFTMAX, SIGMOID = 1, 2  # the values of expert_gating_func
 
 
@@ -133,7 +135,8 @@ def _gemma3(file: Settings, model_type: str) -> Config:
 
 
 def _gemma4(file: Settings) -> Config:
-    config, head_dim = _gemma3(file, "gemma4_text"), file["attention.key_length_swa"]
+    config = _gemma3(file, "gemma4_text")
+    head_dim = file["attention.key_length_swa"]
     file.expect("attention.value_length_swa", head_dim)
     file.expect("rope.dimension_count_swa", head_dim)
     full, sliding = map(config["layer_types"].index, (FULL, SLIDING))
@@ -210,7 +213,8 @@ def _bloom(file: Settings) -> Config:
 def _falcon(file: Settings) -> Config:
     config = _decoder(file, "falcon", "layer_norm_epsilon")
     del config["head_dim"]
-    num_groups, has_two = config.pop("num_key_value_heads"), file.has_tensor("attn_norm_2.weight")
+    num_groups = config.pop("num_key_value_heads")
+    has_two = file.has_tensor("attn_norm_2.weight")
     return config | {
         "num_kv_heads": num_groups,
         "ffn_hidden_size": config["intermediate_size"],

@@ -71,7 +71,8 @@ def integer_rows(kind: GGMLQuantizationType, rows: Tensor) -> IntegerMatrix:
 
 def joined(parts: Sequence[IntegerMatrix]) -> IntegerMatrix:
     """Put matrices below each other, in a format that holds the values of all of them."""
-    bits, size = max(each.bits for each in parts), min(each.block_size for each in parts)
+    bits = max(each.bits for each in parts)
+    size = min(each.block_size for each in parts)
     if len({(each.bits, each.block_size, *each.tensors) for each in parts}) > 1:
         parts = [_widened(each, bits, size, has_offsets=True) for each in parts]
     tensors = {name: torch.cat([each.tensors[name] for each in parts]) for name in parts[0].tensors}
@@ -80,11 +81,13 @@ def joined(parts: Sequence[IntegerMatrix]) -> IntegerMatrix:
 
 def _widened(matrix: IntegerMatrix, bits: int, size: int, has_offsets: bool) -> IntegerMatrix:
     """Return the same values with float32 scales, and with offsets in place of zero points."""
-    middle, scales = 2 ** (matrix.bits - 1), matrix.scales.float()
+    middle = 2 ** (matrix.bits - 1)
+    scales = matrix.scales.float()
     codes = unpack_codes(matrix.codes, matrix.bits) + (2 ** (bits - 1) - middle)
     offsets = torch.zeros_like(scales) if matrix.offsets is None else matrix.offsets.float()
     if matrix.zero_points is not None:
-        has_offsets, offsets = True, offsets + (middle - matrix.zero_points.float()) * scales
+        has_offsets = True
+        offsets = offsets + (middle - matrix.zero_points.float()) * scales
     scales, offsets = (x.repeat_interleave(matrix.block_size // size, 1) for x in (scales, offsets))
     codes = pack_codes(codes.view(*scales.shape, size), bits)
     return IntegerMatrix(bits, codes, scales, None, offsets if has_offsets else None)

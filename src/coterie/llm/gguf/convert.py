@@ -33,7 +33,8 @@ from coterie.machine.precision import dtype_name
 
 NOTABLE_GROWTH = 1.2
 # A file that is larger than the memory cannot be mapped, and a process keeps all of them open.
-FILE_BYTES, MAX_FILES = 1 << 30, 64
+FILE_BYTES = 1 << 30
+MAX_FILES = 64
 REMEDY = "Choose another file, or the original model on the Hugging Face Hub."
 OTHER_CONTENTS = {
     "adapter": "a LoRA adapter. Merge it with llama-export-lora, or use the original PEFT adapter",
@@ -76,7 +77,8 @@ class Conversion:
     def _of(cls, name: str, file: Settings) -> Conversion:
         ids = {f"{role}_token_id": special_ids(file).get(role) for role in ("bos", "eos", "pad")}
         model = empty_model(ModelSource(name, config=model_config(file) | ids))
-        weights, tokenizer = find_weights(file, model), build_tokenizer(file)
+        weights = find_weights(file, model)
+        tokenizer = build_tokenizer(file)
         generation = generation_settings(file, tokenizer)
         file.check_all_used()
         index = _index(weights)
@@ -91,7 +93,8 @@ class Conversion:
 
     def warnings(self) -> list[str]:
         """Return what the user should know, as sentences that continue the file's name."""
-        found, sources = [], {each for weight in self.weights for each in weight.sources}
+        found = []
+        sources = {each for weight in self.weights for each in weight.sources}
         total = sum(math.prod(each.shape) for each in sources)
         for bits in (4, 8):
             if rounded := [each for each in sources if rounded_bits(each.kind) == bits]:
@@ -138,7 +141,8 @@ class Conversion:
 
     def _by_file(self) -> list[list[Weight]]:
         groups: dict[int, list[Weight]] = {}
-        start, file_bytes = 0, max(FILE_BYTES, self.num_bytes // MAX_FILES)
+        start = 0
+        file_bytes = max(FILE_BYTES, self.num_bytes // MAX_FILES)
         for weight in self.weights:
             groups.setdefault(start // file_bytes, []).append(weight)
             start += sum(info.num_bytes for info in weight.index.values())
@@ -146,7 +150,8 @@ class Conversion:
 
     def _write_weights(self, path: Path, weights: Sequence[Weight]) -> None:
         header, names = file_header(_index(weights), {"format": "pt"})
-        positions, end = {}, len(header)
+        positions = {}
+        end = len(header)
         for name in names:
             positions[name], end = end, end + self.index[name].num_bytes
         with path.open("wb") as file:

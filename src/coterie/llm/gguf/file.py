@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from gguf import GGMLQuantizationType
 
 NUMBER_FORMATS = dict(zip((*range(8), 10, 11, 12), "BbHhIif?Qqd", strict=True))  # by value type
-STRING_TYPE, ARRAY_TYPE = 8, 9
+STRING_TYPE = 8
+ARRAY_TYPE = 9
 
 
 class UnsupportedError(Exception):
@@ -79,7 +80,8 @@ class _Header:
     """Reads consecutive values, and never allocates more than the file holds."""
 
     def __init__(self, stream: BinaryIO, num_bytes: int) -> None:
-        self._stream, self._remaining_bytes = stream, num_bytes - stream.tell()
+        self._stream = stream
+        self._remaining_bytes = num_bytes - stream.tell()
 
     def _take(self, num_bytes: int) -> bytes:
         self._remaining_bytes -= num_bytes

@@ -38,7 +38,8 @@ def find_weights(file: Settings, model: Any) -> list[Weight]:
     """Return where each tensor of an empty model comes from."""
     from transformers.pytorch_utils import Conv1D
 
-    state, names = model.state_dict(), _stored_names(file, model)
+    state = model.state_dict()
+    names = _stored_names(file, model)
     heights = {stored: len(state[name]) for name, stored in names.items()}
     weights = []
     for name, stored in names.items():
@@ -97,7 +98,8 @@ def _check_shape(weight: Weight, stored: str) -> None:
     def squeezed(shape: Sequence[int]) -> list[int]:
         return [size for size in shape if size != 1]
 
-    found, needed = weight.stored_shape, weight.shape
+    found = weight.stored_shape
+    needed = weight.shape
     if weight.is_transposed:
         needed = (*needed[:-2], needed[-1], needed[-2])
     if squeezed(found) != squeezed(needed) or len({each.shape for each in weight.sources}) > 1:

@@ -77,7 +77,8 @@ def _llama3(divisors: torch.Tensor, theta: float, length: int) -> dict[str, Any]
 
     The share of the unscaled frequency rises linearly with the turns that fit into `length`.
     """
-    factor, count = float(divisors.max()), len(divisors)
+    factor = float(divisors.max())
+    count = len(divisors)
     turns = length / (2 * math.pi) * theta ** (-torch.arange(count, dtype=torch.float64) / count)
     shares = (factor / divisors - 1) / (factor - 1)
     first, last = int((divisors == 1).sum()), int((divisors < factor).sum()) - 1

@@ -13,7 +13,9 @@ from coterie.llm.gguf.file import UnsupportedError
 from coterie.llm.gguf.settings import Settings
 from coterie.llm.gguf.word_patterns import LIKE_LLAMA3, WORD_PATTERNS
 
-KEY, TEMPLATE, SPACE = "tokenizer.ggml.", "tokenizer.chat_template", "▁"
+KEY = "tokenizer.ggml."
+TEMPLATE = "tokenizer.chat_template"
+SPACE = "▁"
 ROLES = {"unk": "unknown", "bos": "bos", "eos": "eos", "pad": "padding"}
 SENTENCEPIECE_IDS = {"unk": 0, "bos": 1, "eos": 2}
 # A file lists only some of a model's stop tokens, because llama.cpp always stops at these.
@@ -167,7 +169,8 @@ def _framing(file: Settings, tokens: Sequence[str]) -> Any:
     """Return the step that adds BOS and EOS to a text without a chat template."""
     from tokenizers.processors import TemplateProcessing
 
-    ids, before = special_ids(file), ["bos"] if _adds_bos(file) else []
+    ids = special_ids(file)
+    before = ["bos"] if _adds_bos(file) else []
     after = ["eos"] if file.get(KEY + "add_eos_token") else []
     added: Any = [{"id": x, "ids": [ids[x]], "tokens": [tokens[ids[x]]]} for x in before + after]
     return TemplateProcessing(single=[*before, "$A", *after], special_tokens=added)
@@ -183,7 +186,8 @@ def _adds_bos(file: Settings) -> bool:
 def _templates(file: Settings, tokenizer: Any) -> Any:
     """Return the chat template, with its variant for tools if there is one."""
     file.skip(*(key for key in file.values if key.startswith(TEMPLATE)))
-    default, for_tools = file.get(TEMPLATE), file.get(f"{TEMPLATE}.tool_use")
+    default = file.get(TEMPLATE)
+    for_tools = file.get(f"{TEMPLATE}.tool_use")
     if _adds_bos(file):
         default = default and _with_bos(default, tokenizer, None)
         for_tools = for_tools and _with_bos(for_tools, tokenizer, [PROBE_TOOL])

@@ -41,7 +41,8 @@ class Weight:
     @property
     def stored_shape(self) -> tuple[int, ...]:
         """The shape of the selection, before it is transposed."""
-        shape, axis = [*self.sources[0].shape], -1 if self.is_vector else -2
+        shape = [*self.sources[0].shape]
+        axis = -1 if self.is_vector else -2
         total = sum(each.shape[axis] for each in self.sources)
         shape[axis] = total if self.outputs is None else len(self.outputs)
         return tuple(shape)

@@ -15,7 +15,8 @@ from coterie.machine.mapped_files import file_backed
 from coterie.machine.onnx_runtime import import_onnxruntime
 
 CONTRIB = "com.microsoft"
-OPSET, IR_VERSION = 23, 11
+OPSET = 23
+IR_VERSION = 11
 # Each session has its own threads, because a shared pool would break the program's other sessions.
 MAX_THREADS = 16
 INLINE_BYTES = 256  # Shape inference can read only the constants inside the graph.
@@ -69,7 +70,8 @@ class Graph:
 
     def compile(self, outputs: Sequence[str], num_threads: int | None = None) -> Session:
         """Pack the weights, and return a session. By default, it has as many threads as torch."""
-        runtime, helper = import_onnxruntime(), self._onnx.helper
+        runtime = import_onnxruntime()
+        helper = self._onnx.helper
         constants = [self._describe(name, each) for name, each in self._constants.items()]
         declared = [*map(self._declare, outputs)]
         graph = helper.make_graph(self._nodes, "graph", self._inputs, declared, constants)
@@ -115,7 +117,8 @@ class Session:
     """A compiled graph, which several threads may run at once."""
 
     def __init__(self, session: Any, borrowed: Sequence[Any]) -> None:
-        self._session, self._borrowed = session, borrowed
+        self._session = session
+        self._borrowed = borrowed
 
     def run(self, output: str, inputs: Mapping[str, Any]) -> Tensor:
         """Compute one output from NumPy arrays."""

@@ -18,7 +18,9 @@ from coterie.machine.mapped_files import file_backed, release_mapped_pages
 from coterie.machine.memory_limit import release_freed_memory
 
 # Matrices share sessions to save threads. Packing needs two temporary copies of a session's codes.
-SESSION_BYTES, SESSION_MATRICES, SESSION_EXPERTS = 32_000_000, 4, 16
+SESSION_BYTES = 32_000_000
+SESSION_MATRICES = 4
+SESSION_EXPERTS = 16
 MAX_WORKERS = 2048  # in the sessions of all dense layers, and again in those of all experts
 
 
@@ -36,8 +38,10 @@ class PackedMatrix:
     def __init__(self, matrix: IntegerMatrix, kernel: Kernel) -> None:
         mapped = file_backed([*matrix.tensors.values()], cache_folder())
         self.original = IntegerMatrix(matrix.bits, **dict(zip(matrix.tensors, mapped, strict=True)))
-        self.kernel, self.nbytes = kernel, matrix.nbytes
-        self.slices, self.rows = self.original.slices, self.original.rows
+        self.kernel = kernel
+        self.nbytes = matrix.nbytes
+        self.slices = self.original.slices
+        self.rows = self.original.rows
         self.parts: list[_Part] = []
 
     def to(self, device: torch.device) -> StoredMatrix:
@@ -46,7 +50,8 @@ class PackedMatrix:
 
     def multiply(self, rows_TI: Tensor) -> Tensor:
         """Return the product with the matrix's transpose. No row affects another."""
-        rows_1TI, num_rows = rows_TI.float().numpy()[None], len(rows_TI)
+        rows_1TI = rows_TI.float().numpy()[None]
+        num_rows = len(rows_TI)
         if num_rows % self.kernel.min_rows:
             rows_1TI = rows_1TI[:, [*range(num_rows), -1]]
         products = [
@@ -101,7 +106,8 @@ def _with_kernel(matrix: StoredMatrix) -> StoredMatrix:
 
 
 def _divided(matrix: IntegerMatrix) -> Iterator[IntegerMatrix]:
-    num_rows, num_parts = matrix.shape[0], -(-matrix.nbytes // SESSION_BYTES)
+    num_rows = matrix.shape[0]
+    num_parts = -(-matrix.nbytes // SESSION_BYTES)
     length = -(-num_rows // num_parts)
     return (matrix.select(slice(start, start + length)) for start in range(0, num_rows, length))
 

@@ -19,11 +19,15 @@ from coterie.llm.kernels.graph import CONTRIB, Graph
 from coterie.llm.quantization.integer_matrix import IntegerMatrix, pack_codes
 
 VARIABLE = "COTERIE_KERNEL"
-INT8, FLOAT32, PORTABLE = "int8", "float32", "portable"
+INT8 = "int8"
+FLOAT32 = "float32"
+PORTABLE = "portable"
 ACCURACY_LEVELS = {INT8: 4, FLOAT32: 1}
 TOLERANCES = {INT8: 0.02, FLOAT32: 1e-4}  # relative to the norm of each row of the output
 MIN_SPEEDUP = 2.0  # Kernels round differently, so noise in the times must not change the choice.
-TRIAL_ROWS, TRIAL_BLOCKS = 509, 7  # Odd sizes also reach the code for remainders.
+# Odd sizes also reach the code for remainders.
+TRIAL_ROWS = 509
+TRIAL_BLOCKS = 7
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -80,7 +84,8 @@ def add_product(graph: Graph, rows: str, matrix: IntegerMatrix, kernel: Kernel) 
 def _choose(
     wanted: str, bits: int, block_size: int, has_zero_points: bool, has_offsets: bool
 ) -> Kernel | None:
-    generator, blocks = torch.Generator().manual_seed(0), (TRIAL_ROWS, TRIAL_BLOCKS)
+    generator = torch.Generator().manual_seed(0)
+    blocks = (TRIAL_ROWS, TRIAL_BLOCKS)
     integers = functools.partial(torch.randint, 2**bits, generator=generator, dtype=torch.uint8)
     normal = functools.partial(torch.randn, generator=generator, dtype=torch.float32)
     matrix = IntegerMatrix(
@@ -93,7 +98,8 @@ def _choose(
     # A scale that rows share would erase the small row, and sums in 16 bits would saturate.
     rows_1TI = normal((1, 3, matrix.shape[1]))
     rows_1TI[0, 1].sign_().mul_(1000)
-    seconds, problem = {}, ""
+    seconds = {}
+    problem = ""
     for name in [wanted] if wanted else ACCURACY_LEVELS:
         try:
             kernel, elapsed_s = _trial(name, matrix, rows_1TI)
@@ -114,7 +120,8 @@ def _trial(name: str, matrix: IntegerMatrix, rows_1TI: Tensor) -> tuple[Kernel, 
     def multiply(num_rows: int) -> Tensor:
         return session.run(output, {"rows": rows_1TI[:, :num_rows].numpy()})
 
-    expected, found = rows_1TI @ matrix.dense().T, multiply(rows_1TI.shape[1])
+    expected = rows_1TI @ matrix.dense().T
+    found = multiply(rows_1TI.shape[1])
     if not is_close(found, expected, TOLERANCES[name]):
         raise ValueError(f"the {name} kernel gives wrong products")
     kernel = Kernel(name, 1 if multiply(1).equal(found[:, :1]) else 2)

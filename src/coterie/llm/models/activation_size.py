@@ -10,7 +10,8 @@ import torch
 from torch import Tensor, nn
 
 COMPOSITE_ACTIVATIONS = ("NewGELUActivation", "FastGELUActivation")  # each step saves a tensor
-FEW_TOKENS, MANY_TOKENS = 2, 256
+FEW_TOKENS = 2
+MANY_TOKENS = 256
 
 _LOGGER = logging.getLogger(__name__)
 
@@ -31,7 +32,8 @@ class SavedValues:
 
     def of(self, block: nn.Module, adapted: nn.Module) -> Saved:
         """Return what a block saves outside of its experts. `adapted` is the block with LoRA."""
-        token_values, row_values = self._estimate(block, adapted), 0
+        token_values = self._estimate(block, adapted)
+        row_values = 0
         for name, layer in block.named_modules():
             is_recurrent = any(isinstance(child, nn.Conv1d) for child in layer.children())
             if is_recurrent and (saved := self._measure(layer, adapted.get_submodule(name))):
@@ -56,7 +58,8 @@ class SavedValues:
         return [rows if columns == self._width else columns for rows, columns in shapes]
 
     def _estimate(self, block: nn.Module, adapted: nn.Module) -> int:
-        sides, kinds = self._sides(block), [type(module).__name__ for module in block.modules()]
+        sides = self._sides(block)
+        kinds = [type(module).__name__ for module in block.modules()]
         num_steps = 3 if any(kind in COMPOSITE_ACTIVATIONS for kind in kinds) else 1
         per_norm = 3 if adapted is block else 2  # a trained norm also saves the normalized values
         saved = sum(sides) + num_steps * max(sides, default=0)

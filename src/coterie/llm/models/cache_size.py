@@ -56,7 +56,8 @@ class CacheSize:
 def cache_sizes(model: nn.Module) -> tuple[CacheSize, ...]:
     """Return the size of the cache of each block. The model may be on the meta device."""
     base: Any = base_model(model)
-    device, num_blocks = device_of(base), max(1, len(blocks_of(base)))
+    device = device_of(base)
+    num_blocks = max(1, len(blocks_of(base)))
 
     def cache_after(num_tokens: int) -> Any:
         input_ids = torch.ones(1, num_tokens, dtype=torch.long, device=device)
@@ -80,7 +81,8 @@ def cache_name(model: nn.Module) -> str | None:
 
 def layer_sizes(cache_after: Callable[[int], Any]) -> list[CacheSize]:
     """Return the size of each layer of the cache that results from some number of tokens."""
-    num_tokens, short = FEW_TOKENS, cache_after(FEW_TOKENS)
+    num_tokens = FEW_TOKENS
+    short = cache_after(FEW_TOKENS)
     if not all(map(is_standard, cache_layers(short))):
         num_tokens, short = MANY_TOKENS, cache_after(MANY_TOKENS)
     long = cache_after(2 * num_tokens)

@@ -57,7 +57,8 @@ def load_compact_base(
     spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype, device: str
 ) -> Any:
     """Load a job's base model with its blocks in `spec.bits`, as its shards have held them."""
-    model, place = load_base(spec, root, dtype), torch.device(device)
+    model = load_base(spec, root, dtype)
+    place = torch.device(device)
     bits = quantized_bits(model, spec.bits)
     replace_tensors(model, lambda w: freeze(w.data, bits[w], w.dtype, place) if w in bits else w)
     if any(each.ndim == 3 for each in bits):  # The others need all experts converted at once.

@@ -33,12 +33,15 @@ def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
     Caches are measured only for a model that `generates`, because that takes seconds.
     """
     base = empty_model(source)
-    blocks, unused = blocks_of(base), unused_tensors(base) & {*base.parameters()}
+    blocks = blocks_of(base)
+    unused = unused_tensors(base) & {*base.parameters()}
     caches = cache_sizes(base) if generates else [CacheSize()] * len(blocks)
-    model, config = with_empty_adapter(base, lora), base.config.get_text_config().to_dict()
+    model = with_empty_adapter(base, lora)
+    config = base.config.get_text_config().to_dict()
     vocabulary_size, width = base.get_input_embeddings().weight.shape
     width = getattr(base.config.get_text_config(), "hidden_size", width)
-    saved, packed = SavedValues(width), stored_bits(source, base)
+    saved = SavedValues(width)
+    packed = stored_bits(source, base)
     sizes = tuple(
         _with_cache(_block_size(block, adapted, config, saved), cache)
         for block, adapted, cache in zip(blocks, blocks_of(model), caches, strict=True)
@@ -79,7 +82,8 @@ def trained_layout(source: ModelSource, lora: LoraSpec | None) -> Layout:
 def _block_size(
     block: nn.Module, adapted: nn.Module, config: Mapping[str, Any], saved_values: SavedValues
 ) -> PartSize:
-    parameters, num_active = [*block.parameters()], _num_active_experts(block, config)
+    parameters = [*block.parameters()]
+    num_active = _num_active_experts(block, config)
     experts = [stack for module in block.modules() for stack in expert_weights(module)]
     idle = sum(max(0, len(p) - (num_active or len(p))) * p[0].numel() for p in experts)
     saved, row_values = saved_values.of(block, adapted)

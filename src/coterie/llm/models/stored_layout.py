@@ -130,8 +130,10 @@ class StoredGroup:
 
 def stored_groups(model: Any, stored_names: Iterable[str]) -> list[StoredGroup]:
     """Group stored tensors by the parameter that they belong to, and omit the unused ones."""
-    state, rules = model.state_dict(), _conversion_rules(model)
-    names, quantization = list(stored_names), stored_quantization(model)
+    state = model.state_dict()
+    rules = _conversion_rules(model)
+    names = list(stored_names)
+    quantization = stored_quantization(model)
     check_readable(model.config.name_or_path, quantization, "split")
     packed = packed_weights(names, quantization)
     groups: dict[str, StoredGroup] = {}
@@ -140,7 +142,8 @@ def stored_groups(model: Any, stored_names: Iterable[str]) -> list[StoredGroup]:
         renamed, converter, pattern = _apply(rules, name)
         target = _find(renamed, state, model.base_model_prefix)
         if target is None:
-            target, converter = _find(name, state, model.base_model_prefix), None
+            target = _find(name, state, model.base_model_prefix)
+            converter = None
         if target is not None:
             group = groups.setdefault(target, StoredGroup(target, converter))
             group.members[name] = pattern
@@ -158,7 +161,8 @@ def check_stored(
     model: Any, index: Mapping[str, TensorInfo], needed: Collection[Tensor] | None = None
 ) -> None:
     """Raise JobError unless files have a model's tensors, or the `needed` ones. None is read."""
-    state, source = model.state_dict(keep_vars=True), model.config.name_or_path
+    state = model.state_dict(keep_vars=True)
+    source = model.config.name_or_path
     needed = set(state.values() if needed is None else needed)
     found: dict[str, Tensor] = {}
     for group in stored_groups(model, index):

@@ -22,7 +22,10 @@ from coterie.llm.models.skeleton import empty_model, new_model
 from coterie.llm.training.attention import row_arguments
 
 MAX_PARAMS = 40_000_000
-VOCABULARY_SIZE, HEAD_SIZE, NUM_HEADS, WINDOW = 64, 16, 2, 4
+VOCABULARY_SIZE = 64
+HEAD_SIZE = 16
+NUM_HEADS = 2
+WINDOW = 4
 OTHER_SIZE = NUM_HEADS * HEAD_SIZE
 MAX_ATTEMPTS = 40
 # These patterns of keys only propose sizes. A copy is used once it has been built and has run.
@@ -44,7 +47,8 @@ Resize = Callable[[str, int], int]  # from a key and its value to the new value
 def tiny_copy(source: ModelSource) -> tuple[ModelSource, Any]:
     """Return the source of a tiny copy, and the copy. Raise JobError if none can be built."""
     whole = empty_model(source)
-    num_blocks, problems = len(blocks_of(whole)), []
+    num_blocks = len(blocks_of(whole))
+    problems = []
     for config, _ in zip(_candidates(whole), range(MAX_ATTEMPTS), strict=False):
         tiny = dataclasses.replace(source, config=config)
         try:
@@ -79,7 +83,8 @@ def _candidates(whole: Any) -> Iterator[dict[str, Any]]:
     """Yield smaller configurations, and then variants of them in which one size is larger."""
     config = whole.config.to_dict()
     # Some settings, such as the factors of rotary embeddings, only fit the original head size.
-    narrow, wide = _shrinking(whole, HEAD_SIZE), _shrinking(whole, _head_size(whole))
+    narrow = _shrinking(whole, HEAD_SIZE)
+    wide = _shrinking(whole, _head_size(whole))
     yield from (_resized(config, each) for each in (narrow, wide))
     if whole.num_parameters() <= MAX_PARAMS:
         yield config
@@ -92,7 +97,8 @@ def _candidates(whole: Any) -> Iterator[dict[str, Any]]:
 
 
 def _shrinking(whole: Any, head_size: int) -> Resize:
-    width, num_blocks = whole.get_input_embeddings().weight.shape[1], len(blocks_of(whole))
+    width = whole.get_input_embeddings().weight.shape[1]
+    num_blocks = len(blocks_of(whole))
 
     def resize(key: str, value: int) -> int:
         if HEAD_SIZES.search(key):

@@ -87,7 +87,8 @@ def read_weights(
     held: WeightFormat,
 ) -> dict[Tensor, Tensor]:
     """Return the values for the `needed` tensors of an empty model."""
-    state, bits = model.state_dict(keep_vars=True), _frozen_bits(model, held)
+    state = model.state_dict(keep_vars=True)
+    bits = _frozen_bits(model, held)
     rounds = held.uses_integers and held.bits in (4, 8)
     plan = rounding_plan(model, held.bits) if held.bits and rounds else {}
     rounded = RoundedCache(source, held.bits) if held.bits and rounds else None

@@ -22,7 +22,8 @@ def loss(logprobs_LK: Tensor, teacher_LK: Tensor, settings: DistillationSpec) ->
         teacher_LK: The teacher's own log-probabilities of them.
         settings: The job's section `task.distillation`.
     """
-    model, teacher = _with_others(logprobs_LK), _with_others(teacher_LK)
+    model = _with_others(logprobs_LK)
+    teacher = _with_others(teacher_LK)
     first, second = (teacher, model) if settings.divergence == "forward" else (model, teacher)
     return (first.exp() * (first - second)).sum()
 

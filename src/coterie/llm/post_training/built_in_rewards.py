@@ -16,7 +16,8 @@ from coterie.errors import JobError, quoted
 
 Check = Callable[[str, Any], bool]  # gets the response's text and the record's answer
 
-WITH_ANSWER, WITH_ARGUMENT = ("exact", "number"), ("regex", "schema")
+WITH_ANSWER = ("exact", "number")
+WITH_ARGUMENT = ("regex", "schema")
 MAX_DIGITS = 400
 _UNSIGNED = r"(?:\d{1,3}(?:,\d{3})+(?!\d)|\d+)(?:\.\d+)?|(?<![\w.])\.\d+"
 _NUMBER = re.compile(rf"((?<![\w)])-[$€£]?)?({_UNSIGNED})(?:/(\d+))?((?:[eE][-+]?\d{{1,3}})?)")

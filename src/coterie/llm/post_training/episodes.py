@@ -80,9 +80,13 @@ class Dialogue:
         max_length: int,
         tools: Sequence[Mapping[str, Any]] = (),
     ) -> None:
-        self._tokenizer, self.end_tokens, self._tools = tokenizer, end_tokens, tools
-        self._settings, self._max_length = settings, max_length
-        self._format, self._template = ChatFormat(tokenizer, end_tokens), ChatTemplate(tokenizer)
+        self._tokenizer = tokenizer
+        self.end_tokens = end_tokens
+        self._tools = tools
+        self._settings = settings
+        self._max_length = max_length
+        self._format = ChatFormat(tokenizer, end_tokens)
+        self._template = ChatTemplate(tokenizer)
         self._allows_several_calls = False
         if tools:
             if self._format.calls is None:
@@ -94,7 +98,8 @@ class Dialogue:
 
     def room(self, episode: Episode) -> int:
         """Return the number of tokens that the model may still generate."""
-        num_own, num_all = len(episode.logprobs), len(episode.prompt.tokens) + len(episode.tokens)
+        num_own = len(episode.logprobs)
+        num_all = len(episode.prompt.tokens) + len(episode.tokens)
         return min(self._settings.max_new_tokens - num_own, self._max_length - num_all)
 
     def add_turn(self, episode: Episode, tokens: Sequence[int], logprobs: Sequence[float]) -> None:
@@ -128,7 +133,8 @@ class Dialogue:
         episode.messages += _result_messages(calls, results)
 
     def _parse(self, request: Request, tokens: Sequence[int]) -> Parsed:
-        stream, has_ended = TextStream(self._tokenizer, request), tokens[-1] in self.end_tokens
+        stream = TextStream(self._tokenizer, request)
+        has_ended = tokens[-1] in self.end_tokens
         outputs = [Output(each, stream.add(each)) for each in tokens[: len(tokens) - has_ended]]
         outputs.append(Output(tokens[-1] if has_ended else -1, stream.finish(), "stop"))
         if not self._tokenizer.chat_template:
@@ -139,7 +145,8 @@ class Dialogue:
     def _result_tokens(self, calls: Sequence[ToolCall], results: Sequence[str]) -> list[int]:
         """Return the tokens between the end of a turn with calls and the start of the next one."""
         calls = [ToolCall(each.name, "{}") for each in calls]  # The model may write any arguments.
-        marked, text = self._render(calls, [_RESULT] * len(calls)), self._render(calls, results)
+        marked = self._render(calls, [_RESULT] * len(calls))
+        text = self._render(calls, results)
         before = marked.partition(_RESULT)[0]
         stop = Endings(self._template, self.end_tokens).last_stop(before)
         if stop < before.find(QUESTION["content"]) or not text.startswith(before[: stop + 1]):

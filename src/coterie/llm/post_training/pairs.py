@@ -98,7 +98,8 @@ class _Tokenizing:
         ]
         chats = [chat for both in sides if all(c.responses for c in both) for chat in both]
         examples = self._examples(file, chats) if chats else {}
-        pairs, skipped = [], []
+        pairs = []
+        skipped = []
         for (chosen, *_), both in zip(parsed, sides, strict=True):
             pair = Pair(*(examples.get(chat.place, ()) for chat in both))
             pair = self._continuations(*both) if chosen.text else pair

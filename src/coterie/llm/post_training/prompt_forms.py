@@ -45,7 +45,8 @@ def prompt_headers(options: ChatOptions) -> list[tuple[str, ...]]:
 
 def parse_questions(place: str, record: object, options: ChatOptions) -> Iterator[Question]:
     """Yield the prompts of a record, none of which contains its answer."""
-    marks, columns = Marks(options), dict(options.columns)
+    marks = Marks(options)
+    columns = dict(options.columns)
     fields = {n: value for n, value in fields_of(record).items() if not marks.is_ignored(n)}
     named = field_name(columns.pop("response", ""))
     required = [*map(field_name, columns.values()), *filter(None, [named])]

@@ -125,13 +125,16 @@ def _fitting(
 
 class _Parser:
     def __init__(self, template: ChatTemplate, options: ChatOptions, tools: Tools) -> None:
-        self._template, self._options, self._tools = template, options, tools
+        self._template = template
+        self._options = options
+        self._tools = tools
         self._format = ChatFormat(template.tokenizer, ())
         self.unused: dict[str, None] = {}
         self.has_texts = False
 
     def __call__(self, place: str, record: Any) -> list[Prompt]:
-        columns, prompts = dict(record) if isinstance(record, Mapping) else {}, []
+        columns = dict(record) if isinstance(record, Mapping) else {}
+        prompts = []
         for each in parse_questions(place, record, self._options):
             self.unused.update(dict.fromkeys(each.unused))
             self.has_texts |= not each.chat.messages

@@ -41,7 +41,9 @@ class RecordReader(Generic[Item]):
     def _read_file(
         self, file: DataFile, parse: Callable[[str, Any], Item], is_training: bool
     ) -> list[Item]:
-        marks, items, excluded = Marks(self.spec.chat_options), [], []
+        marks = Marks(self.spec.chat_options)
+        items = []
+        excluded = []
         with reading(file):
             records, notes = read_records(file, self.forms)
             for place, record in records:
@@ -87,7 +89,8 @@ class RecordReader(Generic[Item]):
         """Return the items for training and validation. Those with equal keys stay together."""
         if not train or (self.validation_files and not held_out):
             raise JobError(" ".join(["No record is left to train or evaluate on.", *self.notes]))
-        keys, fraction = [*map(key, train)], self.spec.validation
+        keys = [*map(key, train)]
+        fraction = self.spec.validation
         if isinstance(fraction, str | list):
             if num := sum(map({*keys}.__contains__, map(key, held_out))):
                 self.notes.append(

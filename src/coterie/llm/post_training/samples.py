@@ -39,7 +39,8 @@ class Row:
 
     def __init__(self, shares: bool) -> None:
         self.numbers: list[int] = []  # of its samples
-        self._shares, self.num_tokens = shares, 0
+        self._shares = shares
+        self.num_tokens = 0
         self._last = self._path = np.zeros(0, np.int64)  # the last example's tokens, and places
         self._parts: list[tuple[NDArray[np.int64], ...]] = []
 

@@ -46,7 +46,8 @@ class UserCode:
     """The rewards and tools of a job. Its public methods take and return JSON values."""
 
     def __init__(self, root: str, rewards: Sequence[str], tools: Sequence[str]) -> None:
-        self._root, self._modules = Path(root), dict[Path, ModuleType]()
+        self._root = Path(root)
+        self._modules = dict[Path, ModuleType]()
         _add_to_path(root)
         self._rewards = [
             (name, built_in(name, self._root) if is_built_in(name) else self._load(name))

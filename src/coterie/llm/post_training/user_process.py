@@ -51,7 +51,8 @@ class UserProcess:
 
     def call(self, method: str, *arguments: Any) -> Any:
         """Call a method and wait for its result."""
-        requests, responses = self._process.stdin, self._process.stdout
+        requests = self._process.stdin
+        responses = self._process.stdout
         assert requests is not None
         assert responses is not None
         with self._lock:
@@ -87,7 +88,8 @@ class _SlowCalls:
 
     def __init__(self) -> None:
         self._began_s: float | None = None
-        self._limit_s, self._thread_id = FIRST_REPORT_S, threading.get_ident()
+        self._limit_s = FIRST_REPORT_S
+        self._thread_id = threading.get_ident()
         threading.Thread(target=self._watch, daemon=True).start()
 
     def __enter__(self) -> None:
@@ -109,7 +111,8 @@ class _SlowCalls:
 def main(parent_pid: int) -> None:
     """Respond to requests until the parent closes the pipe."""
     die_with_parent(parent_pid)
-    requests, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "w")
+    requests = os.fdopen(os.dup(0), "rb")
+    responses = os.fdopen(os.dup(1), "w")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # What the functions print goes to the log.
     # A forked worker that kept the pipe open would hide a crash of this process.
@@ -117,7 +120,8 @@ def main(parent_pid: int) -> None:
     code: UserCode | None = None
     watching = _SlowCalls()
     for method, arguments in map(json.loads, requests):
-        error, result = "", None
+        error = ""
+        result = None
         try:
             if code is None:
                 code = UserCode(*arguments)

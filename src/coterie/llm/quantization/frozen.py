@@ -45,7 +45,8 @@ class _Matrix:
     """A matrix in a floating-point format."""
 
     def __init__(self, values: Tensor) -> None:
-        self.values, self.nbytes = values, values.nbytes
+        self.values = values
+        self.nbytes = values.nbytes
 
     def to(self, device: torch.device) -> _Matrix:
         return _Matrix(self.values.to(device))
@@ -72,12 +73,15 @@ class BitsAndBytesMatrix:
         from bitsandbytes import functional
 
         if bits == 8:
-            quantize, options = functional.quantize_blockwise, {}
+            quantize = functional.quantize_blockwise
+            options = {}
             self._dequantize = functional.dequantize_blockwise
         else:
-            quantize, options = functional.quantize_4bit, {"quant_type": "nf4"}
+            quantize = functional.quantize_4bit
+            options = {"quant_type": "nf4"}
             self._dequantize = functional.dequantize_4bit
-        self._width, self._slice_length = values.shape[1], slice_length(values.shape[1], device)
+        self._width = values.shape[1]
+        self._slice_length = slice_length(values.shape[1], device)
         # Flat slices keep the blocks aligned, whatever the width of the matrix is.
         self._slices = [
             quantize(rows.to(device).float().flatten(), blocksize=QUANTIZATION_BLOCK, **options)
@@ -121,7 +125,8 @@ class Transposed:
     """The transpose of a stored matrix."""
 
     def __init__(self, original: StoredMatrix) -> None:
-        self.original, self.nbytes = original, original.nbytes
+        self.original = original
+        self.nbytes = original.nbytes
 
     def to(self, device: torch.device) -> Transposed:
         """Return the same values on a device."""
@@ -174,7 +179,9 @@ class FrozenWeight(nn.Parameter):
         if is_assignment and isinstance(weight := args[0], FrozenWeight):
             # `Module.to` assigns converted weights, and PEFT assigns merged ones.
             new: Any = kept_exactly(args[1])
-            weight.matrices, weight.update, args = new.matrices, new.update, (weight, new)
+            weight.matrices = new.matrices
+            weight.update = new.update
+            args = (weight, new)
         if name in _METADATA or (is_assignment and isinstance(args[0], FrozenWeight)):
             return super().__torch_function__(func, types, args, kwargs)  # type: ignore[no-untyped-call]
         if name in _CONVERSIONS and (result := _converted(func, args, kwargs)) is not None:
@@ -239,7 +246,8 @@ def frozen_weight(
     # Code that bypasses the stored values gets NaN, and so cannot go unnoticed.
     nan = torch.full((), torch.nan, dtype=like.dtype, device=like.device)
     weight = kind(nan.expand(shape), requires_grad=False)
-    weight.matrices, weight.update = matrices, update
+    weight.matrices = matrices
+    weight.update = update
     return weight
 
 
@@ -287,7 +295,8 @@ class _Product(torch.autograd.Function):
         ctx.arguments = (matrix, shape, not transposes)
         width = shape[0 if transposes else 1]
         outputs = inputs.new_empty(*inputs.shape[:-1], width)
-        flat_in, flat_out = inputs.reshape(-1, inputs.shape[-1]), outputs.view(-1, width)
+        flat_in = inputs.reshape(-1, inputs.shape[-1])
+        flat_out = outputs.view(-1, width)
         start = 0
         for rows in matrix.slices(inputs.dtype) if len(flat_in) else ():
             own = slice(start, start + len(rows))
@@ -307,9 +316,13 @@ def _product(inputs: Tensor, weight: Tensor, bias: Any, transposes: bool) -> Ten
     if not isinstance(weight, FrozenWeight) or weight.ndim != 2:
         return None
     inputs = inputs.to(weight.dtype)
-    matrix, shape, flips = weight.matrices[0], weight.shape, transposes
+    matrix = weight.matrices[0]
+    shape = weight.shape
+    flips = transposes
     if isinstance(matrix, Transposed):
-        matrix, shape, flips = matrix.original, shape[::-1], not transposes
+        matrix = matrix.original
+        shape = shape[::-1]
+        flips = not transposes
     outputs = _own_product(inputs, matrix) if flips else None
     if outputs is None:
         outputs = cast(Tensor, _Product.apply(inputs, matrix, shape, flips))  # type: ignore[no-untyped-call]

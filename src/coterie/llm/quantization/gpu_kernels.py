@@ -65,7 +65,8 @@ class KernelMatrix:
     """
 
     def __init__(self, original: StoredMatrix, device: torch.device) -> None:
-        self.nbytes, self._device = original.nbytes, device
+        self.nbytes = original.nbytes
+        self._device = device
         self.kernel: Product | None = None
         self._original: Any = original
         self._dtype: torch.dtype | None = None  # for which the choice was made
@@ -98,7 +99,8 @@ class KernelMatrix:
 
     def _unpacked(self) -> Any:
         if self._original is None and isinstance(self.kernel, _PackedIntegers):
-            self._original, self.kernel = self.kernel.unpack(), None
+            self._original = self.kernel.unpack()
+            self.kernel = None
         return self._original
 
 
@@ -158,9 +160,11 @@ class _PackedIntegers:
     """
 
     def __init__(self, matrix: IntegerMatrix, dtype: torch.dtype) -> None:
-        self._shape, self._block_size = matrix.shape, matrix.block_size
+        self._shape = matrix.shape
+        self._block_size = matrix.block_size
         self._without_codes = replace(matrix, codes=matrix.codes.new_empty(0))
-        self._has_halves, num_padding = matrix.bits == 8, -len(matrix.codes) % TILE_ROWS
+        self._has_halves = matrix.bits == 8
+        num_padding = -len(matrix.codes) % TILE_ROWS
         self._product = int4_product(_kernel_codes(matrix, num_padding), matrix.block_size)
         scales_OB = matrix.scales.float()
         middle = (
@@ -176,7 +180,8 @@ class _PackedIntegers:
         self._pairs_BO2 = F.pad(pairs_BO2, (0, 0, 0, num_padding)).contiguous()
 
     def __call__(self, rows_TI: Tensor) -> Tensor:
-        rows_TO, matrix = self._multiply(rows_TI, self._pairs_BO2), self._without_codes
+        rows_TO = self._multiply(rows_TI, self._pairs_BO2)
+        matrix = self._without_codes
         if matrix.columns is not None and matrix.outliers is not None:
             rows_TO += F.linear(rows_TI[:, matrix.columns].float(), matrix.outliers)
         return rows_TO

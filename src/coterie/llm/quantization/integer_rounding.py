@@ -15,7 +15,8 @@ from coterie.llm.quantization.integer_matrix import IntegerMatrix, pack_codes
 ROUNDING_VERSION = 3  # Cached weights of another version are converted again.
 BLOCK_SIZES = {4: (64, 32, 16), 8: (128, 64, 32, 16)}  # in the order of preference
 SLICE_VALUES = 1 << 18  # fit into a CPU's cache
-OUTLIER_RATIO, MAX_OUTLIER_COLUMNS = 16, 16
+OUTLIER_RATIO = 16
+MAX_OUTLIER_COLUMNS = 16
 MIN_SCALE = 1e-30
 
 
@@ -50,7 +51,8 @@ def round_blocks(weight_OI: Tensor, bits: int) -> IntegerMatrix:
     """Round each block of a matrix independently of the others."""
     size = block_size(weight_OI.shape[1], bits)
     assert size is not None
-    blocks, length = weight_OI.detach().reshape(-1, size), SLICE_VALUES // size
+    blocks = weight_OI.detach().reshape(-1, size)
+    length = SLICE_VALUES // size
     codes = blocks.new_empty(len(blocks), size * bits // 8, dtype=torch.uint8)
     scales = blocks.new_empty(len(blocks), 1, dtype=torch.float32)
     zero_points = codes.new_full(scales.shape, 2 ** (bits - 1))
@@ -71,7 +73,8 @@ def round_blocks(weight_OI: Tensor, bits: int) -> IntegerMatrix:
 def _best_grid(values_BK: Tensor) -> tuple[Tensor, Tensor]:
     """Return the best scale and zero point of three grids that end at a block's largest value."""
     low, high = values_BK.amin(1, True).clamp_(max=0), values_BK.amax(1, True).clamp_(min=0)
-    peak, trials = torch.maximum(high, -low).clamp_(min=MIN_SCALE), []
+    peak = torch.maximum(high, -low).clamp_(min=MIN_SCALE)
+    trials = []
     usual_steps = (15 * peak / torch.maximum(high - low, peak)).round_()  # from zero to the peak
     for change in (-1, 0, 1):
         num_steps = (usual_steps + change).clamp_(max=15)

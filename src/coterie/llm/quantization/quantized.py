@@ -8,7 +8,9 @@ from typing import Any
 
 from coterie.errors import JobError, quoted
 
-BITSANDBYTES, FP8, MXFP4 = "bitsandbytes", "fp8", "mxfp4"
+BITSANDBYTES = "bitsandbytes"
+FP8 = "fp8"
+MXFP4 = "mxfp4"
 GGUF = "gguf"  # integer matrices in the folder into which a GGUF file was converted
 CONFIG_KEY = "quantization_config"
 

@@ -82,7 +82,8 @@ class PackedWeight:
     def read(self, read: Read) -> FrozenWeight:
         """Return the weight. Raise ValueError if its tensors do not fit each other."""
         parts = {role: read(name) for role, name in self.parts.items() if role != "input_scale"}
-        codes, scales = parts["codes"], parts["scales"]
+        codes = parts["codes"]
+        scales = parts["scales"]
         if self.quantization.method == MXFP4:
             return transposed(_blocks(codes.flatten(-2), scales, (1, MXFP4_BLOCK)))
         if self.quantization.method == GGUF:
@@ -112,7 +113,8 @@ def packed_weights(
     """Return the quantized weights among stored tensors, by their names in floating point."""
     if quantization is None or not quantization.is_readable:
         return {}
-    names, found = set(names), {}
+    names = set(names)
+    found = {}
     for name in sorted(names):
         weight = name.removesuffix({MXFP4: "_blocks", GGUF: ".scales"}.get(quantization.method, ""))
         module = weight.removesuffix(".weight")
@@ -171,7 +173,8 @@ def _block_size(
     >>> _block_size((192, 256), (2, 2), (128, 128)), _block_size((192, 256), (1, 1), (128, 128))
     ((128, 128), (192, 256))
     """
-    (height, width), (down, across) = shape, grid
+    (height, width) = shape
+    (down, across) = grid
     if named and [math.ceil(n / size) for n, size in zip(shape, named, strict=True)] == [*grid]:
         height, width = named
         return height, width
@@ -194,7 +197,8 @@ def _four_bits(parts: Mapping[str, Tensor]) -> ScaledCodes:
     # The format's blocks run on from one row into the next, so they are cut at a common divisor.
     size = math.gcd(width, state["blocksize"])
     scales = scales.repeat_interleave(state["blocksize"] // size)[: height * width // size]
-    codes, table = parts["codes"].view(torch.uint8).flatten(), _pairs(parts["table"])
+    codes = parts["codes"].view(torch.uint8).flatten()
+    table = _pairs(parts["table"])
     if width % 2:
         codes = torch.stack([codes >> 4, codes & 15], 1).flatten()[: height * width]
         table = table[:, 1:].contiguous()
@@ -207,5 +211,6 @@ def _eight_bits(parts: Mapping[str, Tensor]) -> ScaledCodes:
     if codes.dtype != torch.int8 or parts.get("order", torch.zeros(())).any():
         raise ValueError("it is stored in an unknown layout of bitsandbytes")
     table = torch.arange(256, dtype=torch.uint8).view(torch.int8).float()[:, None]
-    scales, block = parts["scales"].view(len(codes), 1), (1, codes.shape[1])
+    scales = parts["scales"].view(len(codes), 1)
+    block = (1, codes.shape[1])
     return ScaledCodes(codes.view(torch.uint8), table, scales, block, 1 / 127)

@@ -62,7 +62,8 @@ class ScaledCodes:
         is_half = dtype != torch.float32
         scales = scales * self.factor if is_half else scales  # The product is then rounded once.
         num_whole = num_columns // width
-        whole, rest = values[:, : num_whole * width], values[:, num_whole * width :]
+        whole = values[:, : num_whole * width]
+        rest = values[:, num_whole * width :]
         torch.unflatten(whole, 1, (num_whole, width)).mul_(scales[:, :num_whole, None])
         rest.mul_(scales[:, -1:])
         return values if is_half or self.factor == 1 else values.mul_(self.factor)

@@ -65,7 +65,8 @@ def load_quantized(source: ModelSource, dtype: torch.dtype, *, is_compact: bool 
     """
     if source.files is None:
         download(source.name, source.commit)  # Whole files arrive faster than single tensors.
-    model, weights = empty_model(source, dtype), open_weights(source)
+    model = empty_model(source, dtype)
+    weights = open_weights(source)
     check_stored(model, weights.index)
     compute_buffers(model, {*model.buffers()})
     state = model.state_dict(keep_vars=True)

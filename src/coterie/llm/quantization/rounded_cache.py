@@ -50,8 +50,10 @@ class RoundedCache:
     def __init__(self, source: ModelSource, bits: int) -> None:
         identity = [source.cache.folder.name, dict(source.config), source.model_version]
         self._folder = cache_folder() / ROUNDED / _hashed([*identity, bits, ROUNDING_VERSION])
-        self._model, self._bits = _short_name(source.name), bits
-        self._has_begun, self._is_writable = False, True
+        self._model = _short_name(source.name)
+        self._bits = bits
+        self._has_begun = False
+        self._is_writable = True
         with suppress(OSError):
             if self._folder.is_dir():
                 self._mark_used()

@@ -33,7 +33,10 @@ class CallParser:
         schemas: Mapping[str, object],
         emit: Callable[[Event], None],
     ) -> None:
-        self._cursor, self._format, self._schemas, self._emit = cursor, call_format, schemas, emit
+        self._cursor = cursor
+        self._format = call_format
+        self._schemas = schemas
+        self._emit = emit
         self._values = ValueParser(cursor, self._write, call_format.syntax != "json")
         self._values = replace(self._values, quote=call_format.quote)
         self._object = _OBJECT_START.search(call_format.opening)
@@ -67,7 +70,8 @@ class CallParser:
 
     def _call(self, name: str, middle: str) -> Step[None]:
         """Parse what follows a name, up to the end of the arguments."""
-        cursor, syntax = self._cursor, self._format.syntax
+        cursor = self._cursor
+        syntax = self._format.syntax
         yield from self._values.expect(middle.replace(NAME, name))
         if (yield from cursor.take_markup("{")):
             self._start(name)
@@ -92,7 +96,9 @@ class CallParser:
 
     def _continues(self) -> Step[bool]:
         """Consume the separator before another call, or else the closing."""
-        cursor, closing, separator = self._cursor, self._format.closing, self._format.separator
+        cursor = self._cursor
+        closing = self._format.closing
+        separator = self._format.separator
         if (yield from cursor.take_markup(closing)):
             return False
         if separator is not None and (yield from cursor.take_markup(separator)):
@@ -155,7 +161,8 @@ class CallParser:
         yield from self._end()
 
     def _tagged(self, tags: ArgumentTags, missing: dict[str, set[str]]) -> Step[None]:
-        cursor, seen = self._cursor, set[str]()
+        cursor = self._cursor
+        seen = set[str]()
         after_key = tags.before_string.strip()[0]
         while (yield from cursor.take_markup(tags.before_key)):
             key = (yield from cursor.run(lambda each: each not in (after_key, "\n"))).strip()
@@ -178,7 +185,9 @@ class CallParser:
         self, tags: ArgumentTags, types: set[str], missing: Mapping[str, object]
     ) -> Step[None]:
         """Stream a string, and hold back any other value until its end."""
-        cursor, held, is_streamed = self._cursor, "", False
+        cursor = self._cursor
+        held = ""
+        is_streamed = False
         while not (yield from self._ends_value(tags)):
             if (yield from self._starts_argument(tags, missing)):
                 raise Malformed  # The model has left out the end of this value.
@@ -187,12 +196,15 @@ class CallParser:
             held += character
             if is_streamed or (types - {"null"} == {"string"} and len(held.strip()) > len("null")):
                 self._write('"' * (not is_streamed) + escaped(held))
-                held, is_streamed = "", True
+                held = ""
+                is_streamed = True
         self._write('"' if is_streamed else typed(held, types))
 
     def _ends_value(self, tags: ArgumentTags) -> Step[bool]:
         """Consume the end of a value. Unless markup follows it, it is a part of the value."""
-        cursor, start, after = self._cursor, self._cursor.position, tags.after_value
+        cursor = self._cursor
+        start = self._cursor.position
+        after = tags.after_value
         yield from cursor.take(after[: len(after) - len(after.lstrip())])
         if (yield from cursor.take(after.strip())) and (
             (yield from cursor.sees(tags.before_key)) or (yield from self._sees_end())
@@ -202,7 +214,8 @@ class CallParser:
         return False
 
     def _starts_argument(self, tags: ArgumentTags, keys: Mapping[str, object]) -> Step[bool]:
-        cursor, start = self._cursor, self._cursor.position
+        cursor = self._cursor
+        start = self._cursor.position
         is_key = (yield from cursor.take(tags.before_key)) and (
             (yield from cursor.run(is_word_character)) in keys
         )
@@ -230,4 +243,5 @@ class CallParser:
             raise Malformed  # A quote that is not escaped may have ended the arguments too early.
         self._write("}")
         self._emit(CallEnd())
-        self.is_in_call, self.unparsed = False, self._cursor.position
+        self.is_in_call = False
+        self.unparsed = self._cursor.position

@@ -42,7 +42,8 @@ class ChatFormat:
     """The markup of a model's responses, and the options that a request can set."""
 
     def __init__(self, tokenizer: Any, end_tokens: Collection[int]) -> None:
-        self._tokenizer, self._end_tokens = tokenizer, end_tokens
+        self._tokenizer = tokenizer
+        self._end_tokens = end_tokens
         self._template = ChatTemplate(tokenizer)
         # These take options as JSON.
         self._sections = lru_cache(MAX_CACHED_OPTIONS)(
@@ -98,7 +99,8 @@ class ChatFormat:
             return checked, tools
         # DeepSeek's templates write calls, but leave it to the system message to list the tools.
         escaped = Markers.of(self._tokenizer).escaped_values(tools)
-        first, text = checked[0], _describe_tools(escaped, self.calls)
+        first = checked[0]
+        text = _describe_tools(escaped, self.calls)
         if first["role"] == "system":
             return [{**first, "content": f"{first['content']}\n\n{text}"}, *checked[1:]], None
         return [{"role": "system", "content": text}, *checked], None
@@ -108,7 +110,8 @@ class ChatFormat:
         if message["role"] != "assistant" or not (reasoning := reasoning_of(message)):
             return message
         if message["content"] and "tool_calls" in message and self._has_one_text_before_calls:
-            reasoning, message = f"{reasoning}\n\n{message['content']}", {**message, "content": ""}
+            reasoning = f"{reasoning}\n\n{message['content']}"
+            message = {**message, "content": ""}
         return {**message, **dict.fromkeys(REASONING_FIELDS, reasoning)}
 
     @cached_property

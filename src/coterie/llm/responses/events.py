@@ -70,15 +70,19 @@ def collect(events: Iterable[Event]) -> Parsed:
     >>> collect([Text("Wait."), CallStart("f"), CallArguments("{}"), CallEnd()])
     Parsed(reasoning='', text='Wait.', calls=[ToolCall(name='f', arguments='{}')])
     """
-    reasoning, text, calls = [], [], []
-    name, arguments = "", list[str]()
+    reasoning = []
+    text = []
+    calls = []
+    name = ""
+    arguments = list[str]()
     for event in events:
         if isinstance(event, Reasoning):
             reasoning.append(event.text)
         elif isinstance(event, Text):
             text.append(event.text)
         elif isinstance(event, CallStart):
-            name, arguments = event.name, []
+            name = event.name
+            arguments = []
         elif isinstance(event, CallArguments):
             arguments.append(event.text)
         elif event.is_complete:

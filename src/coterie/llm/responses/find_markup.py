@@ -36,7 +36,9 @@ COMMON_THOUGHTS = (
 )
 _UNIT = re.compile(rf"{TAG.pattern}|.", re.DOTALL)
 _SECOND = "coterie_second"
-_KEYS, _STRING, _NUMBER = ("coterie_a", "coterie_b"), "CoterieString", 7301
+_KEYS = ("coterie_a", "coterie_b")
+_STRING = "CoterieString"
+_NUMBER = 7301
 _ARGUMENTS = dict(zip(_KEYS, (_STRING, _NUMBER), strict=True))
 _TYPES = {
     key: {"type": kind, "description": "A value."}
@@ -93,7 +95,8 @@ class ResponseWriter:
 
     def calls(self, *names: str) -> str:
         """Return the text of some calls, without the empty sections that may precede them."""
-        text, thought = self.write(_calling(*names))[1], self._markup.thought
+        text = self.write(_calling(*names))[1]
+        thought = self._markup.thought
         before = text.partition(PROBE)[0]
         if thought and (start := before.rfind(closing := thought.closing.strip())) >= 0:
             return text[start + len(closing) :]
@@ -119,7 +122,8 @@ def find_sections(template: ChatTemplate) -> Markup:
         text = template.probe([QUESTION, *response], tools, is_prompt=not response)
         return text.rpartition(QUESTION["content"])[2]
 
-    prompt, lead = tail(), tail(PLAIN_RESPONSE).partition(ANSWER)[0]
+    prompt = tail()
+    lead = tail(PLAIN_RESPONSE).partition(ANSWER)[0]
     before, reasoning, rest = tail(REASONED_RESPONSE).partition(REASONING)
     closing = rest.partition(ANSWER)[0] if ANSWER in rest else ""
     if not reasoning:  # Some templates keep reasoning only before a call.
@@ -190,7 +194,8 @@ def _find_syntax(
     if head.endswith("{") and end.startswith("}"):
         return CallFormat("bare", "", head[:-1], end[1:], quote=before_string.lstrip(": "))
     start = between.rfind("<")
-    after_value, before_key = between[:start], between[start:]
+    after_value = between[:start]
+    before_key = between[start:]
     is_closed = start > 0 and after_value.strip() and end.startswith(after_value.rstrip())
     if not (is_closed and head.endswith(before_key) and before_string.strip()):
         return None

@@ -35,7 +35,9 @@ class ResponseParser:
         max_calls: int | None = None,
         is_json: bool = False,
     ) -> None:
-        self._markup, self._max_calls, self._is_json = markup, max_calls, is_json
+        self._markup = markup
+        self._max_calls = max_calls
+        self._is_json = is_json
         self._thought = markup.thought or THINK  # A model may think although its template does not.
         self._cursor = Cursor()
         self._schemas = {t["function"]["name"]: t["function"].get("parameters") for t in tools}
@@ -66,7 +68,8 @@ class ResponseParser:
 
     def finish(self, is_cut_off: bool = False) -> list[Event]:
         """Return the events that were held back."""
-        self._cursor.is_closed, self._is_cut_off = True, is_cut_off
+        self._cursor.is_closed = True
+        self._is_cut_off = is_cut_off
         return self.feed("")
 
     def _response(self) -> Step[None]:
@@ -87,7 +90,8 @@ class ResponseParser:
 
     def _markup_follows(self) -> Step[bool]:
         """Parse the markup at the cursor and what it encloses, if there is any."""
-        cursor, thought = self._cursor, self._thought
+        cursor = self._cursor
+        thought = self._thought
         if self._is_at_start and (yield from self._start_of_section()):
             return True
         if self._is_json and not self._is_at_start:
@@ -104,14 +108,16 @@ class ResponseParser:
         return False
 
     def _start_of_section(self) -> Step[bool]:
-        cursor, markup = self._cursor, self._markup
+        cursor = self._cursor
+        markup = self._markup
         if markup.header_end and (yield from self._header()):
             return True
         if (yield from cursor.take_markup(self._thought.opening)):
             yield from self._reasoning()
             return True
         if (yield from cursor.take_markup(self._thought.closing)):
-            self._space, self._follows_thought = "", True
+            self._space = ""
+            self._follows_thought = True
             return True
         for opening in filter(None, (markup.answer_opening, markup.preamble_opening)):
             if (yield from cursor.take_markup(opening)):
@@ -133,7 +139,9 @@ class ResponseParser:
 
     def _header(self) -> Step[bool]:
         """Parse a section whose header names a channel and a recipient, in either order."""
-        cursor, markup, end = self._cursor, self._markup, self._markup.header_end
+        cursor = self._cursor
+        markup = self._markup
+        end = self._markup.header_end
         addressing = markup.calls.opening.strip() if markup.calls else ""
         starts = {"".join(pieces(each)[:1]) for each in (markup.answer_opening, addressing)}
         for start in sorted(starts):
@@ -150,7 +158,8 @@ class ResponseParser:
             if not recipient or recipient[1] not in self._schemas:
                 raise Malformed
             return (yield from self._parse_calls(recipient[1], found + len(end)))
-        cursor.position, self._space = found + len(end), ""
+        cursor.position = found + len(end)
+        self._space = ""
         if header.startswith(self._thought.opening.strip().removesuffix(end)):
             yield from self._reasoning()
         else:
@@ -159,11 +168,14 @@ class ResponseParser:
 
     def _parse_calls(self, recipient: str = "", body: int = 0) -> Step[bool]:
         """Parse calls from their opening, or the call to a recipient from its header's end."""
-        cursor, calls, start = self._cursor, self._calls, self._cursor.position
+        cursor = self._cursor
+        calls = self._calls
+        start = self._cursor.position
         assert calls is not None
         try:
             if recipient:
-                calls.unparsed, cursor.position = start, body
+                calls.unparsed = start
+                cursor.position = body
                 yield from calls.call_to(recipient, self._markup.header_end)
             else:
                 yield from calls.calls()
@@ -178,7 +190,9 @@ class ResponseParser:
         return True
 
     def _reasoning(self) -> Step[None]:
-        cursor, space, has_text = self._cursor, "", False
+        cursor = self._cursor
+        space = ""
+        has_text = False
         while character := (yield from cursor.peek()):
             if character.isspace():
                 space += yield from cursor.next()
@@ -188,8 +202,10 @@ class ResponseParser:
                 continue  # The model has repeated the opening that ends its prompt.
             elif character := self._visible_character():
                 self._events.append(Reasoning(space * has_text + character))
-                space, has_text = "", True
-        self._space, self._follows_thought = "", True
+                space = ""
+                has_text = True
+        self._space = ""
+        self._follows_thought = True
 
     def _visible_character(self) -> str:
         """Consume a character, or a whole special token and return ""."""
@@ -204,13 +220,16 @@ class ResponseParser:
         if self._follows_thought:  # The first line of the answer keeps its indentation.
             space = space.rpartition("\n")[2] if "\n" in space else ""
         self._events.append(Text(space + character))
-        self._space, self._is_at_start, self._follows_thought = "", False, False
+        self._space = ""
+        self._is_at_start = False
+        self._follows_thought = False
 
     def _emit_call(self, event: Event) -> None:
         if self._max_calls is None or self._num_calls < self._max_calls:
             self._events.append(event)
         if event == CallEnd():
-            self._num_calls, self._space = self._num_calls + 1, ""
+            self._num_calls = self._num_calls + 1
+            self._space = ""
 
 
 def merged(events: Sequence[Event]) -> list[Event]:

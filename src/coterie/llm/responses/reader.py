@@ -22,7 +22,8 @@ class ResponseReader:
     def add(self, output: Output) -> list[Event]:
         """Add a token, and return the events that have become certain."""
         if text := output.text:
-            text, self.dropped_prefix = text.removeprefix(self.dropped_prefix), ""
+            text = text.removeprefix(self.dropped_prefix)
+            self.dropped_prefix = ""
         if self.parser is None:
             return [Text(text)] if text else []
         events = self.parser.feed(text)

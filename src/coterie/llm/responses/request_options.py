@@ -18,7 +18,8 @@ from coterie.llm.generation.request import InvalidRequest
 from coterie.llm.responses.markup import Markup
 
 EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
-EFFORT, KWARGS = "reasoning_effort", "chat_template_kwargs"
+EFFORT = "reasoning_effort"
+KWARGS = "chat_template_kwargs"
 EFFORT_NAMES = (EFFORT, "reasoning_strength")
 SWITCHES = ("enable_thinking", "thinking")  # Clients send these to any model.
 MAX_OPTIONS_BYTES = 4096
@@ -70,7 +71,8 @@ def find_controls(template: ChatTemplate, markup: Markup) -> ReasoningControls:
         return template.with_variables(options).probe([QUESTION], None, True)
 
     switch = next((n for n in SWITCHES if prompt({n: True}) != prompt({n: False})), "")
-    on, state = True, markup.after(prompt({})).thought_state
+    on = True
+    state = markup.after(prompt({})).thought_state
     for setting in () if switch else switches(template):
         if (changed := markup.after(prompt(setting)).thought_state) != state:
             [(switch, value)] = setting.items()

@@ -121,7 +121,8 @@ class ValueParser:
         return False
 
     def _ends_string(self, quote: str) -> Step[bool]:
-        cursor, start = self.cursor, self.cursor.position
+        cursor = self.cursor
+        start = self.cursor.position
         if not (yield from cursor.take(quote)):
             return False
         # Some templates escape nothing, so their models write an apostrophe as in 'it's'.
@@ -155,7 +156,8 @@ def as_json(text: str) -> str | None:
     ('{"k": [true, null]}', None)
     """
     for is_lenient in (False, True):
-        cursor, written = Cursor(text + " ", is_closed=True), list[str]()
+        cursor = Cursor(text + " ", is_closed=True)
+        written = list[str]()
         try:
             complete(ValueParser(cursor, written.append, is_lenient).value())
         except Malformed:

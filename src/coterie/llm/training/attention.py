@@ -17,7 +17,9 @@ from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.torch_modules import device_of
 
 # The names of attention implementations in transformers.
-PACKED, FUSED, PROBED = "coterie_packed", "coterie_fused", "coterie_probed"
+PACKED = "coterie_packed"
+FUSED = "coterie_fused"
+PROBED = "coterie_probed"
 PROBE_LENGTHS = (3, 4)
 MAX_LEAK = 1e-7  # of a gradient's largest value
 # These are fractions of the largest logit.
@@ -91,7 +93,8 @@ def can_share_prefixes(model: Any) -> bool:
     """
     if not is_packed(model):
         return False
-    tokens_T, num_shared = probe_tokens(model), PROBE_LENGTHS[0]
+    tokens_T = probe_tokens(model)
+    num_shared = PROBE_LENGTHS[0]
     expected = model(**row_arguments(tokens_T, [len(tokens_T)])).logits[0, num_shared:]
     row = torch.cat([tokens_T.repeat(2), tokens_T[num_shared:]])
     positions_T = torch.cat(

@@ -42,7 +42,8 @@ def run_to_head(
     model: nn.Module, arguments: Mapping[str, Any], positions_L: Tensor
 ) -> tuple[Tensor, Head]:
     """Return the head's inputs at some positions, and the function that turns them into logits."""
-    head, selects = head_of(model), accepts(model, "logits_to_keep")
+    head = head_of(model)
+    selects = accepts(model, "logits_to_keep")
     assert head is not None
     returned: dict[str, Any] = {}
 

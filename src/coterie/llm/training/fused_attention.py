@@ -68,7 +68,8 @@ def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
     import transformers
 
     make = transformers.AttentionMaskInterface()[PLAIN]
-    length, window = options.get("q_length") or 0, options.get("local_size") or 0
+    length = options.get("q_length") or 0
+    window = options.get("local_size") or 0
     padding = options.get("attention_mask")
     # The library clears `allow_is_causal_skip` for any pattern besides the causal window.
     is_window = window and options.get("allow_is_causal_skip") and not arguments
@@ -82,7 +83,8 @@ def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
     empty = torch.empty((), dtype=torch.bool, device=options.get("device"))
     mask = empty.expand(1, 1, length, length).as_subclass(WindowMask)
     mask.build = partial(make, **options | {"attention_mask": None, "allow_is_causal_skip": False})
-    mask.window_tokens, mask.parts = window, {}
+    mask.window_tokens = window
+    mask.parts = {}
     return mask
 
 
@@ -149,10 +151,12 @@ def _attend_in_tree(
     """Let each token attend to those on its own path, with a mask that grows only linearly."""
     import transformers
 
-    attend, (query, key, value) = transformers.AttentionInterface()[PLAIN], inputs
+    attend = transformers.AttentionInterface()[PLAIN]
+    (query, key, value) = inputs
     if options.get("position_bias") is not None:
         raise ValueError("A bias for each pair of tokens cannot follow a tree.")
-    outputs, own_mask = [], _whole(mask)
+    outputs = []
+    own_mask = _whole(mask)
     for band in tree.bands:
         seen = (each if len(tree.bands) == 1 else each[:, :, band.keys_K] for each in (key, value))
         band_mask = tree.mask(band, own_mask)

@@ -44,7 +44,8 @@ def choose_targets(base: Any, lora: LoraSpec) -> list[str]:
     """Return the full names of the layers to adapt, with `*` for the number of any block."""
     if lora.modules:
         return _as_patterns(base, [n for wanted in lora.modules for n in _named(base, wanted)])
-    names, width = {part: name for name, part in base.named_modules()}, _width(base)
+    names = {part: name for name, part in base.named_modules()}
+    width = _width(base)
     layers = (layer for block in blocks_of(base) for layer in _default_layers(block, width))
     patterns = _as_patterns(base, [names[layer] for layer in layers])
     if not _peft_adapts(base, patterns):
@@ -72,7 +73,8 @@ def routers(module: nn.Module) -> list[nn.Module]:
 
 
 def _default_layers(module: nn.Module, width: int) -> Iterator[nn.Module]:
-    children, gates = [*module.children()], routers(module)
+    children = [*module.children()]
+    gates = routers(module)
     is_recurrent = any(isinstance(child, nn.Conv1d) for child in children)
     for child in children:
         if child in gates or _num_experts(child, children):
@@ -190,9 +192,11 @@ def _adapted(
     require_package("peft", "LoRA")
     import peft
 
-    modules, stacks = targets, []
+    modules = targets
+    stacks = []
     if not isinstance(targets, str):
-        names, parameters = _expanded(base, targets), dict(base.named_parameters())
+        names = _expanded(base, targets)
+        parameters = dict(base.named_parameters())
         stacks = [name for name in names if name in parameters]
         modules = [name for name in names if name not in parameters]
     config = peft.LoraConfig(

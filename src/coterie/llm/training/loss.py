@@ -38,7 +38,8 @@ def summed_losses(
     limiter: RowLimiter | None = None,
 ) -> Iterator[Tensor]:
     """Yield the summed token losses of each micro-batch, computed in the precision `dtype`."""
-    blocks, limiter = blocks_of(model), limiter or RowLimiter()
+    blocks = blocks_of(model)
+    limiter = limiter or RowLimiter()
     limits = limiter.limits or _usual_limits(model, len(blocks), dtype)
     for row in pack(examples, limits.max_tokens if is_packed(model) else 0):
         recomputes = torch.is_grad_enabled() and len(row.tokens_T) > limits.max_kept_tokens
@@ -87,7 +88,8 @@ def _arguments(model: Any, row: MicroBatch, vision: Vision | None) -> dict[str, 
 def _row_loss(
     model: Any, row: MicroBatch, arguments: dict[str, Any], dtype: torch.dtype, limits: RowLimits
 ) -> Tensor:
-    device, head = device_of(model), head_of(model)
+    device = device_of(model)
+    head = head_of(model)
     # Positions count from the end, because prompt tuning puts virtual tokens before the row.
     positions_L = (row.positions_L - len(row.tokens_T)).to(device)
     labels_L = row.labels_L.to(device)
@@ -111,7 +113,8 @@ def _row_loss(
 
 def _usual_limits(model: Any, num_blocks: int, dtype: torch.dtype) -> RowLimits:
     """Return limits that need no plan, because they leave most of the free memory unused."""
-    device, width = device_of(model), model.get_input_embeddings().weight.shape[1]
+    device = device_of(model)
+    width = model.get_input_embeddings().weight.shape[1]
     token_bytes = num_blocks * width * SAVED_PER_HIDDEN * dtype.itemsize
     max_kept_tokens = MAX_MEMORY_FRACTION * free_bytes(device.type) / max(1, token_bytes)
     return RowLimits(CPU_TOKENS if device.type == "cpu" else GPU_TOKENS, max_kept_tokens)

@@ -39,7 +39,8 @@ class MicroBatch:
         tokens_T = torch.from_numpy(np.concatenate([e["input_ids"][:n] for e, n in sized]))
         labels_T = torch.from_numpy(np.concatenate([e["labels"][1 : n + 1] for e, n in sized]))
         positions_L = (labels_T != IGNORED).nonzero()[:, 0]
-        lengths, with_images = tuple(n for _, n in sized), [e for e in examples if "images" in e]
+        lengths = tuple(n for _, n in sized)
+        with_images = [e for e in examples if "images" in e]
         return cls(tokens_T, lengths, positions_L, labels_T[positions_L], *with_images)
 
 

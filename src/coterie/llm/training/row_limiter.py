@@ -45,13 +45,15 @@ class RowLimiter:
         (limits, row, keeps_activations), self._last = self._last, None
         num_tokens = len(row.tokens_T)
         if keeps_activations:
-            self.limits, text = replace(limits, max_kept_tokens=num_tokens // 2), RECOMPUTING
+            self.limits = replace(limits, max_kept_tokens=num_tokens // 2)
+            text = RECOMPUTING
         elif len(row.lengths) > 1:
             num_kept = min(limits.max_kept_tokens, num_tokens // 4)
             self.limits = replace(limits, max_tokens=num_tokens // 2, max_kept_tokens=num_kept)
             text = SMALLER_ROWS.format(num_tokens // 2)
         elif limits.max_chunk_tokens > MIN_CHUNK_TOKENS:
-            self.limits, text = replace(limits, max_chunk_tokens=MIN_CHUNK_TOKENS), SMALLER_CHUNKS
+            self.limits = replace(limits, max_chunk_tokens=MIN_CHUNK_TOKENS)
+            text = SMALLER_CHUNKS
         else:
             raise SampleTooLarge(
                 f"One example of {num_tokens:,} tokens does not fit, even with recomputation. "

@@ -21,13 +21,16 @@ Matrix = NDArray[np.float64]
 WEIGHT_BYTES = {32: 4.0, 16: 2.0, 8: 1.0625, 4: 0.5625}  # with the scales of quantised weights
 SAFETY_FACTOR = 1.04
 # Larger micro-batches take more memory, and their matrix products are no faster.
-CPU_TOKENS, GPU_TOKENS = 512, 2048
+CPU_TOKENS = 512
+GPU_TOKENS = 2048
 MIN_KEPT_TOKENS = 512  # On a GPU, recomputation costs less than micro-batches smaller than this.
-MIN_ROW_TOKENS, MAX_EXAMPLE_TOKENS = 64, 1 << 20
+MIN_ROW_TOKENS = 64
+MAX_EXAMPLE_TOKENS = 1 << 20
 CPU_SLICE_VALUES, GPU_SLICE_VALUES = 1 << 20, 1 << 24  # of a matrix that are converted at once
 CHUNK_BYTES, MIN_CHUNK_TOKENS = 1 << 26, 16  # of the logits that exist at once
 # The temporary values of a block, as a fraction of its saved ones. LoRA casts inputs to float32.
-FULL_TRANSIENT, LORA_TRANSIENT = 0.25, 0.45
+FULL_TRANSIENT = 0.25
+LORA_TRANSIENT = 0.45
 SCORE_BYTES = 6  # for a pair of tokens: the softmax in float32, and its cast
 NUM_HIDDEN_COPIES = 3  # of the input and the output of a shard
 SLICE_COPIES = 4  # A slice is expanded through temporary ones, while the last one still exists.
@@ -77,7 +80,8 @@ class Shards:
     @property
     def extra_values(self) -> Matrix:
         """The values per token that each shard receives and sends besides one of `hidden_size`."""
-        cuts, width = self.size.cuts, self.size.hidden_size
+        cuts = self.size.cuts
+        width = self.size.hidden_size
         extra = np.array([cuts.get(n, width) - width for n in range(len(self.size.blocks) + 1)])
         embedded = self.has_ends * extra[0]
         return np.asarray(np.maximum(0.0, extra[:, None] + extra[None, :] + embedded))
@@ -141,7 +145,8 @@ def gpu_training_bytes(shards: Shards, work: Training, mode: StageMode) -> Matri
 
 def _activation_bytes(shards: Shards, work: Training, mode: StageMode) -> tuple[Matrix, float]:
     """Return what the micro-batches in flight keep, and what the pass through one block adds."""
-    size, is_mixed = shards.size, mode.gpu_bits == 16
+    size = shards.size
+    is_mixed = mode.gpu_bits == 16
     score_bytes = SCORE_BYTES * min(mode.num_tokens, work.longest_tokens)
     token_bytes = [
         (2 * (each.saved_values + each.mixed_values) if is_mixed else 4 * each.saved_values)
@@ -165,9 +170,11 @@ def _activation_bytes(shards: Shards, work: Training, mode: StageMode) -> tuple[
 
 
 def _loss_bytes(size: ModelSize, work: Training, mode: StageMode) -> float:
-    value_bytes, num_labels = mode.gpu_bits // 8, work.label_fraction * mode.num_tokens
+    value_bytes = mode.gpu_bits // 8
+    num_labels = work.label_fraction * mode.num_tokens
     num_tokens = min(num_labels, chunk_tokens(size.vocabulary_size, value_bytes, work.trains_all))
-    num_logits, is_mixed = num_tokens * size.vocabulary_size, value_bytes == 2
+    num_logits = num_tokens * size.vocabulary_size
+    is_mixed = value_bytes == 2
     logits_bytes = num_logits * (12 if num_tokens == num_labels else 8 + 2 * is_mixed)
     hidden_bytes = (4 * mode.num_tokens + 2 * value_bytes * num_labels) * size.hidden_size
     if not work.trains_all:
@@ -191,7 +198,8 @@ def choose_row_limits(
     size: ModelSize, work: Training, gpu_bits: int, room_bytes: float
 ) -> RowLimits:
     """Choose the largest micro-batches that fit on one GPU, if possible without recomputation."""
-    shards, mode = Shards(size, has_ends=True), StageMode(work.bits or gpu_bits, gpu_bits=gpu_bits)
+    shards = Shards(size, has_ends=True)
+    mode = StageMode(work.bits or gpu_bits, gpu_bits=gpu_bits)
 
     def most_tokens(recomputes: bool) -> int:
         def exceeds(num_tokens: int) -> bool:

@@ -23,7 +23,8 @@ def token_logprobs(
         logits_CV = head(hidden_1CW)[0].float()
         return logits_CV[rows_L[:, None], own_tokens_LK] - logits_CV.logsumexp(1)[rows_L, None]
 
-    chunks, parts = [*_chunks(hidden_1TW, positions_L, chunk_tokens)], []
+    chunks = [*_chunks(hidden_1TW, positions_L, chunk_tokens)]
+    parts = []
     for number, (hidden_1CW, labels, rows) in enumerate(chunks, 1):
         inputs = hidden_1CW, rows, tokens_LK[labels].to(rows.device)
         # The backward pass starts with the last chunk, so keeping its logits costs no memory.
@@ -38,7 +39,8 @@ def top_logprobs(
     head: Head, hidden_1TW: Tensor, positions_L: Tensor, num_top: int, limit: int, chunk_tokens: int
 ) -> tuple[Tensor, Tensor]:
     """Return the log-probabilities and the ids of the most likely tokens below `limit`."""
-    found, order = [], []
+    found = []
+    order = []
     for hidden_1CW, labels, rows in _chunks(hidden_1TW, positions_L, chunk_tokens):
         logprobs_CV = head(hidden_1CW)[0].float().log_softmax(1)[:, :limit]
         logprobs_CK, tokens_CK = logprobs_CV.topk(min(num_top, logprobs_CV.shape[1]))

@@ -52,7 +52,8 @@ class TokenTree:
 
 
 def _bands(positions: Sequence[int]) -> Iterator[Band]:
-    ends, path = [len(positions)] * len(positions), list[int]()  # after each token's descendants
+    ends = [len(positions)] * len(positions)  # after each token's descendants
+    path = list[int]()
     for index, position in enumerate(positions):
         for left in path[position:]:
             ends[left] = index

@@ -24,7 +24,8 @@ def with_targets(spec: LanguageModelSpec, root: str | Path) -> LanguageModelSpec
 def describe_trained(spec: LanguageModelSpec, root: str | Path) -> str:
     """Say how many parameters a job trains, and in which layers."""
     base = _skeleton(spec, root)
-    total, model = _count(base.parameters()), with_empty_adapter(base, spec.lora)
+    total = _count(base.parameters())
+    model = with_empty_adapter(base, spec.lora)
     trained = _count(each for each in model.parameters() if each.requires_grad)
     if spec.lora is None:
         if trained == total:

@@ -24,7 +24,8 @@ class Endings:
     """The stop tokens of a model: its tokenizer's, and those of its generation config."""
 
     def __init__(self, template: ChatTemplate, configured_ids: Collection[int] = ()) -> None:
-        tokenizer, self._template = template.tokenizer, template
+        tokenizer = template.tokenizer
+        self._template = template
         own = end_token_ids(tokenizer)
         # An ordinary token may also be a part of a word, so it cannot be found in a text.
         self.ids = {tokenizer.convert_ids_to_tokens(n): n for n in own} | {
@@ -39,7 +40,8 @@ class Endings:
             return written.rstrip() + (
                 self._after_call if "tool_calls" in message else self._after_text
             )
-        response, content = written[: stop.end()], message["content"].strip()
+        response = written[: stop.end()]
+        content = message["content"].strip()
         if content not in response and content in written:
             raise JobError(
                 f"The model's chat template writes {stop[0]!r}, which stops generation, before the "

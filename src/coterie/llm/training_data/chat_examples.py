@@ -74,9 +74,11 @@ def load_job_examples(
     spec: LanguageModelSpec, root: str | Path, tokenizer: Any, max_length: int
 ) -> ChatExamples:
     """Call `load_examples` with the keys of a job."""
-    train, given = DataSource.of(spec.train, root), spec.validation
+    train = DataSource.of(spec.train, root)
+    given = spec.validation
     validation = DataSource.of(given, root) if isinstance(given, str | list) else given
-    options, model = replace(spec.chat_options, vision=job_vision(spec, root)), locate(spec, root)
+    options = replace(spec.chat_options, vision=job_vision(spec, root))
+    model = locate(spec, root)
     if not options.has_former_prompts:
         add_processor_template(tokenizer, *model)
     return load_examples(
@@ -112,7 +114,8 @@ def load_examples(
     """
     check_options(tokenizer, given := dict(template_options or {}))
     files = files_of(path)
-    num_train_files, fraction = len(files), None if isinstance(validation, Data) else validation
+    num_train_files = len(files)
+    fraction = None if isinstance(validation, Data) else validation
     if isinstance(validation, Data):
         files = [*files, *files_of(validation)]
     reader = _Reader(files, tokenizer, max_length, _dated(options, tokenizer), stop_ids, given)
@@ -120,7 +123,8 @@ def load_examples(
     compute = partial(reader.split, num_train_files, fraction)
     cached = partial(cached_arrays, files, tokenizer, is_current=reader.has_same_images)
     arrays = cached([*settings, sorted(given.items())], compute)
-    about, examples = _decoded(arrays["about"]), _examples(arrays)
+    about = _decoded(arrays["about"])
+    examples = _examples(arrays)
     if (used := about["template_options"]) != given:  # `finetune` writes them into its job.
         cached([*settings, sorted(used.items())], lambda: arrays)
     if about["has_conversations"] and not tokenizer.chat_template:
@@ -228,7 +232,8 @@ class _Reader:
         if not self.options.has_former_prompts:
             self.template_options = {**self.template_options, **chosen}
             return
-        former, served = FormerTurns(self.template), ServedTurns(self.template, self.endings)
+        former = FormerTurns(self.template)
+        served = ServedTurns(self.template, self.endings)
         with suppress(JobError):  # Tokenizing reports it, with the place of the record.
             if chosen or any(former(*each) != served(*each) for each in sample_responses(chats)):
                 note = (
@@ -270,7 +275,8 @@ class _Reader:
     def _hold_out(
         self, records: list[Record], fraction: float | None
     ) -> tuple[list[Record], list[Record]]:
-        positions, is_grouped = range(len(records)), self.options.data_version > 1
+        positions = range(len(records))
+        is_grouped = self.options.data_version > 1
         keys: Sequence[Hashable] = [*map(_key, records)] if is_grouped else positions
         if fraction == 0 or len(set(keys)) == 1:
             note = "Nothing is held out, so the test loss is measured on training data."
@@ -327,7 +333,8 @@ def _joined(records: Sequence[Record]) -> Arrays:
 
 
 def _examples(arrays: Arrays) -> list[Example]:
-    ids, is_label = arrays["ids"].astype(np.int64), arrays["is_label"]
+    ids = arrays["ids"].astype(np.int64)
+    is_label = arrays["is_label"]
     labels = ids if is_label.all() else np.where(is_label, ids, IGNORED)
     bounds = pairwise(arrays["bounds"].tolist())
     examples = [Example(input_ids=ids[a:b], labels=labels[a:b]) for a, b in bounds]

@@ -41,7 +41,8 @@ def saved_records(data: object, name: str) -> Iterator[Path]:
     The file is named after its content, so that it never replaces the data of another job. A new
     file is removed again if the block raises.
     """
-    records, digest = _records(data, name), hashlib.sha256()
+    records = _records(data, name)
+    digest = hashlib.sha256()
     draft = Path(f".{name}-{secrets.token_hex(8)}.part")
     try:
         with draft.open("xb") as file:

@@ -59,7 +59,8 @@ def read_records(file: DataFile, forms: Forms) -> tuple[Records, list[str]]:
 
 def _json_records(text: str, forms: Forms, is_lines: bool = False) -> tuple[Records, list[str]]:
     parsed = parse_json(text, is_lines)
-    content, lines = parsed.content, parsed.lines
+    content = parsed.content
+    lines = parsed.lines
     if not isinstance(content, list):
         records, others = _unwrap(content, forms)
         note = f"These fields beside the list of records are not used: {', '.join(others):.400}."
@@ -74,11 +75,15 @@ def _json_records(text: str, forms: Forms, is_lines: bool = False) -> tuple[Reco
 
 def _item_lines(text: str, count: int) -> Iterator[int]:
     """Yield the line on which each item of a valid JSON list starts."""
-    decoder, end, counted, line = json.JSONDecoder(parse_int=float), text.index("[") + 1, 0, 1
+    decoder = json.JSONDecoder(parse_int=float)
+    end = text.index("[") + 1
+    counted = 0
+    line = 1
     for _ in range(count):
         gap = _LIST_SEPARATOR.match(text, end)
         start = gap.end() if gap else end
-        line, counted = line + text.count("\n", counted, start), start
+        line = line + text.count("\n", counted, start)
+        counted = start
         yield line
         end = decoder.raw_decode(text, start)[1]
 

@@ -102,12 +102,14 @@ class ServedTurns:
     """Renders a response for training, after the server's prompt and up to its stop token."""
 
     def __init__(self, template: ChatTemplate, endings: Endings) -> None:
-        self._template, self._endings = template, endings
+        self._template = template
+        self._endings = endings
         self._frames: dict[str, _Frame] = {}  # by the tail of the prompt
         self._closes_thought: dict[str, bool] = {}  # by tag
 
     def __call__(self, chat: Chat, position: int) -> Turn:
-        before, message = chat.messages[:position], chat.messages[position]
+        before = chat.messages[:position]
+        message = chat.messages[position]
         prompt = self._template.prompt(before, chat.tools)
         context = _Context(self._template, before, chat.tools, prompt)
         written, lacks_reasoning = self._write(context, message)
@@ -125,7 +127,8 @@ class ServedTurns:
 
     def _write(self, context: _Context, message: Message) -> tuple[str, bool]:
         """Return the text that follows the prompt, and whether it lacks the reasoning."""
-        written, reasoning = context.continuation(message), reasoning_of(message)
+        written = context.continuation(message)
+        reasoning = reasoning_of(message)
         if written is not None and _closes_twice(written, message["content"]):
             written = None
         if written is not None and _has_both(written, reasoning, message["content"].strip()):
@@ -138,7 +141,8 @@ class ServedTurns:
         ):
             return written, False  # The template has only reformatted the message.
         bare = {**without_fields(message, REASONING_FIELDS), "content": content}
-        answer, thought = _answer(context, bare, frame), frame.thought
+        answer = _answer(context, bare, frame)
+        thought = frame.thought
         if inline and not reasoning and tag not in context.prompt_tail:
             return _after_opening(inline, context.prompt_tail) + answer, False
         if thought is not None and (reasoning or thought.is_open):

@@ -52,11 +52,17 @@ class TokenizedFile:
         vision: Vision | None = None,
     ) -> None:
         """Tokenize the chats. Without `endings`, they are rendered as in `data_version` 2."""
-        self._chats, self._advance, tokenizer = chats, advance, template.tokenizer
-        self._tokenizer, self._max_length = tokenizer, max_length
+        self._chats = chats
+        self._advance = advance
+        tokenizer = template.tokenizer
+        self._tokenizer = tokenizer
+        self._max_length = max_length
         self._turns: Turns = ServedTurns(template, endings) if endings else FormerTurns(template)
-        self._fields, self._labeller = TemplateFields(self._turns), Labeller(tokenizer, endings)
-        self._vision, self._template, self._endings = vision, template, endings
+        self._fields = TemplateFields(self._turns)
+        self._labeller = Labeller(tokenizer, endings)
+        self._vision = vision
+        self._template = template
+        self._endings = endings
         self._with_markers: list[str] = []
         self._without_reasoning: list[str] = []
         self._has_offsets = bool(getattr(tokenizer, "is_fast", False))
@@ -76,7 +82,8 @@ class TokenizedFile:
 
     def notes(self) -> list[str]:
         """Return the warnings about what is not trained on as it is written."""
-        total, length = sum(len(examples) for _, examples in self.records), self._max_length
+        total = sum(len(examples) for _, examples in self.records)
+        length = self._max_length
         cut = f"Truncated {len(self.truncated):,} of {total:,} examples to {length} tokens"
         reading = "is read as plain text" if self._endings else "is not read as plain text"
         unused = set(self._fields.unused)
@@ -118,7 +125,8 @@ class TokenizedFile:
                 num_chars += len(text)
                 if batch and (num_chars > BATCH_CHARS or bool(spans) != bool(batch[0][2])):
                     yield batch
-                    batch, num_chars = [], len(text)
+                    batch = []
+                    num_chars = len(text)
                 batch.append((chat, text, spans))
         yield batch
 
@@ -166,7 +174,8 @@ class TokenizedFile:
             encoding = encoded.encodings[row] if self._has_offsets else None
             with naming_place(chat.place):
                 if has_breaks(text):
-                    ids, encoding = encode(self._tokenizer, text), None
+                    ids = encode(self._tokenizer, text)
+                    encoding = None
                 examples = self._examples(chat, EncodedText(text, ids, encoding), spans)
             for example in examples:
                 self._add_conversation(chat, example)

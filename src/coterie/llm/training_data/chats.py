@@ -56,7 +56,8 @@ from coterie.runs.log.event_text import join_some
 MESSAGE_FIELDS = ("role", "content", "weight", "tool_calls")
 MAX_TEXT_CHARS = 100_000_000
 # A conversation is rendered again for each response, and is tokenized in one piece.
-MAX_CONVERSATION_CHARS, MAX_MESSAGES = 2_000_000, 1_000
+MAX_CONVERSATION_CHARS = 2_000_000
+MAX_MESSAGES = 1_000
 MAX_LISTED_FIELDS = 40
 
 
@@ -180,7 +181,8 @@ class _Parser:
     """Turns records into chats, and accounts for everything that it leaves out."""
 
     def __init__(self, records: Records, options: ChatOptions) -> None:
-        self.options, self.marks = options, Marks(options)
+        self.options = options
+        self.marks = Marks(options)
         self.chats: list[Chat] = []
         self.excluded: list[str] = []
         self._empty: list[str] = []
@@ -212,7 +214,8 @@ class _Parser:
 
     def applicable_options(self) -> ChatOptions:
         """Return the options without the columns, or else the conditions, that the file lacks."""
-        options, missing = self.options, self._missing_columns
+        options = self.options
+        missing = self._missing_columns
         if missing:
             columns = {r: n for r, n in options.columns.items() if field_name(n) not in missing}
             return replace(options, columns=columns)
@@ -244,7 +247,8 @@ class _Parser:
         fields = {name: value for name, value in fields.items() if not self.marks.is_ignored(name)}
         replaced = _rename(fields, self.options.columns)
         self.marks.refuse_pairs(fields.items())
-        chat, num_excluded = _take_chat(place, fields, self.options), len(self.excluded)
+        chat = _take_chat(place, fields, self.options)
+        num_excluded = len(self.excluded)
         if not self.marks.allows_record(fields | replaced, bool(chat.messages)):
             self.excluded.append(place)
             return

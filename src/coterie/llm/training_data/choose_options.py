@@ -59,7 +59,10 @@ def _cost(
     template: ChatTemplate, endings: Endings, responses: Sequence[Response]
 ) -> tuple[int, int, int]:
     """Count the refused responses, those that lose their reasoning, and the answers' characters."""
-    turns, num_refused, num_lost, num_chars = ServedTurns(template, endings), 0, 0, 0
+    turns = ServedTurns(template, endings)
+    num_refused = 0
+    num_lost = 0
+    num_chars = 0
     for chat, position in responses:
         try:
             turn = turns(chat, position)

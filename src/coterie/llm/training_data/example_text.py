@@ -27,9 +27,11 @@ class Part(TypedDict):
 
 def example_parts(tokenizer: Any, example: Example) -> list[Part]:
     """Decode an example, including its special tokens."""
-    ids, is_label = example["input_ids"].tolist(), example["labels"] != IGNORED
+    ids = example["input_ids"].tolist()
+    is_label = example["labels"] != IGNORED
     bounds = [0, *(np.flatnonzero(np.diff(is_label)) + 1).tolist(), len(ids)]
-    parts, shown = [], ""
+    parts = []
+    shown = ""
     for start, stop in pairwise(bounds):  # A part that is decoded alone may lose its first space.
         text = tokenizer.decode(ids[:stop], clean_up_tokenization_spaces=False)
         parts.append(Part(text=text[num_shared(shown, text) :], trained=bool(is_label[start])))

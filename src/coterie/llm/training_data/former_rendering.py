@@ -16,7 +16,8 @@ class FormerTurns:
         self._end_token = next(iter(closing_tokens(template.tokenizer)), None)
 
     def __call__(self, chat: Chat, position: int) -> Turn:
-        template, messages = self._template, chat.messages[: position + 1]
+        template = self._template
+        messages = chat.messages[: position + 1]
         prompt = template.text(messages[:-1], chat.tools, is_prompt=True)
         whole = template.text(messages, chat.tools, is_prompt=False)
         template.check_roles(messages[:-1], chat.tools, prompt)

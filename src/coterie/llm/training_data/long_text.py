@@ -24,18 +24,24 @@ def tokenize_long_text(
     Windows overlap, and are joined only where both give the same tokens at the same offsets. If
     they disagree, the first window grows.
     """
-    parts, start, stop, done = [], 0, WINDOW_CHARS, -1
+    parts = []
+    start = 0
+    stop = WINDOW_CHARS
+    done = -1
     tokens_T3 = _window(tokenizer, text, start, stop)
     while stop < len(text):
         starts = tokens_T3[:, START]
         next_start = int(starts[starts <= stop - 4 * MARGIN_CHARS].max(initial=start))
         next_T3 = _window(tokenizer, text, next_start, stop + WINDOW_CHARS)
         seam = (stop - 3 * MARGIN_CHARS, stop - MARGIN_CHARS)
-        shared_T3, stop = _between(tokens_T3, *seam), stop + WINDOW_CHARS
+        shared_T3 = _between(tokens_T3, *seam)
+        stop = stop + WINDOW_CHARS
         if len(shared_T3) and np.array_equal(shared_T3, _between(next_T3, *seam)):
             parts.append(_between(tokens_T3, done, seam[0])[:, ID].astype(np.int32))
             advance(seam[0] - done)
-            tokens_T3, start, done = next_T3, next_start, seam[0]
+            tokens_T3 = next_T3
+            start = next_start
+            done = seam[0]
         else:
             tokens_T3 = _window(tokenizer, text, start, stop)
     parts.append(_between(tokens_T3, done, len(text))[:, ID].astype(np.int32))
@@ -66,6 +72,7 @@ def _between(tokens_T3: NDArray[np.int64], start: int, stop: int) -> NDArray[np.
 def _added_tokens(tokenizer: Any) -> tuple[NDArray[np.int32], NDArray[np.int32]]:
     """Return the tokens that the tokenizer puts before and after every text."""
     probe = tokenizer("a 1", return_special_tokens_mask=True)
-    ids, mask = np.array(probe["input_ids"], np.int32), probe["special_tokens_mask"]
+    ids = np.array(probe["input_ids"], np.int32)
+    mask = probe["special_tokens_mask"]
     first = [*mask, 0].index(0)
     return ids[:first], ids[first + mask.count(0) :]

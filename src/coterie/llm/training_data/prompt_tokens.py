@@ -43,13 +43,15 @@ class Labeller:
     """Turns rendered conversations into examples. Without `endings`, merged tokens are accepted."""
 
     def __init__(self, tokenizer: Any, endings: Endings | None) -> None:
-        self._tokenizer, self._endings = tokenizer, endings
+        self._tokenizer = tokenizer
+        self._endings = endings
         self._added = set(tokenizer.get_added_vocab().values())
         self._encode = lru_cache(maxsize=16)(partial(encode, tokenizer))
 
     def examples(self, encoded: EncodedText, spans: Sequence[Span]) -> list[Tokens]:
         """Return one example, and another for each response that needs its own tokens."""
-        ids, separate = np.array(encoded.ids, np.int32), []
+        ids = np.array(encoded.ids, np.int32)
+        separate = []
         is_label = np.zeros(len(ids), np.bool_)
         for span in spans:
             start, stop = (self._num_tokens_before(encoded, end) for end in span)

@@ -48,7 +48,8 @@ def cached_arrays(
     is_current: Callable[[Arrays], bool] = lambda arrays: True,
 ) -> Arrays:
     """Return what `compute` has returned for the same files, tokenizer and settings, or call it."""
-    paths, parts = [file.path for file in files], [file.part for file in files]
+    paths = [file.path for file in files]
+    parts = [file.part for file in files]
     if not _is_described_by_state(tokenizer) or (contents := _contents(paths)) is None:
         return compute()
     described = json.dumps([contents, parts, settings, _state(tokenizer), _code()], default=str)

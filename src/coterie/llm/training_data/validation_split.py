@@ -17,7 +17,8 @@ def held_out_records(keys: Sequence[Hashable], fraction: float | None) -> set[in
     >>> sorted(held_out_records("abab", 0.5))
     [0, 2]
     """
-    count, groups = len(keys), dict[Hashable, list[int]]()
+    count = len(keys)
+    groups = dict[Hashable, list[int]]()
     default = min(VALIDATION_FRACTION * count, MAX_VALIDATION_RECORDS)
     size = max(1, min(round(default if fraction is None else fraction * count), count - 1))
     for position, key in enumerate(keys):

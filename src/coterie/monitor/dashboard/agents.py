@@ -51,7 +51,8 @@ class AgentRecord:
             self.num_lost += state != "refused"
         elif state not in ABSENT_STATES and self.is_absent:
             self.absences[-1] = self.absences[-1][0], elapsed_s
-        self.state, self.reason = state, reason
+        self.state = state
+        self.reason = reason
         if state in GONE_STATES or state == "ended":
             self.share = self.memory_bytes = None
             self.recent_samples = self.recent_compute_s = self.recent_exchange_s = 0.0

@@ -54,7 +54,8 @@ class Dashboard:
     """Holds the ASGI application `app`. Setting `closing` ends its streams after a last update."""
 
     def __init__(self, catalog: RunCatalog, token: str) -> None:
-        self._catalog, self._authorization = catalog, f"Bearer {token}".encode()
+        self._catalog = catalog
+        self._authorization = f"Bearer {token}".encode()
         self.closing = asyncio.Event()
         files = {f"/{p.relative_to(PAGE_FOLDER).as_posix()}": p for p in PAGE_FOLDER.rglob("*")}
         files["/"] = PAGE_FOLDER / "index.html"
@@ -122,11 +123,13 @@ class Dashboard:
     async def _updates(self, names: Sequence[str]) -> AsyncIterator[bytes]:
         """Yield server-sent events with all sections first, and then with those that changed."""
         sent: dict[str, dict[str, bytes]] = {}
-        is_last, table = False, None
+        is_last = False
+        table = None
         while not is_last:
             is_last = self.closing.is_set()
             runs = self._catalog.watch(names) or self._catalog.watch(self._catalog.first_names())
-            names, limit_s = list(runs), UPDATE_S if sent else FIRST_READ_S
+            names = list(runs)
+            limit_s = UPDATE_S if sent else FIRST_READ_S
             are_read = [await run.catch_up(limit_s / len(runs)) for run in runs.values()]
             before, sent = sent, {name: run.sections() for name, run in runs.items()}
             old_table, table = table, await asyncio.to_thread(self._catalog.table)
@@ -171,7 +174,8 @@ def running(
         ssl_certfile=certificate,
         ssl_keyfile=key,
     )
-    server, loop = uvicorn.Server(config), asyncio.new_event_loop()
+    server = uvicorn.Server(config)
+    loop = asyncio.new_event_loop()
 
     def serve() -> None:
         with asyncio.Runner(loop_factory=lambda: loop) as runner, closing(listener):

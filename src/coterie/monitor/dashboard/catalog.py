@@ -41,7 +41,8 @@ class WatchedRun:
         """Read new events for up to `limit_s`, and return whether all of them were read."""
         # Check this first. Otherwise a run that ends during the read would look cut short.
         is_in_use = find_user(self.log.folder) is not None
-        until_s, self.error = time.monotonic() + limit_s, ""
+        until_s = time.monotonic() + limit_s
+        self.error = ""
         try:
             while (has_more := self.log.read_piece()) and time.monotonic() < until_s:
                 await asyncio.sleep(0)
@@ -92,7 +93,8 @@ class RunCatalog:
     """The given runs, or else all runs in a folder, including those that start later."""
 
     def __init__(self, folders: Iterable[Path] = (), runs: Path | None = None) -> None:
-        self._folders, self._runs = list(dict.fromkeys(f.resolve() for f in folders)), runs
+        self._folders = list(dict.fromkeys(f.resolve() for f in folders))
+        self._runs = runs
         self._num_compared = max(1, len(self._folders))
         self._watched: dict[Path, WatchedRun] = {}
         self._rows: dict[Path, dict[str, Any]] = {}
@@ -113,7 +115,8 @@ class RunCatalog:
 
     def table(self) -> list[dict[str, Any]]:
         """Return a row for each run. Only the ends of running or changed logs are read."""
-        known, rows = self._rows, {}
+        known = self._rows
+        rows = {}
         for name, folder in islice(self.folders().items(), MAX_TABLE_ROWS):
             with suppress(CoterieError, OSError):  # The run is damaged or was just deleted.
                 row, changed_s = known.get(folder), (folder / EVENTS_FILE).stat().st_mtime

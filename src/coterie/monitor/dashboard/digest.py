@@ -148,7 +148,8 @@ class Series:
 
     def add(self, step: int, elapsed_s: float, value: float) -> None:
         """Append a value. If the run went back to a checkpoint, drop the later steps first."""
-        bins, new = self.bins, Bin(step, elapsed_s, value, value, value, 1)
+        bins = self.bins
+        new = Bin(step, elapsed_s, value, value, value, 1)
         self.last = value if math.isfinite(value) else None
         while bins and bins[-1].step > step:
             bins.pop()
@@ -227,8 +228,10 @@ class Digest:
         return self.agents.get(name) or self.agents.setdefault(name, AgentRecord())
 
     def _add_work(self, event: Event) -> None:
-        at, name = self.position, str(event["member"])
-        compute_s, exchange_s = abs(event["compute_s"]), abs(event["exchange_s"])
+        at = self.position
+        name = str(event["member"])
+        compute_s = abs(event["compute_s"])
+        exchange_s = abs(event["exchange_s"])
         since_s = 0.0 if at.time_s is None else max(0.0, event["time_s"] - at.time_s)
         self._agent(name).add_work(event["num_samples"], compute_s, exchange_s)
         self.timeline.add(name, at.elapsed_s + since_s, compute_s, exchange_s)
@@ -243,7 +246,8 @@ class Digest:
                 agent.change_state("ended", "", self.position.elapsed_s)
 
     def _advance(self, event: Event) -> None:
-        before, at = self.position, self.position.after(event)
+        before = self.position
+        at = self.position.after(event)
         self.position = at
         self.timeline.extend_to(at.elapsed_s)
         if before.time_s is None and at.time_s is not None and "run" in self.latest:
@@ -266,16 +270,19 @@ class Digest:
 
     def _add_idle_time(self) -> None:
         """Add zeros for idle time, because a server reports only while it gets requests."""
-        series, at = self.curves.get("serving/requests_per_s"), self.position
+        series = self.curves.get("serving/requests_per_s")
+        at = self.position
         if series and at.elapsed_s - (last_s := series.bins[-1].elapsed_s) > 2 * SERVING_REPORT_S:
             for elapsed_s in (last_s + SERVING_REPORT_S, at.elapsed_s - SERVING_REPORT_S):
                 series.add(at.step, elapsed_s, 0.0)
 
     def _add_change(self, kind: str, event: Event) -> None:
-        name, elapsed_s = text_of(event, "member"), self.position.elapsed_s
+        name = text_of(event, "member")
+        elapsed_s = self.position.elapsed_s
         match kind:
             case "agent":
-                state, reason = text_of(event, "state"), hide_secrets(text_of(event, "reason"))
+                state = text_of(event, "state")
+                reason = hide_secrets(text_of(event, "reason"))
                 self._agent(name).change_state(state, reason, elapsed_s)
             case "measured":
                 self._agent(name).available_bytes = number_of(event, "memory_bytes")

@@ -65,7 +65,8 @@ class IndexedLog:
         """Read the next events, and return whether there are more. Raise OSError on failure."""
         with (self.folder / EVENTS_FILE).open("rb") as file:
             if _fingerprint(file, self._index.num_bytes) != self._index.fingerprint:
-                self._index, self._saved_bytes = LogIndex(), 0
+                self._index = LogIndex()
+                self._saved_bytes = 0
             index = self._index
             file.seek(index.num_bytes)
             lines = file.readlines(PIECE_BYTES)
@@ -75,7 +76,8 @@ class IndexedLog:
             fingerprint = _fingerprint(file, index.num_bytes + num_bytes)
             size_bytes = file.seek(0, 2)
         _add_lines(index.digest, lines)
-        index.num_bytes, index.fingerprint = index.num_bytes + num_bytes, fingerprint
+        index.num_bytes = index.num_bytes + num_bytes
+        index.fingerprint = fingerprint
         has_more = num_bytes >= PIECE_BYTES and index.num_bytes < size_bytes
         self.fraction_read = index.num_bytes / size_bytes if has_more else 1.0
         if not has_more and index.num_bytes - self._saved_bytes >= SAVE_AFTER_BYTES:

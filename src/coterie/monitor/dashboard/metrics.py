@@ -70,7 +70,8 @@ def _family(name: str, text: str) -> Metric:
 
 
 def _run_samples(state: str, digest: Digest) -> Iterator[Sample]:
-    summary, checkpoint = view.summary(digest), digest.latest.get("checkpoint", {})
+    summary = view.summary(digest)
+    checkpoint = digest.latest.get("checkpoint", {})
     yield from (("run_state", {"state": each}, each == state) for each in view.STATES)
     yield from (
         ("run_score", {"metric": name}, math.nan if v is None else v)
@@ -87,7 +88,8 @@ def _run_samples(state: str, digest: Digest) -> Iterator[Sample]:
 
 def _agent_samples(is_running: bool, digest: Digest) -> Iterator[Sample]:
     for name, row in view.agents(digest).items():
-        agent, labels = digest.agents[name], {"agent": name}
+        agent = digest.agents[name]
+        labels = {"agent": name}
         yield "agent_failures_total", labels, agent.num_lost
         if agent.compute_s:
             yield "agent_samples_total", labels, agent.num_samples

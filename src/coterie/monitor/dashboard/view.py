@@ -61,7 +61,8 @@ def sections(digest: Digest) -> dict[str, Any]:
 
 def summary(digest: Digest) -> dict[str, Any]:
     """Return the run's identity, progress and latest results."""
-    run, progress = digest.latest.get("run", {}), digest.latest.get("progress", {})
+    run = digest.latest.get("run", {})
+    progress = digest.latest.get("progress", {})
     waiting = digest.latest.get("waiting", {})
     return {
         **{name: text_of(run, name) for name in ("model", "version", "url")},
@@ -101,14 +102,16 @@ def _shown_columns(name: str, series: Series) -> dict[str, Any]:
 
 
 def _best(event: Event) -> dict[str, Any]:
-    metric, value = text_of(event, "metric"), number_of(event, "value")
+    metric = text_of(event, "metric")
+    value = number_of(event, "value")
     value = value and shown_value(metric, value)
     return {"metric": shown_name(metric), "value": value, "step": number_of(event, "step")}
 
 
 def agents(digest: Digest) -> dict[str, dict[str, Any]]:
     """Return the current figures of each agent."""
-    rows, tasks = agent_rows(digest.agents), _tasks(digest)
+    rows = agent_rows(digest.agents)
+    tasks = _tasks(digest)
     for name, row in rows.items():
         row["tasks"] = [task for task, of in tasks.items() if of.get("agent") == name]
         if row["tasks"] and not row["is_absent"]:
@@ -129,7 +132,8 @@ def _strategy(digest: Digest) -> str:
 
 
 def _agents_with_history(digest: Digest) -> list[dict[str, Any]]:
-    delays, interval_s = digest.timeline.delays(), digest.timeline.interval_s
+    delays = digest.timeline.delays()
+    interval_s = digest.timeline.interval_s
     return [
         {
             "name": name,

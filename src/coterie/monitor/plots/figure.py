@@ -19,7 +19,8 @@ from coterie.monitor.settings import differing
 from coterie.runs.log.event_text import BLANK, printable
 from coterie.runs.log.shown_metrics import shown_name, shown_value
 
-MAX_CURVES, MAX_RUNS = 16, 40
+MAX_CURVES = 16
+MAX_RUNS = 40
 MAX_POINTS = 300  # A line with more points is averaged.
 MAX_MARKED_POINTS = 30
 MAX_LABEL_CHARS = 120

@@ -30,7 +30,8 @@ class _Output:
     """One output of a notebook cell. `make` returns its content by media type."""
 
     def __init__(self, make: Callable[[], dict[str, str]], clock: Callable[[], float]) -> None:
-        self._make, self._clock = make, clock
+        self._make = make
+        self._clock = clock
         self._handle: Any = None
         self._due_s = -math.inf
 
@@ -58,7 +59,8 @@ class NotebookScreen:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._render = render
-        self._state, self._curves = ScreenState(), Curves()
+        self._state = ScreenState()
+        self._curves = Curves()
         self._text, self._picture = _Output(self._as_text, clock), _Output(self._as_picture, clock)
 
     def show(self, event: Event) -> None:

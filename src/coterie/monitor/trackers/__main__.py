@@ -77,7 +77,8 @@ def main(name: str, folder: Path) -> None:
     """Send a run to a tracker."""
     # Schedulers signal every process of a job, but the end of the run must still be sent.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    forwarder, watchdog = Forwarder(folder, name, TRACKERS[name]), Watchdog(SILENCE_S)
+    forwarder = Forwarder(folder, name, TRACKERS[name])
+    watchdog = Watchdog(SILENCE_S)
 
     def send_and_wait(_: float) -> None:
         if not watchdog.has_run_ended.is_set():

@@ -18,7 +18,8 @@ from coterie.monitor.settings import Settings
 EXIT_CODES = {"finished": 0, "interrupted": 255, "failed": 1}
 STEP = "global_step"  # W&B drops values whose own step goes back, as it does after a resume
 STATUS = {"finished": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
-MAX_NAME_CHARS, MAX_VALUE_CHARS = 240, 6000
+MAX_NAME_CHARS = 240
+MAX_VALUE_CHARS = 6000
 INVALID_CHARACTER = re.compile(r"[^\w./ -]")
 ORIGINAL_TAG = "original."  # The prefix of tags with the original names of metrics.
 
@@ -171,7 +172,8 @@ class MLflow:
         self._client.update_run(self.run_id, "RUNNING")
         keys = distinct_names(run.settings, {})
         now = {keys[key]: str(value)[:MAX_VALUE_CHARS] for key, value in run.settings.items()}
-        first, tags = stored.data.params, stored.data.tags
+        first = stored.data.params
+        tags = stored.data.tags
         self._metric_names: dict[str, str] = {
             name: key.removeprefix(ORIGINAL_TAG)
             for key, name in tags.items()
@@ -246,7 +248,9 @@ def distinct_names(names: Iterable[str], known: Mapping[str, str]) -> dict[str, 
     ['error_greater-than_1', 'error_less-than_1', 'hits_1']
     """
     plain = {name: valid_name(name) for name in names if name not in known}
-    taken, counts, found = set(known.values()), Counter(plain.values()), {}
+    taken = set(known.values())
+    counts = Counter(plain.values())
+    found = {}
     for name in sorted(plain, key=lambda name: plain[name] != name):  # Valid names go first.
         base = plain[name]
         if counts[base] > 1 or base in taken:

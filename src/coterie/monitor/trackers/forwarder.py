@@ -26,7 +26,8 @@ class Forwarder:
     def __init__(
         self, folder: Path, name: str, open_tracker: Callable[[TrackedRun], Tracker]
     ) -> None:
-        self._folder, self._open_tracker = folder, open_tracker
+        self._folder = folder
+        self._open_tracker = open_tracker
         self._state_file = folder / f"tracker-{name}.json"
         self._tracker: Tracker | None = None
         self._position = Position()
@@ -71,7 +72,8 @@ class Forwarder:
             state = json.loads(self._state_file.read_text())
             known_id, sent_seq = str(state["run_id"]), int(state["seq"])
         except (FileNotFoundError, ValueError, LookupError, TypeError):
-            known_id, sent_seq = "", -1
+            known_id = ""
+            sent_seq = -1
         settings = read_settings(self._folder)
         tracker = self._open_tracker(TrackedRun(self._folder, settings, known_id))
         self._sent_seq = sent_seq if tracker.run_id == known_id else -1

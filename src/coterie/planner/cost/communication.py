@@ -28,7 +28,8 @@ from coterie.world import Device, Link, World
 
 BACKWARD_FRACTION = 2 / 3  # the backward pass costs twice as much as the forward pass
 # CPU time of a synchronisation and of each byte. An agent with part of a core waits for it.
-SYNC_CORE_S, CORE_S_PER_BYTE = 9e-3, 1.5e-9
+SYNC_CORE_S = 9e-3
+CORE_S_PER_BYTE = 1.5e-9
 GROUP_REDUCE = Reduce()  # how a fast-link group averages each gradient
 SERVER_SYNC_S, SERVER_BYTES_PER_S = 5e-3, 2e8  # a server's time per round, and its total bandwidth
 
@@ -193,7 +194,8 @@ def transfer_times_s(profile: StrategyProfile, cohort: Cohort) -> list[float]:
         return [_alone_s(profile, each, cohort.world.devices[0]) for each in profile.payloads]
     if profile.fast_link_groups is not None:
         return [_between_groups_s(profile, profile.fast_link_groups, cohort)]
-    price_at, num_members = profile.exchange.price_at, cohort.num_members
+    price_at = profile.exchange.price_at
+    num_members = cohort.num_members
     link_speed = cohort.link_speed
     if profile.exchange.transport == "server" and not cohort.world.cut_off:
         link_speed = speed_via_server(link_speed, num_members)

@@ -123,7 +123,8 @@ def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
         return predict_asynchronous(profile, cohort)
     num_rounds = math.ceil(cohort.world.num_train / (profile.steps_per_sync * cohort.batch))
     samples_per_round = cohort.world.num_train / num_rounds
-    one_step_s, transfer_s = step_s(profile, cohort), transfer_times_s(profile, cohort)
+    one_step_s = step_s(profile, cohort)
+    transfer_s = transfer_times_s(profile, cohort)
     sync_overhead_s = _sync_overhead_s(profile, cohort)
     packing_s = codec_s(profile, cohort.num_members, cohort.min_cores)
     exchange_s = mean_s(transfer_s) + packing_s + core_wait_s(profile, cohort) + sync_overhead_s
@@ -264,7 +265,8 @@ def solo_samples_per_s(device: Device, batch: int) -> float:
 
 def _fit_line(sizes: Sequence[int], times_s: Sequence[float]) -> tuple[float, float]:
     """Return (a, c) of the least-squares fit t = a + c · b, with a ≥ 0 and c > 0."""
-    mean_b, mean_s = sum(sizes) / len(sizes), sum(times_s) / len(times_s)
+    mean_b = sum(sizes) / len(sizes)
+    mean_s = sum(times_s) / len(times_s)
     variation = sum((b - mean_b) ** 2 for b in sizes)
     covariation = sum((b - mean_b) * (t - mean_s) for b, t in zip(sizes, times_s, strict=True))
     if covariation <= 0:
@@ -316,7 +318,8 @@ def predict_asynchronous(profile: StrategyProfile, cohort: Cohort) -> Option:
     cycles grow by the same factor. A round is one push from each agent, and a lost agent costs only
     its own push.
     """
-    world, speeds = cohort.world, speeds_to_server(cohort.known_links, cohort.shares)
+    world = cohort.world
+    speeds = speeds_to_server(cohort.known_links, cohort.shares)
     leases = _mean_leases(profile, cohort)
     batch = uniform_batch(cohort.batch, world.devices) if profile.has_dynamic_steps else 0
     cycles = []
@@ -379,7 +382,8 @@ def _answer_bytes(profile: StrategyProfile) -> list[float]:
 def _exchange_and_cycle_s(
     profile: StrategyProfile, device: Device, speed: LinkSpeed, compute_s: float, cohort: Cohort
 ) -> tuple[float, float]:
-    up, down = [payload.num_bytes for payload in profile.payloads], _answer_bytes(profile)
+    up = [payload.num_bytes for payload in profile.payloads]
+    down = _answer_bytes(profile)
     own_s = codec_s(profile, 2, device.cores) + core_sharing_s(fmean(up), device.cores)
     own_s += cohort.world.meeting_s
     fixed_s = 2 * speed.latency_s + SERVER_SYNC_S + codec_s(profile, 2)

@@ -34,7 +34,8 @@ def extra_bytes(profile: StrategyProfile, num_members: int) -> int:
     >>> extra_bytes(profile_of(recipes.all_reduce(), Layout(("w",), ((10_000_000,),))), 2)
     40000000
     """
-    strategy, is_packed = profile.strategy, profile.strategy.pack is not None
+    strategy = profile.strategy
+    is_packed = profile.strategy.pack is not None
     if num_members == 1 and not strategy.has_local_steps and not is_packed:
         return 0
     if is_large(profile.layout.size):
@@ -63,7 +64,8 @@ def _num_residuals(profile: StrategyProfile, num_members: int) -> int:
 
 def _passing_vectors(profile: StrategyProfile, num_members: int) -> float:
     """Count the temporary vectors at the peak of a synchronisation, beyond the gradients' own."""
-    strategy, layout = profile.strategy, profile.layout
+    strategy = profile.strategy
+    layout = profile.layout
     packet = max(each.num_bytes for each in profile.payloads) / (BYTES_PER_VALUE * layout.size)
     residuals = _num_residuals(profile, num_members)  # old and new ones exist until the commit
     if not strategy.has_local_steps or applies_in_place(strategy, layout):

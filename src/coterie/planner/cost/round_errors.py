@@ -10,9 +10,11 @@ from statistics import NormalDist, fmean, median, stdev
 from coterie.sync.strategy import Strategy
 from coterie.world import World
 
-NUM_SPREADS, MIN_SPREADS = 48, 5
+NUM_SPREADS = 48
+MIN_SPREADS = 5
 NUM_IGNORED_SPREADS = 3  # A lasting change of speed causes a few large ones, until it is planned.
-NUM_ERRORS, MIN_ERRORS = 7, 3
+NUM_ERRORS = 7
+MIN_ERRORS = 3
 STEPS = "steps"  # the key for the error of step times, which all kinds of round share
 MIN_LOG_ERROR = 0.03  # Smaller errors cannot be told from the timing of reports.
 

@@ -127,7 +127,8 @@ class OnlineRegression:
         prediction_variance = intercept_cov + slope_cov * x
         if prediction_variance <= 0:
             return self
-        retained, variance = 1 - FORGETTING_RATE, noise * noise
+        retained = 1 - FORGETTING_RATE
+        variance = noise * noise
         error = (y - self.predict(x)) / (retained * variance + prediction_variance)
         # Information forgotten about x, less the information gained.
         change = (

@@ -159,7 +159,8 @@ class EfficiencyTracker:
     def add_loss(self, loss: float, num_samples: int) -> None:
         if self._current is None:
             return
-        kind, efficiency = self._current.kind, self._current.prior_efficiency
+        kind = self._current.kind
+        efficiency = self._current.prior_efficiency
         factor = self._estimates[kind].factor if kind in self._estimates else 1.0
         self.effective_samples += num_samples * min(1.0, efficiency * factor)
         self._current = self._current.with_report(
@@ -167,7 +168,8 @@ class EfficiencyTracker:
         )
 
     def _compare_slopes(self) -> tuple[tuple[LossTrend, EfficiencyEstimate], ...]:
-        previous, current = self._previous, self._current
+        previous = self._previous
+        current = self._current
         if previous is None or current is None or previous.kind == current.kind:
             return ()
         slopes = previous.slope_and_variance, current.slope_and_variance

@@ -128,7 +128,9 @@ class ThroughputMeter:
         """Attribute the following intervals to this arm and plan."""
         if arm != self.arm:
             self._recent.clear()
-        self.arm, self.decision, self._last = arm, decision, None
+        self.arm = arm
+        self.decision = decision
+        self._last = None
 
     def note_evaluation(self, seconds: float) -> None:
         """Record that training waited for an evaluation in the current interval."""
@@ -145,7 +147,8 @@ class ThroughputMeter:
             if self.arm != "equal":
                 self.by_decision[self.decision].add(*interval)
                 self.by_decision[self.decision].evaluation_s += self._pending_evaluation_s
-        self._last, self._pending_evaluation_s = (now_s, num_samples, num_rounds), 0.0
+        self._last = (now_s, num_samples, num_rounds)
+        self._pending_evaluation_s = 0.0
 
     def recent_samples_per_s(self) -> float | None:
         """Return the recent throughput, or None until this arm has been timed."""

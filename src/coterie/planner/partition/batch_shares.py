@@ -207,7 +207,8 @@ def check_devices(total: int, devices: Sequence[Device]) -> None:
 
 def check_times(device: Device) -> None:
     """Raise JobError unless a device's step times are positive and finite."""
-    overhead_s, per_sample_s = device.overhead_s, device.per_sample_s
+    overhead_s = device.overhead_s
+    per_sample_s = device.per_sample_s
     fits_floats = math.isfinite(device.step_s(max(1, device.max_batch)))
     if overhead_s < 0 or per_sample_s <= 0 or not fits_floats:
         raise JobError(

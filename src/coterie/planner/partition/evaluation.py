@@ -27,14 +27,17 @@ def divide_evaluation(
     speeds = [device.samples_per_s(world.batch) for device in devices]
     if len(bounds) < 3 or output_bytes > MAX_OUTPUT_BYTES or not world.links:
         return {}
-    parts, start, slowest_s = {}, 0, 0.0
+    parts = {}
+    start = 0
+    slowest_s = 0.0
     for device, speed, total in zip(devices, speeds, accumulate(speeds), strict=True):
         wanted = bounds[-1] * total / sum(speeds)
         _, stop = min((abs(bounds[at] - wanted), at) for at in range(1, len(bounds)))
         if stop > start:
             fraction = (bounds[stop] - bounds[start]) / bounds[-1]
             slowest_s = max(slowest_s, fraction * alone_s * speeds[0] / speed)
-            parts[device.name], start = tuple(bounds[start : stop + 1]), stop
+            parts[device.name] = tuple(bounds[start : stop + 1])
+            start = stop
     sent_bytes = output_bytes * (1 - parts[devices[0].name][-1] / bounds[-1])
     transfer_s = sent_bytes / min(link.bytes_per_s for link in world.links)
     delay_s = FIRST_SYNC_OVERHEAD_S + 4 * max(link.latency_s for link in world.links)  # two trips

@@ -126,7 +126,8 @@ class _SplitTable:
     ) -> None:
         devices = sorted(world.devices, key=lambda d: (d.step_s(world.batch), d.name))
         self._devices = devices[:MAX_DEVICES]
-        self._layers, self._num_micro_batches = world.chain, num_micro_batches
+        self._layers = world.chain
+        self._num_micro_batches = num_micro_batches
         num_samples = math.ceil(world.batch / num_micro_batches)
         work = np.array([layer.per_sample_s for layer in world.chain])
         whole_model_s = np.array([device.step_s(num_samples) for device in self._devices])
@@ -191,7 +192,8 @@ class _SplitTable:
 
     def _fill_table(self, bound_s: float) -> None:
         """Fill the table in order of increasing number of devices."""
-        num_devices, num_layers = len(self._devices), len(self._layers)
+        num_devices = len(self._devices)
+        num_layers = len(self._layers)
         hand_over_s = _bounded(2 * bound_s, self._hand_over_s)
         self._table_s = np.full((1 << num_devices, num_devices, num_layers), math.inf)
         for fitting, others_by_device in zip(
@@ -220,8 +222,11 @@ class _SplitTable:
                 float(latencies_s[each]), bound_s, each.bit_count(), self._num_micro_batches
             ),
         )
-        latency_s, device = float(latencies_s[mask]), int(np.argmin(self._table_s[mask, :, 0]))
-        order, starts, times_s = [device], [0], []
+        latency_s = float(latencies_s[mask])
+        device = int(np.argmin(self._table_s[mask, :, 0]))
+        order = [device]
+        starts = [0]
+        times_s = []
         while mask != 1 << device:
             mask, stages = mask ^ (1 << device), self._fitting_stages_s[mask.bit_count() - 1]
             stage_s = _bounded(bound_s, stages[device, starts[-1], :-1])
@@ -315,7 +320,8 @@ def _no_split_reason(world: World, micro_batches: int, memory_bytes: Mapping[str
             f"micro-batch, but the largest device, {device}, has {capacity_mb[device]:,.1f} MB. "
             f"{_MEMORY_ADVICE}"
         )
-    total_mb, total_capacity_mb = sum(needed_mb.values()), sum(capacity_mb.values())
+    total_mb = sum(needed_mb.values())
+    total_capacity_mb = sum(capacity_mb.values())
     if total_mb > total_capacity_mb:
         return (
             f"The model needs {total_mb:,.1f} MB with its optimizer state and one micro-batch, "

@@ -140,7 +140,8 @@ def _served_and_spare(
     sites: Sequence[ServingSite], fastest_s: float, excess_cost_s: float
 ) -> tuple[list[float], list[float]]:
     """Return the requests per second that each site serves, and its spare capacity."""
-    served, spare = [], []
+    served = []
+    spare = []
     for site in sites:
         h = max(0.0, site.served_per_s * (excess_cost_s - (site.unloaded_s - fastest_s)))
         root = math.sqrt(1 + h)

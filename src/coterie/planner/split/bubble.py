@@ -23,7 +23,8 @@ def idle_seconds(
     ([2.0, 2.0, 2.0], [0.0, 1.0, 2.0])
     """
     hop_s = transfers_s / len(stages_s)
-    ends_s, idle_s = list(accumulate(each + hop_s for each in stages_s)), []
+    ends_s = list(accumulate(each + hop_s for each in stages_s))
+    idle_s = []
     for own_s, end_s, num_in_flight in zip(stages_s, ends_s, nums_in_flight, strict=True):
         later_s = ends_s[-1] - end_s
         # The wait occurs at both ends of a step, where only one kind of pass can fill it.

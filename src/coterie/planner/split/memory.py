@@ -63,7 +63,8 @@ def holds_integers(size: ModelSize, work: Work) -> bool:
 
 def integer_bytes(shards: Shards, bits: int) -> Matrix:
     """Return the size of weights that are held as integers. Rounding gives the ends 8 bits."""
-    size, field = shards.size, f"bytes_in_{bits}_bits"
+    size = shards.size
+    field = f"bytes_in_{bits}_bits"
     if size.has_integers:
         return weight_bytes(shards, bits)
     blocks = [getattr(each, field) or each.params * INTEGER_BYTES[bits] for each in size.blocks]
@@ -73,7 +74,8 @@ def integer_bytes(shards: Shards, bits: int) -> Matrix:
 
 def _integer_stage_bytes(shards: Shards, mode: StageMode, values_SS: Matrix) -> Matrix:
     """Return the peak of rounding, packing or generating, which happen one after another."""
-    size, largest_SS = shards.size, shards.largest_tensor
+    size = shards.size
+    largest_SS = shards.largest_tensor
     held_SS = integer_bytes(shards, mode.bits) + VALUE_BYTES * shards.total("adapter_params")
     if mode.gpu_bits:  # Tied embeddings stay beside the packed head, and slices may be expanded.
         held_SS += shards.has_ends * size.ends.largest_params * INTEGER_BYTES[8]
@@ -114,7 +116,8 @@ def _state_values(shards: Shards, work: Training) -> Matrix:
 
 
 def _activation_values(shards: Shards, mode: StageMode) -> Matrix:
-    size, block_values = shards.size, shards.largest("saved_values")
+    size = shards.size
+    block_values = shards.largest("saved_values")
     if mode.recomputes:
         rows_SS: Matrix | float = shards.largest("saved_row_values")
         hidden_values = size.cuts[len(size.blocks)]
@@ -145,9 +148,11 @@ def fits_whole(
 
 def _whole_cpu_bytes(size: ModelSize, work: Work) -> float:
     """Loading maps the model's files beside its float32 weights, unless a server has `bits`."""
-    mode, extra_bytes = StageMode(32), size.file_bytes
+    mode = StageMode(32)
+    extra_bytes = size.file_bytes
     if isinstance(work, Generation) and work.bits:
-        mode, extra_bytes = StageMode(work.bits), 0.0
+        mode = StageMode(work.bits)
+        extra_bytes = 0.0
     if isinstance(work, Training):
         mode = StageMode(32, True, work.longest_tokens)
         if work.trains_all:
@@ -159,7 +164,8 @@ def _whole_cpu_bytes(size: ModelSize, work: Work) -> float:
 
 
 def _whole_gpu_bytes(size: ModelSize, work: Work, gpu_bits: int, has_peers: bool) -> float:
-    shards, bits = Shards(size, True), gpu_bits
+    shards = Shards(size, True)
+    bits = gpu_bits
     if isinstance(work, Generation):
         needed_bytes = stage_bytes(shards, work, StageMode(work.bits or bits, gpu_bits=bits))[0, -1]
         return float(needed_bytes + size.encoder_params * bits / 8)

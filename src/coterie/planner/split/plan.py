@@ -60,7 +60,8 @@ SHORTAGE_STEP_BYTES = 10**7
 LENGTH_STEP_TOKENS = 64
 # The cuts minimise the sum of the stages' times to this power. A high power balances a pipeline,
 # whereas a power near 1 fills the fastest machine first, which suits a single request.
-TRAINING_POWER, GENERATION_POWER = 8.0, 1.1
+TRAINING_POWER = 8.0
+GENERATION_POWER = 1.1
 
 
 class NotEnoughMemory(JobError):
@@ -239,7 +240,9 @@ class Search:
     """Predicts the speed of every layout that is worth comparing."""
 
     def __init__(self, size: ModelSize, work: Work) -> None:
-        self._size, self._work, self._cuts = size, work, size.cuts
+        self._size = size
+        self._work = work
+        self._cuts = size.cuts
         self._costs = functools.lru_cache(maxsize=128)(self._compute_costs)
 
     def plans(
@@ -250,7 +253,8 @@ class Search:
         max_replicas: int = MAX_MACHINES,
     ) -> Iterator[SplitPlan]:
         """Yield the plans that fit into memory."""
-        work, num_machines = self._work, min(len(machines), max(MAX_MACHINES, num_stages or 0))
+        work = self._work
+        num_machines = min(len(machines), max(MAX_MACHINES, num_stages or 0))
         orders = [[stage.agent for stage in previous.stages] if previous else []]
         sizes = [1]
         if isinstance(work, Training):
@@ -285,7 +289,8 @@ class Search:
         """Predict the time of a training step with a plan's own shards and shares."""
         work = self._work
         assert isinstance(work, Training)
-        by_agent, layout = self.stage_seconds(plan, machines), _layout_of(plan, machines)
+        by_agent = self.stage_seconds(plan, machines)
+        layout = _layout_of(plan, machines)
         seconds = [[by_agent[each.name] for each in row] for row in layout]
         return work.step_tokens / self._with_training(plan, work, layout, seconds).tokens_per_s
 
@@ -314,7 +319,8 @@ class Search:
     def _plan(
         self, layout: Layout, num_tokens: int, shards: Sequence[Shard] | None = None
     ) -> SplitPlan | None:
-        work, costs = self._work, self._layout_costs(layout, num_tokens)
+        work = self._work
+        costs = self._layout_costs(layout, num_tokens)
         if shards is None:
             power = TRAINING_POWER if isinstance(work, Training) else GENERATION_POWER
             seconds_PNSS = np.array([[each.seconds_SS for each in row] for row in costs])
@@ -401,7 +407,8 @@ def _pipeline_seconds(
     # A chain of direct transfers still begins and ends at the coordinator.
     transfers_s = 2 * _trip_s(row) + (2 * row[0].sender.latency_s if row[0].link else 0.0)
     idle_s = idle_seconds(stages_s, [each.num_in_flight for each in stages], transfers_s)
-    counts_M, trip_s = np.arange(1, num_micro + 1), sum(stages_s) + transfers_s
+    counts_M = np.arange(1, num_micro + 1)
+    trip_s = sum(stages_s) + transfers_s
     busiest_M = (np.outer(counts_M, stages_s) + idle_s).max(axis=1)
     # With few micro-batches, a stage has only one pass of each to fill its wait with.
     return np.asarray(

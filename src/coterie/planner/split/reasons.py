@@ -15,7 +15,8 @@ MAX_SHOWN_GROUPS = 4
 
 def describe_layout(plan: SplitPlan) -> str:
     """Name the kind of a plan, such as "a split into 3 stages"."""
-    num_replicas, num_stages = len(plan.pipelines), len(plan.pipelines[0])
+    num_replicas = len(plan.pipelines)
+    num_stages = len(plan.pipelines[0])
     model = f"a split into {num_stages} stages" if num_stages > 1 else "the whole model"
     if num_replicas > 1:
         return f"{num_replicas} replicas of {model}"
@@ -109,7 +110,8 @@ def _describe_stage(stage: PlannedStage, machine: StageMachine) -> str:
     blocks = f"block {first}" if first == last else f"blocks {first} to {last}"
     parts = [blocks] * (first <= last) + ["the embeddings and the head"] * stage.shard.has_ends
     recomputes = ", recomputes activations," if stage.recomputes else ""
-    peak, limit = format_size(stage.peak_bytes, "GB"), format_size(machine.memory_bytes, "GB")
+    peak = format_size(stage.peak_bytes, "GB")
+    limit = format_size(machine.memory_bytes, "GB")
     return (
         f"{stage.agent} holds {', '.join(parts)} in {stage.bits} bits{recomputes} and needs up to "
         f"{peak} of its {limit}."

@@ -71,7 +71,8 @@ def rebalance(
 ) -> Rebalanced | None:
     """Return a plan that fits into memory and is worth the move, or None to keep `plan`."""
     num_needed = min(MAX_PERIODS, MIN_PERIODS << evidence.num_attempts)
-    cuts, recent = _Cuts(size, work, machines, plan), evidence.periods[-num_needed:]
+    cuts = _Cuts(size, work, machines, plan)
+    recent = evidence.periods[-num_needed:]
     if len(recent) < num_needed or not cuts.still_fit:
         return None
     token_s = {name: median(each.token_s[name] for each in recent) for name in recent[0].token_s}
@@ -101,8 +102,10 @@ class _Cuts:
     def __init__(
         self, size: ModelSize, work: Training, machines: Sequence[StageMachine], plan: SplitPlan
     ) -> None:
-        self._search, self._plan = Search(size, work), plan
-        self._machines, self._valid = machines, list(size.cuts)
+        self._search = Search(size, work)
+        self._plan = plan
+        self._machines = machines
+        self._valid = list(size.cuts)
         self._predicted_s = self._search.stage_seconds(plan, machines)
         self.still_fit = self._search.with_shards(plan, machines, plan.shards) is not None
 
@@ -132,7 +135,8 @@ class _Cuts:
 
     def _moves(self, plan: SplitPlan, machines: Sequence[StageMachine]) -> Iterator[list[Shard]]:
         """Yield the shards in which a slow stage has one block less, and another has one more."""
-        seconds, stages = self._search.stage_seconds(plan, machines), range(len(plan.shards))
+        seconds = self._search.stage_seconds(plan, machines)
+        stages = range(len(plan.shards))
         slowest = sorted(stages, key=lambda n: -max(seconds[r[n].agent] for r in plan.pipelines))
         stops = [self._valid.index(shard.stop) for shard in plan.shards]
         for donor in slowest[:NUM_DONORS]:

@@ -20,7 +20,8 @@ from coterie.planner.split.plan import MIN_GAIN_OF_CHANGE, NotEnoughMemory, Sear
 from coterie.planner.split.stage_costs import EFFICIENCY, StageCosts
 
 MAX_SEQUENCES = 64  # that a generator is given at once
-CACHE_BLOCK_TOKENS, CACHE_SLACK = 128, 1.25
+CACHE_BLOCK_TOKENS = 128
+CACHE_SLACK = 1.25
 TEACHER_TOKENS = 512  # in a micro-batch, unless one response is longer
 SENT_VALUE_BYTES = 2  # of an adapter on a link
 MAX_CANDIDATES = 4  # for the learner, and for the teacher
@@ -147,7 +148,8 @@ def _pipelines(
     present: frozenset[str],
 ) -> list[SplitPlan]:
     """Return the fastest pipelines with the fewest stages, and one on the present agents."""
-    search, own = Search(size, work), [each for each in machines if each.name in present]
+    search = Search(size, work)
+    own = [each for each in machines if each.name in present]
     lengths = [min(num_stages, len(machines))] if num_stages else range(1, len(machines) + 1)
     for length in lengths:
         if plans := [*search.plans(machines, length, None, max_replicas=1)]:
@@ -189,7 +191,9 @@ def _teach_s(
     work: OnlineWork, stages: Sequence[PlannedStage], machines: Sequence[StageMachine]
 ) -> float:
     """Predict the time for which the teacher's slowest stage scores the responses of a step."""
-    by_name, num_tokens, seconds = {m.name: m for m in machines}, work.training.step_tokens, [0.0]
+    by_name = {m.name: m for m in machines}
+    num_tokens = work.training.step_tokens
+    seconds = [0.0]
     for stage in stages:
         assert work.teacher is not None
         machine, parts = by_name[stage.agent], work.teacher.parts(stage.shard)
@@ -204,7 +208,8 @@ def _generator(
     work: OnlineWork, machine: StageMachine, is_smallest: bool = False
 ) -> PlannedGenerator | None:
     """Plan a generator with the largest cache that takes at most half of the spare memory."""
-    size, generation = work.size, Generation(0, bits=work.training.bits, uses_integers=False)
+    size = work.size
+    generation = Generation(0, bits=work.training.bits, uses_integers=False)
     costs = StageCosts.of(machine, Shards(size, True), generation, 1, 0)
     stage = costs.stage(size.whole)
     longest = CACHE_BLOCK_TOKENS * math.ceil(work.training.longest_tokens / CACHE_BLOCK_TOKENS)
@@ -263,7 +268,8 @@ def _step_s(work: OnlineWork, roles: Roles) -> float:
         name: (name in learners) * (roles.learn_s + adapter_s) + (name in teachers) * roles.teach_s
         for name in (*rates, *learners, *teachers)
     }
-    order, ends_s = sorted(rates, key=busy_s.__getitem__), []
+    order = sorted(rates, key=busy_s.__getitem__)
+    ends_s = []
     for num in range(1, len(order) + 1):
         lost_groups = sum(busy_s[name] * rates[name] for name in order[:num])
         ends_s.append((work.num_groups + lost_groups) / sum(rates[name] for name in order[:num]))

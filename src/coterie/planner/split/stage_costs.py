@@ -69,7 +69,8 @@ class StageCosts:
     def stage(self, shard: Shard) -> PlannedStage:
         """Place a shard on this machine, in the fastest mode that fits."""
         best = int(self.seconds_MSS[:, shard.start, shard.stop].argmin())
-        mode, peak_bytes = self.modes[best], self.peak_bytes_MSS[best, shard.start, shard.stop]
+        mode = self.modes[best]
+        peak_bytes = self.peak_bytes_MSS[best, shard.start, shard.stop]
         copy_bytes = self.copy_bytes_SS[shard.start, shard.stop]
         has_room = SAFETY_FACTOR * (peak_bytes + copy_bytes) <= self.machine.memory_bytes
         return PlannedStage(
@@ -93,7 +94,8 @@ def _copy_bytes(shards: Shards, work: Work) -> Matrix:
 def _modes(
     size: ModelSize, work: Work, num_tokens: int, num_later: int, gpu_bits: int
 ) -> list[StageMode]:
-    exact_bits, gpu_bits = 16 if size.stored_bits <= 16 else 32, computed_bits(work, gpu_bits)
+    exact_bits = 16 if size.stored_bits <= 16 else 32
+    gpu_bits = computed_bits(work, gpu_bits)
     if isinstance(work, Generation):
         return [StageMode(work.bits or exact_bits, gpu_bits=gpu_bits)]
     usual = [16] if gpu_bits == 16 else sorted({exact_bits, 32})
@@ -134,7 +136,8 @@ def _seconds(
 
 def best_shards(costs: Sequence[Matrix]) -> list[Shard] | None:
     """Cut a model so that the sum of the stages' costs is least. Return None if it is infinite."""
-    total_S, starts = costs[0][0], []
+    total_S = costs[0][0]
+    starts = []
     for cost_SS in costs[1:]:
         sums_SS = total_S[:, None] + cost_SS
         total_S = sums_SS.min(axis=0)

@@ -135,7 +135,8 @@ def load_resumable(path: Path, reads_files: bool = True) -> tuple[LoadedCheckpoi
     """
     folder, *older = _candidates(path.absolute())
     try:
-        saved, warning = _load(folder, reads_files), ""
+        saved = _load(folder, reads_files)
+        warning = ""
     except CheckpointError as damage:
         good = _first_good(older)
         if folder == path.absolute() or good is None:
@@ -330,7 +331,8 @@ def _write(
 def _commit(run: Path, step: int) -> None:
     """Rename the written folder and point `latest` to it. On failure, undo the renames."""
     folder = run / "checkpoints"
-    partial, final = folder / f".step-{step}.partial", folder / f"step-{step}"
+    partial = folder / f".step-{step}.partial"
+    final = folder / f"step-{step}"
     pointer = folder / ".latest.partial"
     write_synced(pointer, f"{final.name}\n".encode())  # before the renames, which need no space
     if final.exists():
@@ -437,7 +439,8 @@ def _prune(folder: Path, step: int, keep: int) -> None:
 
 
 def _write_error(run: Path, step: int, num_bytes: int, error: OSError) -> CheckpointError:
-    last_good, folder = newest_checkpoint(run), run / "checkpoints"
+    last_good = newest_checkpoint(run)
+    folder = run / "checkpoints"
     fallback = (
         f"The last good one is {last_good.name}." if last_good else "There is no earlier good one."
     )

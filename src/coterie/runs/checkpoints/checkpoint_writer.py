@@ -70,7 +70,9 @@ class CheckpointWriter:
     def __init__(
         self, run_folder: Path, num_kept: int, clock: Callable[[], float] = time.perf_counter
     ) -> None:
-        self._run_folder, self._num_kept, self._clock = run_folder, num_kept, clock
+        self._run_folder = run_folder
+        self._num_kept = num_kept
+        self._clock = clock
         self._thread = ThreadPoolExecutor(1, "checkpoints")
         self._pending: deque[Future[WrittenCheckpoint]] = deque()
         self._pending_best: deque[Future[list[events.Record]]] = deque()
@@ -148,7 +150,9 @@ class CheckpointWriter:
         return [] if score is None else [events.Best(**best_weights.event_fields(path, score))]
 
     def _write(self, new_checkpoint: CheckpointData) -> WrittenCheckpoint:
-        began_s, path, error = self._clock(), self._run_folder, ""
+        began_s = self._clock()
+        path = self._run_folder
+        error = ""
         self._unwritten = None
         try:
             path = checkpoint.save(

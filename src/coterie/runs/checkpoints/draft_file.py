@@ -21,7 +21,8 @@ class DraftFile:
     """A staged file that one thread fills with pieces, which are given by digest and size."""
 
     def __init__(self, folder: Path, ids: Sequence[tuple[str, int]], thread: Executor) -> None:
-        self._thread, self._unsynced_bytes = thread, 0
+        self._thread = thread
+        self._unsynced_bytes = 0
         self._starts = defaultdict[tuple[str, int], list[int]](list)  # of unwritten pieces
         start = 0
         for piece_id in ids:

@@ -25,7 +25,8 @@ class MemoryData:
     """Bytes in several buffers, which may also be parts of other files."""
 
     def __init__(self, parts: Parts) -> None:
-        self._parts, self._starts = parts, [0, *accumulate(map(len, parts))]
+        self._parts = parts
+        self._starts = [0, *accumulate(map(len, parts))]
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -117,14 +118,17 @@ def copy_to_memory(files: Mapping[str, Parts]) -> dict[str, MemoryData] | None:
     num_bytes = sum(map(len, distinct.values()))
     if num_bytes > MAX_MEMORY_BYTES and not has_memory_for(num_bytes):
         return None
-    buffer, start, checked = np.empty(num_bytes, np.uint8), 0, 0
+    buffer = np.empty(num_bytes, np.uint8)
+    start = 0
+    checked = 0
     copies = {}
     for key, part in distinct.items():
         if start > checked + MAX_MEMORY_BYTES:  # Other agents may be copying at the same time.
             checked = start
             if not has_memory_for(num_bytes - start // 2):
                 return None
-        copy, start = buffer[start : start + len(part)], start + len(part)
+        copy = buffer[start : start + len(part)]
+        start = start + len(part)
         copy[:] = np.frombuffer(part, np.uint8)
         copies[key] = copy.data
     return {name: MemoryData([copies[place(p)] for p in parts]) for name, parts in files.items()}

@@ -48,7 +48,8 @@ class Header:
         offset = values_start(ByteRange(file, 0, LENGTH_BYTES).read())
         if not 0 < offset - LENGTH_BYTES <= MAX_HEADER_BYTES:
             raise ValueError("it has no header")
-        text, tensors = ByteRange(file, LENGTH_BYTES, offset - LENGTH_BYTES).read(), {}
+        text = ByteRange(file, LENGTH_BYTES, offset - LENGTH_BYTES).read()
+        tensors = {}
         try:
             entries = json.loads(text)
             metadata = dict(entries.pop(METADATA_KEY, None) or {})

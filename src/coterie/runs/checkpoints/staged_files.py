@@ -25,7 +25,8 @@ class StagedFile:
     """A complete file in the staging folder."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self._num_bytes = path, path.stat().st_size
+        self.path = path
+        self._num_bytes = path.stat().st_size
 
     def __len__(self) -> int:
         return self._num_bytes
@@ -56,7 +57,8 @@ def stage(folder: Path, token: str, blocks: Iterable[bytes | memoryview]) -> Sta
 
 def write_blocks(path: Path, blocks: Iterable[bytes | memoryview]) -> None:
     """Write a file. The disk starts at once, so that a later `fsync` has little left to do."""
-    advise, start = getattr(os, "posix_fadvise", None), 0
+    advise = getattr(os, "posix_fadvise", None)
+    start = 0
     with path.open("wb") as file:
         for block in (memoryview(each) for each in blocks):
             for offset in range(0, len(block), WRITE_BYTES):

@@ -11,7 +11,8 @@ from coterie.runs.checkpoints.best_weights import best_file, read_score
 from coterie.runs.checkpoints.checkpoint import run_checkpoints
 from coterie.runs.checkpoints.manifest import read_meta, shard_files, verify_files
 
-BEST, LATEST = "best", "latest"
+BEST = "best"
+LATEST = "latest"
 WEIGHTS_FILE = "model.safetensors"
 
 

@@ -40,7 +40,8 @@ class _InBlocks(Protocol):
 
 def _read_if_frozen(file: _InBlocks) -> bytes:
     """Read a whole file if its header names frozen weights, and otherwise return b""."""
-    blocks, head = file.blocks(), bytearray()
+    blocks = file.blocks()
+    head = bytearray()
     for block in blocks:
         head += block
         if len(head) >= values_start(head):

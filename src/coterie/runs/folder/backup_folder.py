@@ -20,8 +20,12 @@ from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import exclusive_use
 
 # No module can have these names, so they cannot hide the job's code.
-INPUTS, DATA, MODELS = "backup-inputs", "backup-data", "backup-models"
-BACKUP_MARK, INCOMING, OUTGOING = ".backup", ".backup-incoming", ".backup-outgoing"
+INPUTS = "backup-inputs"
+DATA = "backup-data"
+MODELS = "backup-models"
+BACKUP_MARK = ".backup"
+INCOMING = ".backup-incoming"
+OUTGOING = ".backup-outgoing"
 CHECKPOINT = "checkpoint"
 RUN_FILES = re.compile(
     rf"events\.jsonl|best[^/\\]*\.safetensors|{CHECKPOINT}/.+\.(json|safetensors)"
@@ -36,7 +40,8 @@ class BackupFolder:
         names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
         folders = (runs.absolute() / each for each in names)
         self.path = next(f for f in folders if not f.exists() or (f / BACKUP_MARK).exists())
-        self.inputs, self.incoming = self.path / INPUTS, self.path / INCOMING
+        self.inputs = self.path / INPUTS
+        self.incoming = self.path / INCOMING
         self.path.mkdir(parents=True, exist_ok=True)
         (self.path / BACKUP_MARK).touch()
 

@@ -67,7 +67,8 @@ def reserve_folder(runs: Path, name: str) -> Path:
     ['digits', 'digits-2', 'digits-3']
     """
     runs.mkdir(parents=True, exist_ok=True)
-    numbered, folder = re.compile(re.escape(name) + r"-(\d+)"), runs / name
+    numbered = re.compile(re.escape(name) + r"-(\d+)")
+    folder = runs / name
     while True:
         try:
             folder.mkdir()

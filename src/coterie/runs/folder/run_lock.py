@@ -141,7 +141,8 @@ def _read_user(path: Path) -> dict[str, Any]:
 def _in_use_text(run_folder: Path, user: dict[str, Any]) -> str:
     """Describe who uses the folder, how to join that run, and how to stop it."""
     since = time.strftime("%H:%M", time.localtime(user.get("since_s", time.time())))
-    command, pid = user.get("command", "another command"), user.get("pid", "unknown")
+    command = user.get("command", "another command")
+    pid = user.get("pid", "unknown")
     place = "" if user.get("host") in (None, socket.gethostname()) else f" on {user['host']}"
     text = f"{run_folder} is in use by `{command}` (process {pid}{place}, since {since})."
     if endpoint := _endpoint(run_folder):

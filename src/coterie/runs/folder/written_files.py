@@ -29,9 +29,13 @@ RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
 SET_ASIDE = "set-aside"
 # While a restarted script catches up, these functions are replaced by ones that hide its changes.
-_lstat, _mkdir, _replace, _unlink = os.lstat, os.mkdir, os.replace, os.unlink
+_lstat = os.lstat
+_mkdir = os.mkdir
+_replace = os.replace
+_unlink = os.unlink
 UNWATCHED = re.compile(r"\.coterie.*|\.cache|\.git|__pycache__|(site|dist)-packages", re.IGNORECASE)
-VIRTUAL_ENVIRONMENT_MARKS, RUN_MARKS = ("pyvenv.cfg", "conda-meta"), (".in-use", ".backup")
+VIRTUAL_ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
+RUN_MARKS = (".in-use", ".backup")
 # A script's own output folder may happen to be the run folder, so only these entries are left out.
 RUN_ENTRIES = re.compile(rf"\..*|checkpoints|{RECORDS_FOLDER}|earlier-files|backup-inputs", re.I)
 
@@ -120,7 +124,9 @@ class RecordStore:
 
     def all(self) -> dict[str, Record]:
         """Return all records by name. Only those that have changed are read again."""
-        earlier, found, began_ns = self._cache, {}, time.time_ns()
+        earlier = self._cache
+        found = {}
+        began_ns = time.time_ns()
         with suppress(FileNotFoundError, NotADirectoryError), os.scandir(self._folder) as entries:
             for entry in (each for each in entries if not each.name.startswith(".")):
                 with suppress(OSError):
@@ -143,7 +149,8 @@ class WrittenFiles:
     """The files that one run has written below a project folder."""
 
     def __init__(self, project: Path, folder: Path) -> None:
-        self.project, self.folder = project.resolve(), folder.resolve()
+        self.project = project.resolve()
+        self.folder = folder.resolve()
         self.records = RecordStore(self.folder / "written")
         # A name that is here without a record is that of a deleted file.
         self.exchanged = RecordStore(self.folder / "exchanged")
@@ -151,7 +158,8 @@ class WrittenFiles:
 
     def is_watched(self, name: str) -> bool:
         """Return whether a file is outside of caches, virtual environments and a run's files."""
-        folder, parts = self.project, name.split("/")
+        folder = self.project
+        parts = name.split("/")
         for part, child in itertools.pairwise(parts):
             folder /= part
             is_own = OWN_FILES.fullmatch(child) or RUN_ENTRIES.fullmatch(child)
@@ -162,7 +170,8 @@ class WrittenFiles:
 
     def own(self, name: str) -> Record | None:
         """Return a file's record if the run has written its present content."""
-        record, path = self.records.get(name), self.project / name
+        record = self.records.get(name)
+        path = self.project / name
         if record is None or record.state in ("withheld", "moved"):
             return None
         if record.state == "link":

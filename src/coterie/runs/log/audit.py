@@ -223,7 +223,8 @@ def _audit(events: Iterable[Event]) -> Audit:
 
 def _audit_learner(name: str, row: Event) -> LearnerAudit | None:
     """Audit a separate task. Return None before its first epoch and for older logs."""
-    num_train, num_epochs = row.get("num_train"), row.get("epochs")
+    num_train = row.get("num_train")
+    num_epochs = row.get("epochs")
     if not num_train or not num_epochs or num_epochs < 1:
         return None
     surplus = row["samples"] - round(num_epochs * num_train)

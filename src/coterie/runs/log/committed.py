@@ -33,7 +33,8 @@ class CommittedRounds(NamedTuple):
         """
         if self.last_round <= resumed_round:
             return self
-        last_round, parts = self.last_round, list(self.parts)
+        last_round = self.last_round
+        parts = list(self.parts)
         num_kept = count_positions(self.spans)
         while parts and last_round > resumed_round:
             count, num_rounds, num_samples = parts.pop()

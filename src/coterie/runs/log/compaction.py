@@ -64,7 +64,8 @@ def find_extent(lines: Iterable[bytes]) -> Extent | None:
         if kind == "run":
             if start is None and json.loads(line).get("format_version") == FORMAT_VERSION:
                 start = seq
-            ledgers, last_block = [seq], -1
+            ledgers = [seq]
+            last_block = -1
         elif kind == "progress" and start is not None:
             progress.append(seq)
         elif kind == "books":
@@ -115,7 +116,8 @@ class _Window:
                 self.open_groups.pop(("committed", ""), None)
             return
         event = json.loads(line.decode())
-        key, group = (kind, event.get("member", "")), list[Event]()
+        key = (kind, event.get("member", ""))
+        group = list[Event]()
         earlier = self.entries.get(at := self.open_groups.get(key, 0))
         if isinstance(earlier, list) and (
             kind != "committed" or is_continued_by(earlier[-1], event)

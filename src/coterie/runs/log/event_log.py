@@ -57,14 +57,16 @@ class EventLog:
     """
 
     def __init__(self, path: Path | str, clock: Callable[[], float] = time.time) -> None:
-        self._path, self._clock = Path(path), clock
+        self._path = Path(path)
+        self._clock = clock
         with _explained(WRITE_ERROR, self._path):
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._file = self._path.open("ab", buffering=0)
             self._end_bytes, last = _end_of(self._path)
             self._file.truncate(self._end_bytes)
         self._next_seq: int = _parse(last, self._path)["seq"] + 1 if last else 0
-        self._compactor, self._lock = Compactor(self._path), threading.RLock()
+        self._compactor = Compactor(self._path)
+        self._lock = threading.RLock()
 
     def write(self, kind: str, **fields: Any) -> dict[str, Any]:
         """Append an event, and return it as `read` would.
@@ -149,7 +151,9 @@ class StoredEvents:
     """
 
     def __init__(self, path: Path | str, skip: Collection[str] = (), keep_last: int = 0) -> None:
-        self._path, self._skip, self._keep_last = Path(path), skip, keep_last
+        self._path = Path(path)
+        self._skip = skip
+        self._keep_last = keep_last
         with _explained(READ_ERROR, self._path):
             self._end = _end_of(self._path)
 
@@ -243,7 +247,8 @@ def _find(file: BinaryIO, place: _Place) -> int:
     file.seek(max(0, place.offset_bytes - len(place.line)))
     if file.read(len(place.line)) == place.line:
         return place.offset_bytes
-    last_seq, offset_bytes = seq_and_kind(place.line)[0], 0
+    last_seq = seq_and_kind(place.line)[0]
+    offset_bytes = 0
     for line in _lines(file, 0, _line_start(file, file.seek(0, os.SEEK_END))):
         if seq_and_kind(line)[0] > last_seq:
             break

@@ -181,10 +181,12 @@ def describe_event(event: Event) -> EventLine | None:
 
 
 def _format_run(event: Event) -> str:
-    agents, batch = event.get("agents"), number_of(event, "batch")
+    agents = event.get("agents")
+    batch = number_of(event, "batch")
     num = len(agents) if isinstance(agents, list | tuple) else agents
     until = " or ".join(_format_limit(*limit) for limit in numbers_of(event, "until").items())
-    resumed, cores = text_of(event, "resumed_from"), number_of(event, "cores")
+    resumed = text_of(event, "resumed_from")
+    cores = number_of(event, "cores")
     memory = format_size(number_of(event, "memory_bytes") or 0, "GB")
     parts = (
         text_of(event, "name"),
@@ -199,13 +201,15 @@ def _format_run(event: Event) -> str:
 
 
 def _format_agent(event: Event) -> str:
-    reason, cores = text_of(event, "reason"), number_of(event, "cores")
+    reason = text_of(event, "reason")
+    cores = number_of(event, "cores")
     cores_text = f" ({format_number(cores)} {'core' if cores == 1 else 'cores'})" if cores else ""
     return text_of(event, "member") + cores_text + (f": {reason}" if reason else "")
 
 
 def _format_link(event: Event) -> str:
-    latency_s, rate = number_of(event, "latency_s"), (number_of(event, "bytes_per_s") or 0) / 1e6
+    latency_s = number_of(event, "latency_s")
+    rate = (number_of(event, "bytes_per_s") or 0) / 1e6
     pair = f"{text_of(event, 'a')} to {text_of(event, 'b')}"
     return f"{pair}: {format_duration(latency_s)}, {format_number(rate)} MB/s"
 
@@ -216,7 +220,8 @@ def describe_decision(event: Event) -> str:
     >>> describe_decision({"chosen": {"shares": {"desk": 128}}, "cause": "pi was lost"})
     'desk trains alone with batch size 128, because pi was lost.'
     """
-    chosen, cause = mapping_of(event, "chosen"), text_of(event, "cause")
+    chosen = mapping_of(event, "chosen")
+    cause = text_of(event, "cause")
     plan = describe_plan(text_of(chosen, "strategy"), numbers_of(chosen, "shares"))
     because = "" if is_first_plan(cause) else f", because {with_strategy_names(cause)}"
     return f"{plan or text_of(event, 'text') or 'no agent trains'}{because.rstrip('.')}."
@@ -228,7 +233,8 @@ def describe_alternative(event: Event) -> str:
     That is all-reduce if it is clearly slower, and otherwise the best plan with one agent. A plan
     with one agent is compared with several. The result is "" if none of these is clearly slower.
     """
-    chosen, rejected = mapping_of(event, "chosen"), event.get("rejected")
+    chosen = mapping_of(event, "chosen")
+    rejected = event.get("rejected")
     chosen_per_s = number_of(chosen, "goodput_per_s")
     if not chosen_per_s or not isinstance(rejected, list | tuple):
         return ""
@@ -251,7 +257,8 @@ def _format_alternative(option: Event, speed: str, num_chosen_agents: int) -> st
     subject = capitalize(strategy_name(text_of(option, "strategy")))
     if len(agents) != num_chosen_agents:
         subject += f" on {len(agents)} agents"
-    exchange_s, round_s = number_of(option, "exchange_s"), number_of(option, "round_s")
+    exchange_s = number_of(option, "exchange_s")
+    round_s = number_of(option, "round_s")
     if not (exchange_s and round_s):
         return f"{subject} would be {speed}."
     return f"{subject} would be {speed}: it spends {communication_time(exchange_s, round_s)}."
@@ -263,7 +270,8 @@ def describe_best(best: Event) -> str:
     >>> describe_best({"metric": "accuracy", "value": 0.97, "step": 1200, "epochs": 2})
     'accuracy 0.97 at step 1,200'
     """
-    metric, value = text_of(best, "metric"), number_of(best, "value")
+    metric = text_of(best, "metric")
+    value = number_of(best, "value")
     score = f"{shown_name(metric)} {format_number(value and shown_value(metric, value))}"
     step = number_of(best, "step")
     return score if step is None else f"{score} at step {format_number(step)}"
@@ -336,7 +344,8 @@ def _format_sample(event: Event) -> str:
 
 
 def _format_checkpoint(event: Event) -> str:
-    size, step = format_size(number_of(event, "num_bytes") or 0, "MB"), number_of(event, "step")
+    size = format_size(number_of(event, "num_bytes") or 0, "MB")
+    step = number_of(event, "step")
     seconds = format_duration(number_of(event, "seconds"))
     return f"step {format_number(step)}, {size} in {seconds}"
 

@@ -27,7 +27,8 @@ class Record:
     kind: ClassVar[str]
 
     def __init_subclass__(cls, kind: str) -> None:
-        cls.kind, RECORDS[kind] = kind, cls
+        cls.kind = kind
+        RECORDS[kind] = cls
         dataclass(kw_only=True, eq=False, repr=False)(cls)
 
     def fields(self) -> dict[str, Any]:

@@ -17,7 +17,8 @@ from coterie.runs.log.event_text import printable
 
 COORDINATOR = "coordinator"  # the name of its log
 MAX_LOG_BYTES = 4 << 20  # per file; older output is moved to a second file
-LOG_SUFFIX, OLD_LOG_SUFFIX = ".log", ".log.1"
+LOG_SUFFIX = ".log"
+OLD_LOG_SUFFIX = ".log.1"
 JOIN_KEY_PATTERN = re.compile(r"coterie:[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{80}")
 
 
@@ -58,7 +59,8 @@ class LogReader:
         return [LogLine(name, text) for name in names for text in self._read_new(name)]
 
     def _read_new(self, name: str) -> Iterator[str]:
-        path, known_offset = self.run / f"{name}{LOG_SUFFIX}", self.offsets.get(name)
+        path = self.run / f"{name}{LOG_SUFFIX}"
+        known_offset = self.offsets.get(name)
         older = _read_from(self.run / f"{name}{OLD_LOG_SUFFIX}") if known_offset is None else b""
         offset = known_offset or 0
         if offset > _file_size(path):  # it was trimmed since

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 # The scores of the best constant prediction, which built-in tasks report among their metrics.
-TRIVIAL_ACCURACY, TRIVIAL_RMSE = "trivial_accuracy", "trivial_rmse"
+TRIVIAL_ACCURACY = "trivial_accuracy"
+TRIVIAL_RMSE = "trivial_rmse"
 BASELINES = {
     TRIVIAL_ACCURACY: "always predicting the most frequent class has an accuracy of",
     TRIVIAL_RMSE: "always predicting the mean has an rmse of",

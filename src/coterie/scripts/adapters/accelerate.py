@@ -88,7 +88,8 @@ def _init(script: AdaptedScript, init: Original, self: Any, *args: Any, **option
 def _prepare(
     kind: str, script: AdaptedScript, prepare: Original, self: Any, *args: Any, **options: Any
 ) -> Any:
-    use, prepared = script.state(AcceleratorUse), prepare(self, *args, **options)
+    use = script.state(AcceleratorUse)
+    prepared = prepare(self, *args, **options)
     if use.training is None and prepared not in getattr(use, kind):
         getattr(use, kind).append(prepared)
         use.accelerator = self if kind == "optimizers" else use.accelerator
@@ -201,7 +202,8 @@ def _read_step(use: AcceleratorUse, models: object, folder: str) -> None:
 
 
 def _save_model(script: AdaptedScript, save: Original, *args: Any, **options: Any) -> Any:
-    steps, write = script.state(AcceleratorUse).steps, partial(save, *args, **options)
+    steps = script.state(AcceleratorUse).steps
+    write = partial(save, *args, **options)
     return steps.write_once("model", write) if steps else write()
 
 

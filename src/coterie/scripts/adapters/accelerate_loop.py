@@ -80,7 +80,8 @@ class AccelerateLoop(AcceleratedTraining):
             raise real_ranks_needed("shared/optimizers")
         if loader.use_stateful_dataloader:
             raise real_ranks_needed("shared/stateful-loader")
-        self._use, self.loader = use, loader
+        self._use = use
+        self.loader = loader
         self._groups: list[list[Items]] = []  # the batches of the open step, as they were added
         self._repeated: list[list[Items]] = []  # those of an interrupted step that are still due
         self._before_repeat: tuple[Any, list[Any]] | None = None
@@ -115,7 +116,8 @@ class AccelerateLoop(AcceleratedTraining):
             loader.end()
 
     def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
-        self._is_trained, self._peek_warning = True, ""
+        self._is_trained = True
+        self._peek_warning = ""
         self._trains_in_train_mode = any(model.training for model in self._use.models)
         for buffer, saved in self._saved_buffers:
             buffer.data.copy_(saved)
@@ -197,7 +199,8 @@ class AccelerateLoop(AcceleratedTraining):
 
     def _next_group(self) -> list[Items]:
         """Return the batches up to the next optimizer step, or none at the end of the epoch."""
-        steps, accumulate = self.steps, self.accelerator.gradient_accumulation_steps
+        steps = self.steps
+        accumulate = self.accelerator.gradient_accumulation_steps
         if self._before_repeat is not None:
             (rates, schedules), self._before_repeat = self._before_repeat, None
             steps.load_rates(rates)
@@ -229,11 +232,13 @@ class AccelerateLoop(AcceleratedTraining):
         is_last_group = not self._repeated and not self.steps.batches.peek(1)
         device = getattr(loader, "device", self.accelerator.device)
         for number, part in enumerate(parts, 1):
-            self.part, self._num_due, self._is_trained = part, len(parts) - number, False
+            self.part, self._num_due = part, len(parts) - number
+            self._is_trained = False
             loader.end_of_dataloader = is_last_group and not self._num_due
             is_partial = len(part.own) < len(part.batch) and not part.is_mirrored
             self.has_partial_batches |= is_partial and self.steps.is_open
-            data, self._saved_buffers = part.data, []
+            data = part.data
+            self._saved_buffers = []
             if not (part.own or part.is_mirrored):
                 data = self.steps.filler(part.batch)
                 if self.steps.has_batch_norm or self.steps.loop.mirrors:

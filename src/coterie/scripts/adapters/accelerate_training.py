@@ -37,7 +37,8 @@ class AcceleratedTraining(ABC):
         ACCELERATE.require_supported()
         if me.things is not None:
             raise real_ranks_needed("shared/second-training")
-        self.me, self.accelerator = me, accelerator
+        self.me = me
+        self.accelerator = accelerator
         self.has_begun = False
         self.part: Part | None = None  # that the next backward pass belongs to
         self.own_norms: list[Tensor] = []  # that clipping has returned to the script in this step

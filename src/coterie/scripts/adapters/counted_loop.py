@@ -41,7 +41,8 @@ class CountedLoop(ScriptLoop):
         warn: Callable[[str], None],
     ) -> None:
         super().__init__(model, optimizer, step_size, warn=warn)
-        self._epoch_size, self._is_behind = epoch_size, is_behind
+        self._epoch_size = epoch_size
+        self._is_behind = is_behind
         self.round_steps = RoundSteps(0, first_step, first_step)
         self._unrequested = deque[tuple[int, Share]]()  # this agent's steps in the round
         self._requested = first_step, Share()
@@ -106,7 +107,8 @@ class CountedLoop(ScriptLoop):
             self._request = self.handoff.answer(True)
             self._parameters = [p for _, p in named_parameters(self.model, self.optimizer)]
         self._end_script_if_stopped()
-        self._clips, self.gradient_norm = [], None
+        self._clips = []
+        self.gradient_norm = None
         self.num_batches += 1
 
     @contextmanager
@@ -128,8 +130,11 @@ class CountedLoop(ScriptLoop):
 
     def submit(self, loss: float, weight: float | None) -> None:
         """Respond with the gradient in the model, and wait until the agents have stepped."""
-        self.weight, self.has_stepped, self.is_computing = weight, True, False
-        self.num_step_calls, self._num_dropped = self.num_step_calls + 1, 0
+        self.weight = weight
+        self.has_stepped = True
+        self.is_computing = False
+        self.num_step_calls = self.num_step_calls + 1
+        self._num_dropped = 0
         self._answer_request(loss)
         self._end_script_if_stopped()
 

@@ -38,7 +38,8 @@ def adapters_installed(
     # A script may train alone before it joins, even with a framework.
     script.has_joined = not script.has_ranks and may_call_join(path)
     remedy = ddp.NO_LOOP_REMEDY if script.has_ranks else unsupported.JOIN_REMEDY
-    script_token, agent_token = current_script.set(script), current_agent.set(script.join)
+    script_token = current_script.set(script)
+    agent_token = current_agent.set(script.join)
     try:
         with (
             launcher.watching_for_ranks(script),

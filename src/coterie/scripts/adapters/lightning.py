@@ -75,7 +75,8 @@ def _create(
     **options: Any,
 ) -> None:
     library.require_supported()
-    fit, me = script.state(LightningFit), script.me
+    fit = script.state(LightningFit)
+    me = script.me
     create(trainer, **_for_one_device(package, me, options))
     kind = type(trainer.strategy)
     trainer.strategy.__class__ = type(kind.__name__, (SharedStrategy, kind), {"fit": fit})
@@ -85,7 +86,8 @@ def _create(
 
 def _for_one_device(package: Any, me: GroupAgent, options: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of a Trainer that starts no processes and ignores the cluster."""
-    strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
+    strategy = options.get("strategy", "auto")
+    devices = options.get("devices", "auto")
     name = strategy if isinstance(strategy, str) else type(strategy).__name__
     if not name.startswith(_REPLACED_STRATEGIES):
         raise real_ranks_needed("shared/sharding", f"`Trainer(strategy={name})`")

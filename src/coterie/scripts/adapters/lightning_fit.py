@@ -72,7 +72,8 @@ class LightningFit:
 
     def attach(self, me: GroupAgent, package: Any, trainer: Any) -> None:
         """Agree on the log folder of a new Trainer, and on the agent that sets it up."""
-        self.me, self._package = me, package
+        self.me = me
+        self._package = package
         if not self.has_begun:
             for at, logger in enumerate(trainer.loggers):
                 share_log_version(logger, partial(me.agree_on, f"logger {self._num_trainers}.{at}"))
@@ -132,13 +133,17 @@ class LightningFit:
     def epoch(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield this agent's part of each batch."""
         self._begin_epoch(loader)
-        trainer, batches, num_taken = self.trainer, self.steps.batches, 0
+        trainer = self.trainer
+        batches = self.steps.batches
+        num_taken = 0
         while batches.peek(1) and self._begin_step(num_taken):
             # A script that has loaded a checkpoint from within this epoch is at an earlier batch.
             batches.take(max(0, self._progress.num_taken - num_taken))
-            index, size = trainer.fit_loop.batch_idx + 1, trainer.accumulate_grad_batches
+            index = trainer.fit_loop.batch_idx + 1
+            size = trainer.accumulate_grad_batches
             num = min(size - index % size, trainer.num_training_batches - index)
-            self._parts, self._arguments = self.steps.divide(batches.take(num)), []
+            self._parts = self.steps.divide(batches.take(num))
+            self._arguments = []
             num_taken = self._progress.num_taken + num
             for part in self._parts:
                 yield self._enter(part)
@@ -167,7 +172,9 @@ class LightningFit:
         )
 
     def _begin_epoch(self, loader: DataLoader[Any]) -> None:
-        self._filler_output, self._missed_data, self.num_mirrored = None, None, 0
+        self._filler_output = None
+        self._missed_data = None
+        self.num_mirrored = 0
         if not self.has_begun:
             self._join(loader)
         else:
@@ -178,12 +185,16 @@ class LightningFit:
         self._loader = loader
 
     def _join(self, loader: DataLoader[Any]) -> None:
-        trainer, batches = self.trainer, ScriptBatches(loader)
-        step, accumulate = trainer.global_step, trainer.accumulate_grad_batches
+        trainer = self.trainer
+        batches = ScriptBatches(loader)
+        step = trainer.global_step
+        accumulate = trainer.accumulate_grad_batches
         batches.begin_epoch(step)
-        model, (optimizer,) = trainer.lightning_module, trainer.optimizers
+        model = trainer.lightning_module
+        (optimizer,) = trainer.optimizers
         self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step)
-        self._progress, self.has_begun = FitProgress(trainer), True
+        self._progress = FitProgress(trainer)
+        self.has_begun = True
         self.steps.stateful.append(self._progress)
         announce_batch_size(self.me, "Lightning", batches.batch_size, accumulate)
         self.steps.loop.start_worker(self.me.start_worker)
@@ -203,7 +214,8 @@ class LightningFit:
         if self.steps.is_catching_up:
             self._progress.hold_weights()
         elif self.me.should_stop:
-            loop, self.trainer.should_stop = self.trainer.fit_loop, True
+            loop = self.trainer.fit_loop
+            self.trainer.should_stop = True
             loop.min_epochs = loop.epoch_loop.min_steps = None
 
     # -- steps ------------------------------------------------------------------------------------
@@ -237,7 +249,8 @@ class LightningFit:
         return loss
 
     def _compute(self, optimizer: Optimizer, closure: Closure) -> tuple[Any, bool]:
-        plugin, model = self.trainer.precision_plugin, self.trainer.lightning_module
+        plugin = self.trainer.precision_plugin
+        model = self.trainer.lightning_module
         proxy = _GradientOnly(optimizer)
         if any(part.own for part in self._parts):
             return plugin.optimizer_step(proxy, model=model, closure=closure), proxy.has_stepped
@@ -251,7 +264,8 @@ class LightningFit:
 
     def _repeat(self, optimizer: Optimizer) -> bool:
         """Compute an interrupted step again with new shares, without counting it twice."""
-        numbers, self.is_repeating = self._progress.numbers(), True
+        numbers = self._progress.numbers()
+        self.is_repeating = True
         self.steps.begin_step()
         self._parts = self.steps.divide([part.batch for part in self._parts])
         self._progress.load_numbers(self._step_numbers)
@@ -262,7 +276,8 @@ class LightningFit:
         return is_finite
 
     def _train_parts(self, optimizer: Optimizer) -> Any:
-        trainer, loss = self.trainer, None
+        trainer = self.trainer
+        loss = None
         for part, arguments in list(zip(self._parts, self._arguments, strict=False)):
             data = self._enter(part)
             output = trainer.strategy.training_step(transfer_batch(trainer, data), *arguments)

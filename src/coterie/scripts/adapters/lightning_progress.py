@@ -20,7 +20,8 @@ class FitProgress:
     """The callbacks, the schedulers and the counters of the script's own classes."""
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._model = trainer, trainer.lightning_module
+        self._trainer = trainer
+        self._model = trainer.lightning_module
         self._owners = [self._model, *filter(has_own_state, trainer.callbacks)]
         self._numbers: Numbers = []  # as they were when the step began
         self.num_taken = 0  # batches of this epoch before the step
@@ -29,7 +30,8 @@ class FitProgress:
 
     def begin_step(self, num_taken: int) -> None:
         """Record what the hooks of a step may change before a peer requests the state."""
-        self._numbers, self.num_taken = self.numbers(), num_taken
+        self._numbers = self.numbers()
+        self.num_taken = num_taken
 
     def numbers(self) -> Numbers:
         """Return the numeric attributes of the module and the callbacks."""
@@ -60,7 +62,8 @@ class FitProgress:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if self._weights is not None:
             self._model.load_state_dict(self._weights)
-            self._trainer.limit_val_batches, self._weights = self._validation_limit, None
+            self._trainer.limit_val_batches = self._validation_limit
+            self._weights = None
         for each, values in zip(self._stateful(), state["stateful"], strict=True):
             # A resumed run logs to a new folder, where ModelCheckpoint would forget its best files.
             if hasattr(each, "best_k_models") and os.path.isdir(values["dirpath"] or ""):

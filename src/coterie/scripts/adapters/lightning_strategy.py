@@ -37,7 +37,8 @@ class TrainingLoader(LoaderProxy):
     """Stands for the training DataLoader in Lightning's loop."""
 
     def __init__(self, fit: LightningFit, loader: DataLoader[Any]) -> None:
-        self._fit, self._loader = fit, loader
+        self._fit = fit
+        self._loader = loader
 
     @property
     def original(self) -> Any:
@@ -94,7 +95,8 @@ class SharedStrategy(Strategy):  # type: ignore[misc]
 
     def save_checkpoint(self, checkpoint: Any, filepath: Any, storage_options: Any = None) -> None:
         """Write on the first agent, and on machines that do not see that agent's files."""
-        fit, path = self.fit, str(filepath)
+        fit = self.fit
+        path = str(filepath)
         write = partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
         if not fit.is_current:
             super().save_checkpoint(checkpoint, filepath, storage_options)

@@ -55,7 +55,8 @@ class ModelLoss:
         """Remove the hook, which must not be copied or saved with the model."""
         if self._hook is not None:
             self._hook.remove()
-        self._hook, self._losses = None, []
+        self._hook = None
+        self._losses = []
 
     def check(self, loss: Tensor) -> None:
         """Compare the loss of a backward pass with the recorded one."""

@@ -150,7 +150,8 @@ class ScriptBatches:
     def planning_loader(self, accumulate: int) -> DataLoader[Any]:
         """Return a loader with one batch for each step, from which the run is planned."""
         samples: Any = self._loader.dataset
-        step_size, num = self.batch_size * accumulate, sum(map(len, self._order))
+        step_size = self.batch_size * accumulate
+        num = sum(map(len, self._order))
         if self._is_stream:
             num = len(samples) if isinstance(samples, Sized) else STREAM_EPOCH_STEPS * step_size
             samples = list(chain(*self.peek(accumulate)))

@@ -18,7 +18,8 @@ def may_call_join(script: Path) -> bool:
     """
     trees = read_modules(script)
     aliases = {path: dict(_imports(tree)) for path, tree in trees.items()}
-    unused, pending = defaultdict(list), list[tuple[Path, ast.stmt]]()
+    unused = defaultdict(list)
+    pending = list[tuple[Path, ast.stmt]]()
     for path, tree in trees.items():
         for node in tree.body:
             if isinstance(node, ast.FunctionDef | ast.ClassDef) and not _may_be_registered(node):
@@ -74,7 +75,8 @@ def _imports(tree: ast.Module) -> Iterator[tuple[str, str]]:
 
 def read_modules(script: Path) -> dict[Path, ast.Module]:
     """Parse a script, and the modules that it imports from its folder or the working directory."""
-    trees, pending = dict[Path, ast.Module](), [script]
+    trees = dict[Path, ast.Module]()
+    pending = [script]
     while pending:
         if (path := pending.pop().resolve()) in trees:
             continue

@@ -72,7 +72,9 @@ class SharedSteps:
         first_step: int,
     ) -> None:
         """Join the run. The first epoch of `batches` must have begun."""
-        self._me, self.batches, self._accumulate = me, batches, accumulate
+        self._me = me
+        self.batches = batches
+        self._accumulate = accumulate
         self.number = first_step  # of the open step, or else of the next one
         self.stateful: list[Any] = []  # objects whose state dicts a returning script adopts
         self.share: Share | None = None  # of the open step, if the worker waits for it
@@ -89,7 +91,8 @@ class SharedSteps:
         self.loop = CountedLoop(
             model, optimizer, step_size, num_train, first_step, lambda: self.is_behind, me.warn
         )
-        self.loop.accumulate, self.loop.is_in_epoch = accumulate, True
+        self.loop.accumulate = accumulate
+        self.loop.is_in_epoch = True
         self.loop.edits.may_drop = accumulate == 1
         sizes = LoaderSizes(batches.batch_size, accumulate, num_train, divides_loss=False)
         self.check = self.loop.loss_check = LossCheck(
@@ -138,7 +141,8 @@ class SharedSteps:
         """Add batches to the open step, and fetch this agent's part of each."""
         self._check_order_and_rates()
         self.gradient.add_batches(len(batches), self.loop.gradients)
-        owned, upcoming = self._own(batches), self._own(self.batches.peek(self._accumulate))
+        owned = self._own(batches)
+        upcoming = self._own(self.batches.peek(self._accumulate))
         if may_mirror and self.mirrors:
             self.batches.expected = [*batches, *self.batches.peek(self._accumulate)]
             return [
@@ -189,18 +193,22 @@ class SharedSteps:
             self.loop.submit(float(self.gradient.loss), self.gradient.weight)
         elif self.share is not None:
             self.loop.skip()
-        self.is_open, self.share, self._first = False, None, ""
+        self.is_open = False
+        self.share = None
+        self._first = ""
         if self._arrived is not None and self._arrived["number"] <= self.number:
             self._arrived = None  # the peer was in this very step
         if (requested := self.loop.requested) and requested[0] <= self.number:
             return False
-        self.number, self._order = self.number + 1, None
+        self.number = self.number + 1
+        self._order = None
         self._num_agreed.clear()
         return True
 
     def cancel_step(self) -> None:
         """Forget the batches of the open step, on which the script has not trained."""
-        self.is_open, self._order = False, None
+        self.is_open = False
+        self._order = None
 
     def _own(self, batches: list[Items]) -> list[Items]:
         slices = (self.share or Share()).slices([*map(len, batches)])
@@ -263,7 +271,8 @@ class SharedSteps:
         """
         if self._is_apart:
             return write() if self.is_first else None
-        key, results = self._key(topic), list[T]()
+        key = self._key(topic)
+        results = list[T]()
         for attempt in count():
             self._first, results = self._me.agree_on(f"{key}.{attempt}", (self._me.name, results))
             if results:
@@ -335,4 +344,5 @@ class SharedSteps:
             each.load_state_dict(values)
         if state["order"] is not None:
             self.batches.load_order(state["order"])
-            self._order, self._is_order_checked = self.batches.order(), True
+            self._order = self.batches.order()
+            self._is_order_checked = True

@@ -58,13 +58,17 @@ class StepGradient:
         fetch: Callable[[Items], Any],
         check: LossCheck,
     ) -> None:
-        self._model, self._sizes, self._fetch, self._check = model, sizes, fetch, check
+        self._model = model
+        self._sizes = sizes
+        self._fetch = fetch
+        self._check = check
         self.defined_losses: Combine | None = None  # if the framework divides by all targets
         self.begin(Share())
 
     def begin(self, share: Share) -> None:
         """Begin a step, of which this agent trains `share`."""
-        self._share, self._num_batches = share, 0
+        self._share = share
+        self._num_batches = 0
         self._single: _Divisor | None = None
         self._is_normalized = False
         self.has_cut = False  # whether the gradient is right only for a loss that may be cut
@@ -77,7 +81,8 @@ class StepGradient:
         if self._num_batches > 1 or self._share.keeps_whole:
             self.weight = None
         if self._single is not None:
-            factor, self._single = self._factor(self._single), None
+            factor = self._factor(self._single)
+            self._single = None
             self.loss = self.loss * factor
             with rescaling():
                 for gradient in get_gradients():
@@ -85,11 +90,13 @@ class StepGradient:
 
     def set_num_targets(self, num: float) -> None:
         """State that each loss is a sum, divided by this agent's targets in the whole step."""
-        self._is_normalized, self.weight = True, num
+        self._is_normalized = True
+        self.weight = num
 
     def backward(self, part: Part, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Call `run` with the weighted loss, unless the part has no targets."""
-        reduction, is_whole = self._read(loss), len(part.own) == len(part.batch)
+        reduction = self._read(loss)
+        is_whole = len(part.own) == len(part.batch)
         self.has_cut |= self._share.fraction < 1 and (self._is_normalized or not is_whole)
         if self._is_normalized:
             self._run(loss, 1.0, run)
@@ -98,7 +105,8 @@ class StepGradient:
             self.weight = None
             self._run(loss, 1 / self._share.fraction, run)
             return
-        num_samples, sums = len(part.own) * part.num_copies, SummedLosses(reduction, self._sizes)
+        num_samples = len(part.own) * part.num_copies
+        sums = SummedLosses(reduction, self._sizes)
         with sums.scaled(loss, num_samples, len(part.batch) / num_samples) as is_sum:
             divisor = _Divisor(part, len(part.own)) if is_sum else self._divisor(part, loss)
             before = self.loss
@@ -123,7 +131,8 @@ class StepGradient:
 
     def _divisor(self, part: Part, loss: Tensor) -> _Divisor:
         num_labels = script_weight(self._model, part.data)
-        value, is_even = num_labels, True
+        value = num_labels
+        is_even = True
         if (standard := StandardLoss.of(loss)) and (total := standard.total_weight) is not None:
             value, is_even = (
                 total,

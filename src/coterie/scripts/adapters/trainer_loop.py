@@ -76,7 +76,8 @@ class LoggedLosses:
 
     def recent(self, steps: SharedSteps, me: GroupAgent) -> float:
         """Return the mean loss since the last call. As in Trainer, all steps count equally."""
-        sums, weights = defaultdict[int, float](float), defaultdict[int, float](float)
+        sums = defaultdict[int, float](float)
+        weights = defaultdict[int, float](float)
         collected = steps.collect("loss", (self.own_fraction, [*self.own.items()]))
         for _, entries in collected:
             for at, (own_sum, own_weight) in entries:
@@ -91,7 +92,9 @@ class LoggedLosses:
                 mean = recorded
         self.total += mean * (steps.number - self.logged_step)
         self.num_steps += steps.number - self.logged_step
-        self.logged_step, self.own, self.own_fraction = steps.number, {}, 0.0
+        self.logged_step = steps.number
+        self.own = {}
+        self.own_fraction = 0.0
         return mean
 
     def overall(self, steps: SharedSteps, me: GroupAgent) -> float:
@@ -114,7 +117,8 @@ class TrainerLoop(AcceleratedTraining):
 
     def __init__(self, me: GroupAgent, trainer: Any) -> None:
         super().__init__(me, trainer.accelerator)
-        self.trainer, self._reporters = trainer, Reporters(trainer.callback_handler)
+        self.trainer = trainer
+        self._reporters = Reporters(trainer.callback_handler)
         self._count_targets = trainer.get_batch_samples
         self._iterator: object = None  # the Trainer's own, which is never advanced
         self._batches: list[Items] = []  # of the open step
@@ -171,7 +175,8 @@ class TrainerLoop(AcceleratedTraining):
         return torch.zeros((), device=self.trainer.args.device)
 
     def step(self) -> None:
-        trainer, steps = self.trainer, self.steps
+        trainer = self.trainer
+        steps = self.steps
         share = steps.share
         while not self._record_and_submit():
             steps.begin_step()
@@ -196,10 +201,12 @@ class TrainerLoop(AcceleratedTraining):
         if self.has_begun:
             self.steps.begin_epoch()
             return
-        trainer, loader = self.trainer, self.trainer.callback_handler.train_dataloader
+        trainer = self.trainer
+        loader = self.trainer.callback_handler.train_dataloader
         if not isinstance(loader, DataLoader):
             raise real_ranks_needed("shared/loader", type(loader).__name__)
-        step, accumulate = trainer.state.global_step, trainer.args.gradient_accumulation_steps
+        step = trainer.state.global_step
+        accumulate = trainer.args.gradient_accumulation_steps
         steps_per_epoch = trainer.set_initial_training_values(trainer.args, loader)[1]
         num_skipped = 0 if trainer.args.ignore_data_skip else step % steps_per_epoch * accumulate
         batches = ScriptBatches(loader)
@@ -213,7 +220,8 @@ class TrainerLoop(AcceleratedTraining):
         # Trainer logs the losses of all agents, so only running statistics need every batch.
         parts = self.steps.divide(self._batches, may_mirror=self.steps.has_batch_norm)
         samples, num_items = self._with_targets([part for part in parts if part.own])
-        share, has_problem = self.steps.share, bool(self.steps.check.problem)
+        share = self.steps.share
+        has_problem = bool(self.steps.check.problem)
         keeps_whole = share is not None and share.keeps_whole
         if share and self._divides_by_targets is None and not (keeps_whole and has_problem):
             self._divides_by_targets = self._probe_loss()
@@ -257,7 +265,9 @@ class TrainerLoop(AcceleratedTraining):
         A term that is a mean may pass the first comparison, but counts repeatedly in the second.
         """
         batches = [self._with_targets([Part((), (), data)]) for data, _ in parts]
-        num_all, by_own, by_all = sum(num_items for _, num_items in batches), 0.0, 0.0
+        num_all = sum(num_items for _, num_items in batches)
+        by_own = 0.0
+        by_all = 0.0
         for (inputs,), num_items in batches:
             if num_items:
                 by_own += float(num_items) * self._compute_loss(inputs, num_items)
@@ -269,7 +279,8 @@ class TrainerLoop(AcceleratedTraining):
             return self._compute_loss(inputs, num_items)
 
     def _compute_loss(self, inputs: Any, num_items: Any) -> float:
-        trainer, model = self.trainer, self.trainer.model_wrapped
+        trainer = self.trainer
+        model = self.trainer.model_wrapped
         trainer.current_gradient_accumulation_steps = len(self._batches)
         with trainer.compute_loss_context_manager():
             inputs = trainer._prepare_inputs(copy.copy(inputs))
@@ -282,7 +293,8 @@ class TrainerLoop(AcceleratedTraining):
         """Deliver an event to the callbacks, so that all agents make the same decisions."""
         if not self.has_begun:
             return self._reporters.send(deliver, None)
-        steps, state = self.steps, self.trainer.state
+        steps = self.steps
+        state = self.trainer.state
         is_first = steps.is_first and not steps.is_catching_up
         state.is_world_process_zero = state.is_local_process_zero = is_first
         if event == "on_evaluate" and self.trainer.is_in_train and not steps.is_catching_up:

@@ -53,7 +53,9 @@ from coterie.transport.data.address_store import AddressStoreServer
 
 POLL_S = 0.2
 REPEAT_S = 2.0  # between equal statuses
-WARM_UP_S, TRIAL_S, NUM_TRIALS = 0.1, 0.8, 3
+WARM_UP_S = 0.1
+TRIAL_S = 0.8
+NUM_TRIALS = 3
 GPU_CONTEXT_BYTES = 500_000_000  # of each process, which the allocator does not count
 RUN_HAS_MOVED = "the first machine has a new address, and Gloo and NCCL cannot reconnect"
 
@@ -82,7 +84,8 @@ class RankHosting:
 
     def first_status(self) -> RankStatus:
         """Measure the agent's speed, unless the job states it, and open its address store."""
-        agents, name = self.job.agents, self.hello.name
+        agents = self.job.agents
+        name = self.hello.name
         if agents.speeds and name in (names := agents.names or ()):
             speed = agents.speeds[names.index(name)]
         else:
@@ -127,7 +130,8 @@ class RankHosting:
         )
         # Ranks that share a throttled agent also share its fraction of the time.
         rest_ratio = self.rest_ratio and (1 + self.rest_ratio) * len(order.slots) - 1
-        fields, reports = job.model_dump(by_alias=True, mode="json"), folder / f"{slot.rank}.jsonl"
+        fields = job.model_dump(by_alias=True, mode="json")
+        reports = folder / f"{slot.rank}.jsonl"
         return RankSetup(
             *(fields, network, snapshots, reports, os.getpid(), self.device, rest_ratio),
             access=self.access,
@@ -139,7 +143,8 @@ class RankAgent:
     """Runs the ranks of one attempt at a time."""
 
     def __init__(self, hosting: RankHosting, client: ControlClient) -> None:
-        self._hosting, self._client = hosting, client
+        self._hosting = hosting
+        self._client = client
         self._status = hosting.first_status()
         self._order = RankOrder(attempt=0)
         self._ranks: list[RankProcess] = []
@@ -152,7 +157,8 @@ class RankAgent:
 
     def run(self) -> messages.Stop:
         """Follow orders until the coordinator ends the run, and return its message."""
-        sent, due_s = None, 0.0
+        sent = None
+        due_s = 0.0
         try:
             while True:
                 self._follow_address()
@@ -180,7 +186,8 @@ class RankAgent:
 
     def _follow_address(self) -> None:
         """Let later ranks use the current addresses of this machine and of the coordinator."""
-        client, hosting = self._client, self._hosting
+        client = self._client
+        hosting = self._hosting
         if hosting.access is None or self._num_connections == client.num_connections:
             return
         with suppress(JoinError):  # Without a route, the next call tries again.
@@ -223,7 +230,8 @@ class RankAgent:
         if (staging := self._hosting.staging_folder) is not None:
             staging.mkdir(exist_ok=True)
         self._folder = Path(tempfile.mkdtemp(prefix="coterie-ranks-", dir=staging))
-        received, self._incoming = self._incoming.get(order.attempt, FileAssembler()).files, {}
+        received = self._incoming.get(order.attempt, FileAssembler()).files
+        self._incoming = {}
         num_threads = max(1, torch.get_num_threads() // len(order.slots))
         for slot in order.slots:
             setup = self._hosting.setup(order, slot, self._folder)
@@ -307,7 +315,8 @@ def _pinned_addresses(network: RankNetwork) -> set[str]:
     """Return the first machine's addresses if a remote rank could not follow it to another one."""
     if not network.coordinator_host or choose_backend(network) == COTERIE:
         return set()
-    addresses, store_host = _addresses_of(network.coordinator_host), host_of(network.store_endpoint)
+    addresses = _addresses_of(network.coordinator_host)
+    store_host = host_of(network.store_endpoint)
     return addresses if is_wildcard(store_host) or store_host in addresses else set()
 
 

@@ -36,7 +36,8 @@ class RankGuards:
 
     def __init__(self, job: Job, link: AgentLink) -> None:
         assert job.script is not None
-        self._job, self._link = job, link
+        self._job = job
+        self._link = link
         self._is_on_trial = job.script_mode == "auto" and job.script.launcher == "maybe-torchrun"
         self._has_stepped = False
 
@@ -79,4 +80,5 @@ class RankGuards:
             if self._job.script_mode == "auto":
                 raise JobError(f"{ALONE_PROBLEM} {ALONE_REMEDY}")
             self._link.warn(ALONE_PROBLEM)
-        self._has_stepped, self._is_on_trial = True, False
+        self._has_stepped = True
+        self._is_on_trial = False

@@ -26,7 +26,9 @@ class KeptFiles:
     """The files that one attempt has kept in `folder`, under their paths relative to `project`."""
 
     def __init__(self, folder: Path, project: Path) -> None:
-        self.folder, self._project, self._marker = folder, project, STARTING
+        self.folder = folder
+        self._project = project
+        self._marker = STARTING
         self.touched: set[Path] = set()  # by this process
         self._has_failed = False  # to put back a file
 

@@ -60,9 +60,11 @@ class RankProcess:
         self.exit: RankExit | None = None  # set once all reports and output have been passed on
         self._error: dict[str, Any] = {}
         self._has_script_ended = False
-        self._failed_s, self._running_s = float("inf"), time.monotonic()
+        self._failed_s = float("inf")
+        self._running_s = time.monotonic()
         setup.reports.touch()
-        self._reports, self._partial_report = setup.reports.open("rb"), b""
+        self._reports = setup.reports.open("rb")
+        self._partial_report = b""
         self._popen = subprocess.Popen(
             RANK_COMMAND,
             bufsize=0,

@@ -20,7 +20,8 @@ class SnapshotSender:
     """Sends snapshots in a thread. If several are waiting, only the newest is sent."""
 
     def __init__(self, send: Callable[[WireMessage], None], staging_folder: Path | None) -> None:
-        self._send, self._staging_folder = send, staging_folder
+        self._send = send
+        self._staging_folder = staging_folder
         self._thread = ThreadPoolExecutor(1, "snapshots")
         self._newest: Future[None] | None = None
 

@@ -32,7 +32,8 @@ class DryRunTask:
     """A task made of a script's model and loader, with a dummy loss and no metrics."""
 
     def __init__(self, name: str, prepared: PreparedObjects, example: Sequence[int] = ()) -> None:
-        self.name, self._prepared = name, prepared
+        self.name = name
+        self._prepared = prepared
         self._example = example  # a batch, if not all samples can be collated together
 
     @property

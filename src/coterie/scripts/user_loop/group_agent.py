@@ -183,21 +183,24 @@ class GroupAgent(ScriptAgent):
 
     def _batch_part(self) -> BatchPart | None:
         """Return this agent's part of the current batch, or None if no other agent has a part."""
-        loop, collectives = self.loop, self._collectives
+        loop = self.loop
+        collectives = self._collectives
         if (
             collectives is None
             or not loop.is_in_step
             or (loop.loss_check and loop.loss_check.is_testing)
         ):
             return None
-        members, strategy = collectives.member.membership.members, collectives.member.strategy
+        members = collectives.member.membership.members
+        strategy = collectives.member.strategy
         if len(members) > 1 and strategy is not None and not strategy.has_common_steps:
             self.warn(LOCAL_NORM_WARNING)
         if not collectives.has_peers:
             return None
         if loop.order is not None:
             loop.order.has_coupled_samples = True
-        rank, num_copies = members.index(self.name), _num_copies(loop)
+        rank = members.index(self.name)
+        num_copies = _num_copies(loop)
         return BatchPart(collectives.sum, rank, len(members), num_copies, lambda: loop.batch_weight)
 
     @contextmanager
@@ -474,7 +477,9 @@ class GroupAgent(ScriptAgent):
         self, loop: ScriptLoop, prepared: PreparedObjects, count_round: CountRound
     ) -> None:
         """Train with an adapter's loop, which divides the batches and counts the steps itself."""
-        self.things, self._loop, self._count_round = prepared, loop, count_round
+        self.things = prepared
+        self._loop = loop
+        self._count_round = count_round
         self.shares_schedulers = self.restores_loop = False
         take_over_clipping(loop.take_over_clip)
         self._seeds.separate()
@@ -482,7 +487,8 @@ class GroupAgent(ScriptAgent):
 
     def check_settings(self, reduction: Reduction = "auto") -> CheckSettings:
         """Return the settings for the check of a script's losses. The job overrules the script."""
-        job, told = self._context.job, set[tuple[int, str, int]]()
+        job = self._context.job
+        told = set[tuple[int, str, int]]()
 
         def tell(division: BatchDivision) -> None:
             assert self._worker is not None  # A new group may have a new coordinator.
@@ -532,7 +538,8 @@ class GroupAgent(ScriptAgent):
     def start_worker(self) -> LoopRequest:
         """Start the worker at the first epoch, and return its first request."""
         self._end_set_up()
-        loop, context = self._loop, self._context
+        loop = self._loop
+        context = self._context
         assert loop is not None
         assert self.things is not None
         num_prepared = len(self.things.schedulers)
@@ -611,7 +618,8 @@ class GroupScores:
         execute: Callable[[effects.Effect], object],
         files: FileSender,
     ) -> None:
-        self._best, self._execute = best, execute
+        self._best = best
+        self._execute = execute
         self._best_value: float | None = None  # of this agent's own weights
         self._sender = BestSender(files)
 

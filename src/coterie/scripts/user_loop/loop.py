@@ -187,7 +187,9 @@ class ScriptLoop(StepSupply):
                 "me.should_stop."
             )
             raise SystemExit
-        self.is_in_epoch, self.has_stepped, self._is_epoch_undone = True, False, False
+        self.is_in_epoch = True
+        self.has_stepped = False
+        self._is_epoch_undone = False
         self._parameters = [p for _, p in named_parameters(self.model, self.optimizer)]
         self.start_worker(start_worker)
 
@@ -369,7 +371,8 @@ class ScriptLoop(StepSupply):
     def _scaling_sums(self, step: OpenStep, loss: Tensor, reduction: Reduction) -> Iterator[None]:
         """Scale a loss's summed terms, so that the agents' mean is the gradient of the sum."""
         assert isinstance(self._request, StepRequest)
-        num_samples, scale = len(step.current.indices), step.current.scale
+        num_samples = len(step.current.indices)
+        scale = step.current.scale
         num_leased = len(self._request.positions) * step.batches.samples_per_position
         factor = self.batch_ratio * num_leased / len(step.parts) / num_samples / scale
         if reduction == "auto" and step.batches.is_whole:  # weigh it as a script that runs alone
@@ -412,7 +415,8 @@ class ScriptLoop(StepSupply):
         try:
             yield
         finally:
-            self._is_discarding, self.loss = False, math.nan
+            self._is_discarding = False
+            self.loss = math.nan
             self.optimizer.zero_grad()
             restore_buffers(self.model, saved_buffers)
 
@@ -444,7 +448,8 @@ class ScriptLoop(StepSupply):
                 raise TrainingError(TOO_FAR_ERROR)
             self.num_ignored_steps += 1
             return None
-        self.is_peeking, self.is_idle = False, self._is_discarding
+        self.is_peeking = False
+        self.is_idle = self._is_discarding
         if self.is_over or self._is_discarding:
             return None
         if self.open_step is None:
@@ -452,7 +457,8 @@ class ScriptLoop(StepSupply):
                 "The script calls optimizer.step() without a new batch from the prepared loader. "
                 "Call it once for each batch, inside the loop over the loader."
             )
-        self.num_epochs, self._is_epoch_undone = self.num_epochs + self._is_epoch_undone, False
+        self.num_epochs = self.num_epochs + self._is_epoch_undone
+        self._is_epoch_undone = False
         return self.open_step
 
     def _submit(self, step: OpenStep) -> None:
@@ -469,7 +475,8 @@ class ScriptLoop(StepSupply):
         self.weight = step.finish(len(self._request.positions))
         loss = self._loss_factor * self.seen_loss.total() if math.isnan(self.loss) else self.loss
         self.loss = math.nan
-        self._num_dropped, self.has_stepped = 0, True
+        self._num_dropped = 0
+        self.has_stepped = True
         self._end_step(loss)
         self._end_script_if_stopped()
 
@@ -542,7 +549,8 @@ class ScriptLoop(StepSupply):
                 self._warn(LATE_STEP_WARNING)
             return
         self.num_epochs = max(self.num_epochs, request.data_epoch + 1)
-        self.open_step, self._clips = step, []
+        self.open_step = step
+        self._clips = []
         self.seen_loss.clear()
         self.rewind_buffers((request.data_epoch, self._step_number(request)))
         if not request.positions:

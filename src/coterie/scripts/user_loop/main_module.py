@@ -30,12 +30,14 @@ def _keep_picklable(script_globals: Mapping[str, object]) -> None:
 @contextmanager
 def as_main(path: Path, args: list[str]) -> Iterator[None]:
     """Set `sys.argv` and `sys.path` for a script, and restore them afterwards."""
-    argv, folders = sys.argv, list(sys.path)
+    argv = sys.argv
+    folders = list(sys.path)
     become_script(path, args)
     try:
         yield
     finally:
-        sys.argv, sys.path[:] = argv, folders
+        sys.argv = argv
+        sys.path[:] = folders
 
 
 def become_script(path: Path, args: list[str]) -> None:

@@ -113,7 +113,8 @@ def _report_failure(
 
 
 def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
-    job, script = context.job, context.job.script
+    job = context.job
+    script = context.job.script
     assert script is not None
     path = script.locate(job.root)
     try:

@@ -120,13 +120,15 @@ class TrackedScript(SingleScores):
 
     def _count_step(self, *_: object) -> None:
         """Losses stay tensors until one is logged: to read it waits for the GPU."""
-        self._last, self._seen, self._told = self._told or self._seen, SeenLoss(), None
+        self._last, self._seen = self._told or self._seen, SeenLoss()
+        self._told = None
         self._num_steps += 1
         if self._run is not None and (self._run.is_progress_due() or self._num_steps == 1):
             self._log_progress(self._run)
 
     def _log_progress(self, run: RunRecorder) -> None:
-        elapsed_s, num_steps = run.elapsed_s, self._num_steps - self._logged_steps
+        elapsed_s = run.elapsed_s
+        num_steps = self._num_steps - self._logged_steps
         if num_steps:
             progress = events.Progress(
                 steps=self._num_steps,
@@ -136,7 +138,8 @@ class TrackedScript(SingleScores):
                 elapsed_s=elapsed_s,
             )
             run.log(progress)
-            self._logged_s, self._logged_steps = elapsed_s, self._num_steps
+            self._logged_s = elapsed_s
+            self._logged_steps = self._num_steps
 
     def _log(self, run: RunRecorder, event: events.Scores | events.Best) -> None:
         self._log_progress(run)

@@ -104,7 +104,8 @@ def _write_and_check(module: _NamedModule, model: TorchModel, kind: str, path: P
 
 def _add_sizes(described: dict[str, Any], checked: Checked) -> tuple[str, ...]:
     """Add the checked range of each dimension to the description, and return notes."""
-    notes, described["checked_sizes"] = [], {}
+    notes = []
+    described["checked_sizes"] = {}
     for each in described["inputs"]:
         sizes = [
             checked.sizes[axis_of(each["name"], dimension)] if size == -1 else [size]
@@ -155,7 +156,9 @@ class _NamedModule(nn.Module):
 
     def __init__(self, module: nn.Module, signature: Signature, only_tensors: bool) -> None:
         super().__init__()
-        self.module, self.signature, self.only_tensors = module, signature, only_tensors
+        self.module = module
+        self.signature = signature
+        self.only_tensors = only_tensors
 
     def forward(self, *tensors: Tensor) -> Any:
         names = [each.name for each in self.signature.inputs]
@@ -288,7 +291,9 @@ def check_export(predict: Predict, traced: Case, others: Iterable[Case]) -> Chec
 
     An export may refuse inputs that are smaller than the traced one, if it accepts larger ones.
     """
-    largest, agreed, refused = 0.0, [], []
+    largest = 0.0
+    agreed = []
+    refused = []
     for case in (traced, *others):
         try:
             with torch.inference_mode():

@@ -83,7 +83,8 @@ def _save_processing(trained: TrainedModel, folder: Path) -> None:
 
 def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> None:
     """Save the tokenizer that the user named, or else the pretrained model's own."""
-    source, module = trained.source, trained.module
+    source = trained.source
+    module = trained.module
     use = getattr(source.spec, "use", None)
     if named := given or (use and use.tokenizer):
         huggingface.load_tokenizer(named, source.root).save_pretrained(folder)

@@ -75,7 +75,8 @@ def is_language_export(source: Source, merge: bool) -> bool:
     """Return whether a source is a language model's run, or a folder that needs a conversion."""
     if not source.is_huggingface:
         return isinstance(source.spec, LanguageModelSpec)
-    folder, has_adapter = base_location(source), (source.path / ADAPTER_FILE).is_file()
+    folder = base_location(source)
+    has_adapter = (source.path / ADAPTER_FILE).is_file()
     quantization = quantization_of(load_config(folder).to_dict())
     is_readable = quantization is not None and quantization.is_readable
     if not (has_adapter or is_readable) or (base := language_source(folder)) is None:
@@ -134,7 +135,8 @@ class _Trained:
     @cached_property
     def base_files(self) -> Path:
         """The folder with the base model's small files."""
-        name, commit = self.base.name, self.base.commit
+        name = self.base.name
+        commit = self.base.commit
         if self.base.files is not None:
             if (origin := hub_origin(Path(name))) is None:
                 return Path(name)
@@ -166,7 +168,8 @@ class _Trained:
 
     def write_model(self, folder: Path) -> Any:
         check_readable(self.base.name, quantization_of(self.base.config), "merged")
-        model, pretrained = self.named, open_weights(self.base)
+        model = self.named
+        pretrained = open_weights(self.base)
         if not self.is_loaded:
             check_stored(model, pretrained.index)
         writer = ModelWriter(model, pretrained, self._changes())
@@ -210,7 +213,8 @@ def _open_run(run: Source, step: str | int, merge: bool) -> _Trained:
 
 
 def _open_folder(source: Source, merge: bool) -> _Trained:
-    folder, base = source.path, language_source(base_location(source))
+    folder = source.path
+    base = language_source(base_location(source))
     assert base is not None
     if not (folder / ADAPTER_FILE).is_file():
         return _Trained(base, weightless_model(base))
@@ -235,7 +239,8 @@ def _open_folder(source: Source, merge: bool) -> _Trained:
 
 def _write_tokenizer(trained: _Trained, source: Source, given: str | None, folder: Path) -> None:
     """Give an export the tokenizer, the chat template and the stop token of the trained model."""
-    base, is_adapter = trained.base, (folder / ADAPTER_FILE).is_file()
+    base = trained.base
+    is_adapter = (folder / ADAPTER_FILE).is_file()
     has_own = source.is_adapter and (source.path / "tokenizer_config.json").is_file()
     original = None
     with suppress(JobError):  # A folder can be exported without a tokenizer.

@@ -77,7 +77,8 @@ class Access:
     def check(self, headers: Mapping[bytes, bytes]) -> None:
         """Raise `Refusal` if a request is not authorised."""
         if self.token:
-            given, expected = headers.get(b"authorization", b""), f"Bearer {self.token}".encode()
+            given = headers.get(b"authorization", b"")
+            expected = f"Bearer {self.token}".encode()
             key = headers.get(b"x-api-key", b"")  # Anthropic's clients send the token here.
             if not (compare_digest(given, expected) or compare_digest(key, self.token.encode())):
                 raise Refusal(

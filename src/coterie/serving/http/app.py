@@ -88,7 +88,8 @@ class ServingApp:
     def __init__(
         self, model: ServedModel, limits: Limits | None = None, access: Access | None = None
     ) -> None:
-        self.limits, self.access = limits or Limits(), access or Access()
+        self.limits = limits or Limits()
+        self.access = access or Access()
         self.figures = ServingFigures()
         self.is_ready = True
         self.is_hung = False  # also if the GPU has failed, since only a restart fixes either
@@ -139,7 +140,8 @@ class ServingApp:
         await send_with_events(self._respond, scope, self.figures, receive, send)
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:
-        path, headers = scope["path"], dict(scope["headers"])
+        path = scope["path"]
+        headers = dict(scope["headers"])
         if prefix := scope.get("root_path"):  # set if a proxy mounts the application below a path
             path = path.removeprefix(prefix.rstrip("/")) or "/"
         if preflight := self.access.origins.admit(scope["method"], headers):

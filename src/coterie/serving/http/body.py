@@ -69,7 +69,8 @@ class BodyReader:
             ) from None
 
     async def _copy(self, chunk: Body, receive: Receive, write: Callable[[Body], object]) -> None:
-        num_bytes, is_whole = 0, False
+        num_bytes = 0
+        is_whole = False
         try:
             while True:
                 num_bytes += len(chunk)

@@ -74,7 +74,9 @@ class ClientApis:
     """Responds to the requests for `API_PATHS`. Only a language model has an engine."""
 
     def __init__(self, model: ServedModel, engine: AsyncEngine | None, predict: Predict) -> None:
-        self._model, self._engine, self._predict = model, engine, predict
+        self._model = model
+        self._engine = engine
+        self._predict = predict
 
     async def respond(
         self, path: str, body: Body, emit: Emit | None, progress: bytes | None

@@ -61,7 +61,8 @@ async def check_uvicorn(configure: Callable[[Any], uvicorn.Config]) -> None:
     async def ignore(scope: Any, receive: Any, send: Any) -> None:
         """Do nothing, since the response is written before this runs."""
 
-    config, transport = configure(ignore), _MemoryTransport()
+    config = configure(ignore)
+    transport = _MemoryTransport()
     connection = Turns(config, uvicorn.Server(config).server_state, ignore).make_connection()
     connection.connection_made(transport)
     connection.data_received(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}")
@@ -210,7 +211,8 @@ class Connection(HttpToolsProtocol):
         """Close the connection if its client has not sent or read anything for too long."""
         unsent_bytes = self.transport.get_write_buffer_size()
         if unsent_bytes != self.unsent_bytes:
-            self.active_s, self.unsent_bytes = self.loop.time(), unsent_bytes
+            self.active_s = self.loop.time()
+            self.unsent_bytes = unsent_bytes
         is_waiting = self.cycle and not (self.cycle.more_body or self.cycle.response_complete)
         if is_waiting and not unsent_bytes:  # A client that does not read its stream is silent.
             return

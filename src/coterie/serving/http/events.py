@@ -37,7 +37,8 @@ HEADERS = (
     (b"cache-control", b"no-cache"),
     (b"x-accel-buffering", b"no"),  # Otherwise nginx holds the events back.
 )
-KEEP_ALIVE, KEEP_ALIVE_S = b": keep-alive\n\n", 10.0
+KEEP_ALIVE = b": keep-alive\n\n"
+KEEP_ALIVE_S = 10.0
 
 
 def event(data: bytes, name: str = "") -> bytes:
@@ -78,7 +79,8 @@ class _EventStream:
     """Writes events in a task of its own, so that a slow client delays nobody else."""
 
     def __init__(self, send: Send, path: str) -> None:
-        self._send, self._path = send, path
+        self._send = send
+        self._path = path
         self._num_events = 0
         self._unsent: asyncio.Queue[bytes] = asyncio.Queue()  # Empty bytes end the stream.
         self._writer: asyncio.Task[None] | None = None

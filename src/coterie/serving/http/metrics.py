@@ -78,7 +78,8 @@ def request_metrics(figures: ServingFigures, model: str) -> Iterator[Metric]:
 
 
 def _generation_metrics(figures: GenerationFigures, model: str) -> Iterator[Metric]:
-    counter, gauge = CounterMetricFamily, GaugeMetricFamily
+    counter = CounterMetricFamily
+    gauge = GaugeMetricFamily
     for kind, name, text, value in (
         (counter, "prompt_tokens", "Tokens of prompts.", figures.num_prompt_tokens),
         (counter, "cached_tokens", "Tokens of prompts from a cache.", figures.num_cached_tokens),

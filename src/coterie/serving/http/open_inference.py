@@ -180,7 +180,8 @@ class OpenInference:
         """Return the response body, and the length of its JSON if binary data follows."""
         if plan.is_all_binary and not warnings:
             return self._write_binary(plan, outputs)
-        described, binary = [], []
+        described = []
+        binary = []
         for wanted in plan.outputs:
             array = outputs[wanted.name]
             if wanted.num_classes:
@@ -209,7 +210,8 @@ class OpenInference:
 
     def _write_binary(self, plan: InferPlan, outputs: Arrays) -> tuple[bytes, int]:
         """Write a response with only binary tensors, whose JSON can be cached."""
-        forms, parts = [], [b""]
+        forms = []
+        parts = [b""]
         for wanted in plan.outputs:
             array = outputs[wanted.name]
             parts.append(data := binary_from_array(array))
@@ -242,7 +244,8 @@ class OpenInference:
 
     def _plan_in_form(self, request: InferRequest, form: Form) -> InferPlan:
         specs = {spec.name: spec for spec in form}
-        inputs, end = [], 0
+        inputs = []
+        end = 0
         for index, given in enumerate(request["inputs"]):
             read = self._input(given, specs, f"inputs[{index}]", end)
             inputs.append(read)
@@ -254,7 +257,8 @@ class OpenInference:
                 f"The model needs the inputs {_listed(specs)}, but the request has "
                 f"{_listed(names) or 'none'}.",
             )
-        name, wanted = request.get("id", ""), self._wanted(request)
+        name = request.get("id", "")
+        wanted = self._wanted(request)
         is_all_binary = not name and all(each.is_binary and not each.num_classes for each in wanted)
         return InferPlan(name, tuple(inputs), wanted, end, is_all_binary)
 

@@ -15,7 +15,8 @@ from coterie.serving.http.body import Body
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import explain, parse_json
 
-MAX_STOP_STRINGS, MAX_STOP_CHARACTERS = 64, 1000
+MAX_STOP_STRINGS = 64
+MAX_STOP_CHARACTERS = 1000
 
 Json = dict[str, Any]
 Count = Annotated[int, Field(ge=1)]

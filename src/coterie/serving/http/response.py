@@ -25,11 +25,16 @@ WATCH = "coterie.watch"  # sets whether to cancel the task if the client disconn
 CLIENT_LEFT = "the client has left"  # the message of that cancellation
 MAX_UNREAD_BYTES = 1 << 27  # the most that is discarded after an early error
 MAX_UNREAD_S = 5.0
-CHAT_PATH, COMPLETIONS_PATH = "/v1/chat/completions", "/v1/completions"
-EMBEDDINGS_PATH, MODELS_PATH = "/v1/embeddings", "/v1/models"
-RESPONSES_PATH, MESSAGES_PATH = "/v1/responses", "/v1/messages"
+CHAT_PATH = "/v1/chat/completions"
+COMPLETIONS_PATH = "/v1/completions"
+EMBEDDINGS_PATH = "/v1/embeddings"
+MODELS_PATH = "/v1/models"
+RESPONSES_PATH = "/v1/responses"
+MESSAGES_PATH = "/v1/messages"
 COUNT_PATH = "/v1/messages/count_tokens"
-TOKENIZE_PATH, DETOKENIZE_PATH, TOKENIZER_PATH = "/tokenize", "/detokenize", "/tokenizer_info"
+TOKENIZE_PATH = "/tokenize"
+DETOKENIZE_PATH = "/detokenize"
+TOKENIZER_PATH = "/tokenizer_info"
 GENERATION_PATHS = (CHAT_PATH, COMPLETIONS_PATH, RESPONSES_PATH, MESSAGES_PATH)
 API_PATHS = (*GENERATION_PATHS, COUNT_PATH, EMBEDDINGS_PATH, TOKENIZE_PATH, DETOKENIZE_PATH)
 ANTHROPIC_ERRORS = {
@@ -40,7 +45,8 @@ ANTHROPIC_ERRORS = {
     503: "overloaded_error",
 }
 # An error with one of these codes has OpenAI's format on any path.
-MODEL_NOT_FOUND, UNKNOWN_URL = "model_not_found", "unknown_url"
+MODEL_NOT_FOUND = "model_not_found"
+UNKNOWN_URL = "unknown_url"
 NO_THREADS = "thread_unsupported_request"
 NOTHING_STORED = (
     "This server stores no responses, conversations or prompts. Send the whole conversation as "
@@ -67,7 +73,8 @@ class Refusal(CoterieError):
         code: str | None = None,
     ) -> None:
         super().__init__(message)
-        self.status, self.headers = status, tuple(headers)
+        self.status = status
+        self.headers = tuple(headers)
         self.parameter, self.code = parameter, code  # only for OpenAI's format
 
 
@@ -96,7 +103,8 @@ def error_response(refusal: Refusal, path: str = "") -> Response:
     """Return the JSON body of an error, in the format of the protocol that a path belongs to."""
     text = str(refusal).encode(errors="backslashreplace").decode()  # JSON has no lone surrogates
     body: dict[str, Any] = {"error": text}
-    path, status = path.rstrip("/"), refusal.status
+    path = path.rstrip("/")
+    status = refusal.status
     if path.endswith((MESSAGES_PATH, COUNT_PATH)):
         kind = "invalid_request_error" if status < 500 else "api_error"
         kind = ANTHROPIC_ERRORS.get(status, kind)
@@ -136,7 +144,8 @@ async def send_early_response(response: Response, receive: Receive, send: Send) 
     """
     closing = response._replace(headers=(*response.headers, (b"connection", b"close")))
     await send_response(closing, send, has_more=True)
-    num_unread, has_more = 0, True
+    num_unread = 0
+    has_more = True
     with suppress(TimeoutError):
         async with asyncio.timeout(MAX_UNREAD_S):
             while has_more and num_unread < MAX_UNREAD_BYTES:

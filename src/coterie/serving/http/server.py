@@ -73,7 +73,8 @@ class _Listener:
         sock: socket.socket,
         serve_client: Callable[[socket.socket], None],
     ) -> None:
-        self._server, self._serve_client = server, serve_client
+        self._server = server
+        self._serve_client = serve_client
         self._sock = sock.dup()  # keeps the queue of clients when the server closes its own
 
     def close(self) -> None:
@@ -97,7 +98,8 @@ class _CancelWhenClientLeaves:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        task, has_body = asyncio.current_task(), asyncio.Event()
+        task = asyncio.current_task()
+        has_body = asyncio.Event()
 
         async def receive_body() -> Message:
             message = await receive()
@@ -133,7 +135,9 @@ class Server(uvicorn.Server):
                 timeout_lame_duck=HAND_OVER_S,
             )
         )
-        self._app, self._endpoint, self._on_started = app, endpoint, on_started
+        self._app = app
+        self._endpoint = endpoint
+        self._on_started = on_started
         self._last_clients: list[asyncio.Future[Any]] = []
         self._turns: Turns | None = None  # None if uvicorn handles the connections itself
 
@@ -163,7 +167,8 @@ class Server(uvicorn.Server):
         # This blocks, so the stand-in cannot send a 503 after this server has sent a 200.
         self._endpoint.stand_in.close()
         if self._turns is not None:
-            sock, serve_client = self._endpoint.sock, partial(self._serve_client, self._turns)
+            sock = self._endpoint.sock
+            serve_client = partial(self._serve_client, self._turns)
             self.servers = [_Listener(s, sock, serve_client) for s in self.servers]  # type: ignore[misc]
             self._silence_check = asyncio.create_task(self._close_silent(self._turns))
         self._on_started()

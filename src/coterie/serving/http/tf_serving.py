@@ -74,7 +74,8 @@ def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
             "The body must have exactly one of the fields instances and inputs, but it has "
             f"{found}.",
         )
-    values, is_by_row = data[given[0]], given == ["instances"]
+    values = data[given[0]]
+    is_by_row = given == ["instances"]
     read = _read_rows if is_by_row else _read_columns
     first = values[0] if is_by_row and isinstance(values, list) and values else values
     forms = forms_named(input_forms(model), first if isinstance(first, dict) else ())

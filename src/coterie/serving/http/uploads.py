@@ -50,7 +50,8 @@ def read_upload(content_type: bytes, body: bytes, model: ServedModel) -> Upload:
 
 def write_upload_predictions(upload: Upload, outputs: Arrays, model: ServedModel) -> bytes:
     """Write one object for each file, with the fields that `coterie predict` gives it."""
-    axes, by_row = batch_axes(model), {}
+    axes = batch_axes(model)
+    by_row = {}
     for name, array in outputs.items():
         if (rows := rows_first(array, axes.get(name, 0), len(upload.names))) is None:
             raise Refusal(

@@ -66,19 +66,23 @@ def choose_preprocessing(
     modes: tuple[str, ...] = ()
     if use.transform is not None:
         assert use.raw_content is not None  # guaranteed by the validator of UseSpec
-        transform, content = resolve_function(use.transform, source.root), use.raw_content
+        transform = resolve_function(use.transform, source.root)
+        content = use.raw_content
         if content == "record" or (use.content is None and use.columns):
             return transform_records(transform, use.columns or (), use.content is None)
         shape = (-1,) * len(input_shape) if use.columns is None else (len(use.columns),)
     elif (
         isinstance(source.spec, ImagesSpec) and use.content in (None, "image") and not use.tokenizer
     ):
-        transform, content, shape = functools.partial(prepare_image, spec=source.spec), "image", ()
+        transform = functools.partial(prepare_image, spec=source.spec)
+        content = "image"
+        shape = ()
         if use.image_mode is None:  # It reads every mode itself.
             return transform_samples(transform, "image")
     elif signature.content and use.tokenizer is None:
         transform, modes = _transform_of_data(source)
-        content, shape = signature.content, signature.raw_shape
+        content = signature.content
+        shape = signature.raw_shape
     elif name := use.tokenizer or (TOKENS in named and tokenizer_name(module)):
         return tokenize_texts(load_tokenizer(name, source.root), module, signature, use.columns)
     elif IMAGES in named:

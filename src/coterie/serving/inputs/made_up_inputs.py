@@ -88,7 +88,8 @@ class Cases:
     def find(cls, module: nn.Module, signature: Signature) -> tuple[Cases, Case]:
         """Find the widest range of integers that the module accepts, and a case to trace."""
         tables = {part.num_embeddings for part in module.modules() if type(part) is nn.Embedding}
-        axes, failures = open_axes(signature), []
+        axes = open_axes(signature)
+        failures = []
         candidates = [
             {BATCH: TRACED_BATCH, **dict.fromkeys(axes, size)}
             for size in (TRACED_SIZES if axes else TRACED_SIZES[:1])
@@ -204,7 +205,8 @@ def find_outputs(module: nn.Module, signature: Signature) -> tuple[TensorSpec, .
     except JobError:
         larger = {}
     if larger and larger.keys() != calls[0].outputs.keys():  # a list with an entry for each sample
-        calls, larger = [*_successful_calls(module, signature, 1)], {}
+        calls = [*_successful_calls(module, signature, 1)]
+        larger = {}
     outputs = [call.outputs for call in calls]
     specs = (_describe_output(name, outputs, larger.get(name)) for name in outputs[0])
     return tuple(replace(spec, kind=calls[0].kinds[spec.name]) for spec in specs)

@@ -59,7 +59,8 @@ def load_in_bits(source: Source, bits: int, device: str, trained_paths: Sequence
             f"--bits freezes the base model, but the adapter {source.name} changes its weights. "
             f"Merge them first with: coterie export {source.path} --to huggingface --merge"
         )
-    base, trained = pretrained_source(source), None
+    base = pretrained_source(source)
+    trained = None
     if trained_paths:
         trained = base.with_weights(trained_paths)
         index = open_weights(trained).index

@@ -71,7 +71,8 @@ def check_trained(source: Source, model: nn.Module, weights: Mapping[str, Any]) 
     if spec_and_root(source)[0].lora is not None:
         expected = adapter_weights(model)
     else:  # A split run stores no buffers or frozen weights, and stores tied weights once.
-        parameters, state = adapter_weights(model), model.state_dict()
+        parameters = adapter_weights(model)
+        state = model.state_dict()
         expected = {name: state[name] for name in state if name in parameters or name in weights}
         # Before 0.8, a run of all weights has also stored the matrices that bitsandbytes froze.
         for name, packed in packed_weights(weights, stored_quantization(model)).items():

@@ -269,7 +269,8 @@ def load_trained(
 def _load_in_bits(source: Source, step: str | int, bits: int, device: str) -> TrainedModel:
     say_once(bits_warning(source, bits))
     if not isinstance(source.spec, LanguageModelSpec):
-        version, module = source.newest_version(), load_in_bits(source, bits, device)
+        version = source.newest_version()
+        module = load_in_bits(source, bits, device)
         module = apply_adapter(module, source.path) if source.is_adapter else module
         return TrainedModel(move_to_device(module, device), version, source, Signature())
     if source.spec.lora is None:

@@ -15,7 +15,8 @@ REMEDY = "Choose a smaller model of the same family, or remove --draft."
 
 def load_draft(source: Source, tokenizer: Any, device: str | None = None) -> DraftModel:
     """Load a draft model for the model with this tokenizer, or raise `JobError` if it is unfit."""
-    trained, subject = load_trained(source, device=device), f"The draft model {source.name}"
+    trained = load_trained(source, device=device)
+    subject = f"The draft model {source.name}"
     if not is_language_model(trained.module):
         raise JobError(f"{subject} is not a causal language model. {REMEDY}")
     if (token := _first_difference(find_tokenizer(trained), tokenizer)) is not None:

@@ -61,7 +61,8 @@ def find_tokenizer(
 
     `template_options` override those that the model was trained with.
     """
-    source, use = trained.source, getattr(trained.source.spec, "use", None) or UseSpec()
+    source = trained.source
+    use = getattr(trained.source.spec, "use", None) or UseSpec()
     if isinstance(source.spec, LanguageModelSpec) and not name:
         tokenizer = load_run_tokenizer(source)
     else:
@@ -105,7 +106,8 @@ def _own_tokenizer(trained: TrainedModel) -> str:
 
 def find_vision(trained: TrainedModel) -> Vision | None:
     """Return the source of a model's processor, or None if the model reads only text."""
-    source, config = trained.source, cast(Any, base_model(trained.module)).config
+    source = trained.source
+    config = cast(Any, base_model(trained.module)).config
     if isinstance(source.spec, LanguageModelSpec):
         vision = Vision(*locate_base(source), source.spec.trust_remote_code)
     else:

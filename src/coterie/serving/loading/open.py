@@ -77,7 +77,8 @@ def describe_language_model(
     trained: TrainedModel, use: Mapping[str, Any], adapter: str = ""
 ) -> LanguageModel | None:
     """Describe a model that generates text, or return None if it is used in another way."""
-    found, module = trained.source, trained.module
+    found = trained.source
+    module = trained.module
     use_spec = merged_use(found.spec, use)
     if not is_language_model(module) or not _generates_text(trained, use_spec):
         return None
@@ -115,7 +116,8 @@ def _generates_text(trained: TrainedModel, use: UseSpec) -> bool:
 
 def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) -> OpenedModel:
     """Add the preprocessing, output descriptions and batching rules to a loaded module."""
-    found, module = trained.source, trained.module
+    found = trained.source
+    module = trained.module
     use_spec = merged_use(found.spec, use or {})
     if found.is_huggingface and use_spec.pooling is not False:
         module = _with_embedding(module, found.path, is_required=bool(use_spec.pooling))
@@ -140,7 +142,8 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
 
 
 def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
-    found, module = trained.source, trained.module
+    found = trained.source
+    module = trained.module
     signature = _find_signature(trained, use_spec)
     preprocessing = choose_preprocessing(found, module, signature, use_spec)
     outputs = find_outputs(module, signature)

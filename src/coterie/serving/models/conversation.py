@@ -63,4 +63,5 @@ class Conversation:
 
     def clear(self) -> None:
         """Forget everything but the system message."""
-        self.messages, self.images = [], []
+        self.messages = []
+        self.images = []

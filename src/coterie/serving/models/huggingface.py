@@ -24,7 +24,8 @@ from coterie.serving.models.sentence_embeddings import SentenceEncoder
 from coterie.tasks.datasets.data_signature import INPUT
 
 TOKENS, IMAGES = "input_ids", "pixel_values"  # input names of Hugging Face models
-MASK, SEGMENTS = "attention_mask", "token_type_ids"
+MASK = "attention_mask"
+SEGMENTS = "token_type_ids"
 NO_LIMIT = 10**9  # A tokenizer without a limit states a length above this.
 MAX_NEW_TOKENS = 64  # for models whose generation config sets no limit
 
@@ -87,7 +88,8 @@ def _reads_segments(module: nn.Module) -> bool:
 def _image_shape(module: nn.Module) -> tuple[int, ...]:
     """Return the image shape, with a dynamic height and width if the model allows that."""
     config = getattr(module, "config", None)
-    num_channels, size = getattr(config, "num_channels", 3), getattr(config, "image_size", None)
+    num_channels = getattr(config, "num_channels", 3)
+    size = getattr(config, "image_size", None)
     if not size:
         return num_channels, -1, -1
     height, width = (size, size) if isinstance(size, int) else size[-2:]

@@ -279,7 +279,8 @@ class LanguageModel(TextGenerator):
         return self._padded([self.text_request(text).prompt for text in texts])
 
     def _padded(self, prompts: Sequence[Sequence[int]]) -> dict[str, torch.Tensor]:
-        length, padding = max(map(len, prompts)), self.special_tokens()["pad_token_id"]
+        length = max(map(len, prompts))
+        padding = self.special_tokens()["pad_token_id"]
         rows = {
             TOKENS: [[padding] * (length - len(each)) + [*each] for each in prompts],
             MASK: [[0] * (length - len(each)) + [1] * len(each) for each in prompts],
@@ -307,7 +308,8 @@ class LanguageModel(TextGenerator):
         return [*responses.values()]
 
     def _logits(self, inputs: Arrays) -> NDArray[Any]:
-        config, ids_BT = self.module.config.get_text_config(), inputs[TOKENS]
+        config = self.module.config.get_text_config()
+        ids_BT = inputs[TOKENS]
         if ids_BT.min() < 0 or ids_BT.max() >= config.vocab_size:
             raise JobError(
                 f"{TOKENS} has a token that the model does not know. Use tokens from 0 to "

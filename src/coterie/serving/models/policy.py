@@ -32,7 +32,8 @@ from coterie.tasks.reinforcement.base import ReinforcementTask, original_forward
 from coterie.tasks.reinforcement.masks import best_allowed, call_policy
 from coterie.tasks.reinforcement.table_task import QLearning
 
-OUTPUT, ACTION = "output", "action"
+OUTPUT = "output"
+ACTION = "action"
 # These policies take the argmax, or use the outputs as continuous actions.
 PLAIN_POLICIES = (PPO.policy, DQN.policy, SAC.policy, QLearning.policy, Algorithm.policy)
 
@@ -146,9 +147,11 @@ class GamePolicy:
 
     def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
         """Return all actions, and outputs that hold indices for discrete players."""
-        policies, observations = cast("GamePolicies", module), _as_floats(observations, module)
+        policies = cast("GamePolicies", module)
+        observations = _as_floats(observations, module)
         chosen_BPX = policies.choose(self._tables(policies, observations, mask), TeamPolicy.prefer)
-        outputs, actions = [], []
+        outputs = []
+        actions = []
         for row, spaces in enumerate(self._players):
             chosen_BX = chosen_BPX[:, row, : spaces.action_size or 1]
             action_B = self._decoders[row](chosen_BX)

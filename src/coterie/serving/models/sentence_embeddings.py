@@ -62,8 +62,11 @@ class SentenceEncoder(nn.Module):
         keeps_tokens: bool = False,
     ) -> None:
         super().__init__()
-        self.transformer, self.head = transformer, head
-        self.config, self.modes, self.settings = transformer.config, tuple(modes), settings
+        self.transformer = transformer
+        self.head = head
+        self.config = transformer.config
+        self.modes = tuple(modes)
+        self.settings = settings
         self.keeps_tokens = keeps_tokens
 
     def with_tokens(self) -> SentenceEncoder:

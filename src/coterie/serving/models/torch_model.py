@@ -126,7 +126,8 @@ def output_kinds(returned: Any) -> dict[str, OutputKind]:
     {'output_0': 'tensor', 'output_1_0': 'nested', 'output_2': 'number'}
     """
     found = _find_tensors(extract_predictions(returned), only_tensors=True)
-    tensors, num_top_level = {id(t) for _, t in found}, sum(len(path) <= 1 for path, _ in found)
+    tensors = {id(t) for _, t in found}
+    num_top_level = sum(len(path) <= 1 for path, _ in found)
     return {
         name: "tensor" if place < num_top_level else "nested" if id(output) in tensors else "number"
         for place, (name, output) in enumerate(name_outputs(returned).items())

@@ -8,7 +8,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-PREDICTION, PROBABILITY, PROBABILITIES = "prediction", "probability", "probabilities"
+PREDICTION = "prediction"
+PROBABILITY = "probability"
+PROBABILITIES = "probabilities"
 
 Prediction = dict[str, Any]
 

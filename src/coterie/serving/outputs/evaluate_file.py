@@ -110,7 +110,8 @@ def _warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
 def _evaluate_conversations(trained: TrainedModel, path: Path | DataSource, use: UseSpec) -> Scores:
     """Compute the loss on the tokens that training would learn from."""
     tokenizer = find_tokenizer(trained, use.tokenizer, use.template_options)
-    spec, module = trained.source.spec, cast(Any, trained.module)
+    spec = trained.source.spec
+    module = cast(Any, trained.module)
     limits = [max_tokens(trained.module, tokenizer)]
     limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else DEFAULT_MAX_TOKENS)
     options = getattr(spec, "chat_options", ChatOptions(data_version=1))

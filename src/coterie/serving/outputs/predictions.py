@@ -243,7 +243,8 @@ def _respond_to_validation(
     else:
         task: Any = from_spec(model.name, spec, root)
         examples = task.examples.validation[:NUM_SHOWN]
-    requests, targets = [], []
+    requests = []
+    targets = []
     for example in examples:
         tokens, is_trained = example["input_ids"].tolist(), (example["labels"] >= 0).tolist()
         # Plain text has no prompt, so its second half is the target.

@@ -20,7 +20,8 @@ from coterie.serving.replicas.wire import Frames, Request, status_of
 from coterie.transport.data.calls import CallLost
 
 RETRY_S = 0.5
-MAX_CHATS, MAX_PARSED_BYTES = 4096, 1 << 20
+MAX_CHATS = 4096
+MAX_PARSED_BYTES = 1 << 20
 
 
 @dataclass

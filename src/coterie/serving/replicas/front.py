@@ -51,8 +51,10 @@ class FrontApp:
         self.figures = ServingFigures()
         self.failure: Exception | None = None  # why the pool could not be opened
         self.pool: ReplicaPool | None = None  # None until the server starts
-        self._model, self._open_pool = model, open_pool
-        self._bodies, self._access = bodies, access
+        self._model = model
+        self._open_pool = open_pool
+        self._bodies = bodies
+        self._access = access
 
     def replica_figures(self) -> dict[str, dict[str, Any]]:
         """Return each replica's load and response time."""
@@ -66,7 +68,8 @@ class FrontApp:
         await send_with_events(self._respond, scope, self.figures, receive, send)
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:
-        path, headers = scope["path"], dict(scope["headers"])
+        path = scope["path"]
+        headers = dict(scope["headers"])
         assert self.pool is not None, "the lifespan starts before the first request"
         if preflight := self._access.origins.admit(scope["method"], headers):
             return preflight
@@ -93,7 +96,8 @@ class FrontApp:
                 *frames, version = await self.pool.forward(request.frames(), request.was_predicted)
         finally:
             self._bodies.release(body)
-        response, self.figures.version = response_from_frames(frames), bytes(version).decode()
+        response = response_from_frames(frames)
+        self.figures.version = bytes(version).decode()
         if response.status != 200:
             self.figures.num_by_status[response.status] += 1
         elif scope["method"] == "POST":

@@ -66,7 +66,8 @@ class Invitation:
 
     def model_offer(self, model: str) -> ModelOffer:
         """Offer a run's pretrained models, or a served folder and the base model of its adapter."""
-        source, job = self.source, self._job()
+        source = self.source
+        job = self._job()
         if job is not None:
             offer = ModelOffer.of(job)
             if isinstance(job.task, LanguageModelSpec):

@@ -55,7 +55,9 @@ class ReplicaKeeper:
     ) -> None:
         self.pool = ReplicaPool(self._call)
         self.first_model: asyncio.Future[dict[str, Any]] = asyncio.Future()
-        self._agents, self._on_change, self._invitation = agents, on_change, invitation
+        self._agents = agents
+        self._on_change = on_change
+        self._invitation = invitation
         self._ready: dict[str, RemoteAgent] = {}
         self._doubted: set[RemoteAgent] = set()  # have not responded since another one was lost
 
@@ -95,7 +97,8 @@ class ReplicaKeeper:
         self._doubted.discard(agent)
 
     async def _follow(self, agent: RemoteAgent) -> None:
-        pause_s, version = CHECK_S, ""
+        pause_s = CHECK_S
+        version = ""
         while True:
             try:
                 version = await self._update(agent, version or await self._version_of(agent))
@@ -125,7 +128,8 @@ class ReplicaKeeper:
     async def _update(self, agent: RemoteAgent, version: str) -> str:
         if agent.is_local or self._invitation is None:  # It watches the run folder itself.
             return version
-        source, step = self._invitation.source, self._invitation.step
+        source = self._invitation.source
+        step = self._invitation.step
         if source.newest_version(step) in ("", version):
             return version
         return await send_weights(source, step, agent)

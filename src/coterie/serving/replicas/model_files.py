@@ -20,7 +20,8 @@ EVENTS_FILE = "events.jsonl"
 
 def run_files(source: Source, step: str) -> tuple[str, Files]:
     """Return the version of a run's weights, and the files with its weights and its signature."""
-    weights, signature = source.weights(step), source.signature()
+    weights = source.weights(step)
+    signature = source.signature()
     event = {} if signature is None else signature.model_dump(mode="json")
     events = json.dumps({"kind": SIGNATURE_EVENT, "task": source.task, **event}) if event else ""
     if weights.shards:

@@ -28,7 +28,8 @@ from coterie.transport.data.calls import CallLost
 DECAY = 0.99  # discounts earlier responses slowly, because a batch returns many at once
 # An idle replica is retried after others have served for this multiple of its own latency. The
 # first retry comes soon, because a first response is slow. Later ones take 1% of the time.
-FIRST_PATIENCE, MAX_PATIENCE = 4, 100
+FIRST_PATIENCE = 4
+MAX_PATIENCE = 100
 MAX_ROOM_SLOWDOWN = 1.5  # A replica has spare capacity up to this slowdown.
 MAX_CACHE_SLOWDOWN = 2.0  # A chat stays with the replica that has its KV cache up to this factor.
 MAX_LOST = 2  # The request itself may be what crashes the replicas, so retries are limited.
@@ -100,7 +101,8 @@ class ReplicaLoad:
     def try_again(self) -> None:
         """Discount the earlier measurements, so that the next response dominates."""
         self.patience = min(2 * self.patience, MAX_PATIENCE)
-        self.busy_s, self.recent_responses = 0.1 * (self.answer_s or 0.0), 0.1
+        self.busy_s = 0.1 * (self.answer_s or 0.0)
+        self.recent_responses = 0.1
 
 
 @dataclass
@@ -175,7 +177,8 @@ class ReplicaPool:
         self.chat_replicas: OrderedDict[int, str] = OrderedDict()  # the last one of recent chats
         self.num_retries = 0
         self.hung: set[str] = set()  # replicas that get no requests until their model returns
-        self.call, self.max_wait_s = call, max_wait_s
+        self.call = call
+        self.max_wait_s = max_wait_s
         self._has_any = asyncio.Event()
 
     def join(self, name: str) -> None:
@@ -225,7 +228,8 @@ class ReplicaPool:
         lost: list[str] = []
         while len(lost) < MAX_LOST:
             name = await self.choose(self.routing, lost, MAX_PAUSE_S if lost else None)
-            load, has_response = self.routing.loads[name], False
+            load = self.routing.loads[name]
+            has_response = False
             load.begin(time.monotonic())
             try:
                 response = await self.call(name, request)

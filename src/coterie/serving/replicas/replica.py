@@ -31,7 +31,8 @@ class Replica:
     """Serves `app`, or else the newest model that the server has sent."""
 
     def __init__(self, context: StageContext, app: ServingApp | None = None) -> None:
-        self._context, self._app = context, app
+        self._context = context
+        self._app = app
 
     @property
     def is_hung(self) -> bool:
@@ -49,7 +50,8 @@ class Replica:
     @command
     async def load_run(self, request: Message) -> None:
         """Fetch a run's weights and switch to them, while the current model keeps serving."""
-        offer, values = self._context.offer, request.values
+        offer = self._context.offer
+        values = request.values
         job = {**offer["run"], "root": str(self._context.root)}
         with await receive_temporarily(self._context, request) as folder:
             paths = {path.name: path for path in Path(folder).iterdir()}
@@ -60,7 +62,8 @@ class Replica:
     @command
     async def load_pretrained(self, request: Message) -> None:
         """Fetch a version of the served Hugging Face folder into the cache, and switch to it."""
-        name, version = self._context.offer["model"], request.values["version"]
+        name = self._context.offer["model"]
+        version = request.values["version"]
         if (folder := await in_background(lambda: received_model(name, version))) is None:
             raise JobError(f"The server did not send {name}. Save it in safetensors format.")
         model = await asyncio.to_thread(open_model, str(folder))

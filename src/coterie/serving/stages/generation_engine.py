@@ -45,7 +45,8 @@ class _Replica:
     def __init__(
         self, pipeline: GenerationPipeline, max_running: int, speculator: Speculator
     ) -> None:
-        self.pipeline, self.speculator = pipeline, speculator
+        self.pipeline = pipeline
+        self.speculator = speculator
         self.scheduler = Scheduler(
             pipeline.cache_tokens,
             max_running,
@@ -141,7 +142,9 @@ class StagedEngine(BaseEngine):
         num_tokens = len(sequence.tokens)
         if able := [r for r in self._replicas.values() if num_tokens <= r.pipeline.cache_tokens]:
             self._begun.add(sequence.id)
-            sequence.num_computed, sequence.capacity, sequence.draft = 0, 0, ()
+            sequence.num_computed = 0
+            sequence.capacity = 0
+            sequence.draft = ()
             self._placed[sequence.id] = min(able, key=lambda each: each.cost(sequence))
             self._placed[sequence.id].scheduler.add(sequence)
         elif sequence.id not in self._too_long:

@@ -56,7 +56,8 @@ class GenerationKeeper(Keeper):
         super().__init__(pool, settings.on_change)
         self.plan: SplitPlan | None = None
         self.on_state: Callable[[], object] = lambda: None
-        self._engine, self._settings = engine, settings
+        self._engine = engine
+        self._settings = settings
         self._served = self._newest = weights
         self._max_context_tokens = engine.limits.context_tokens
         self._cores = LocalCores(torch.get_num_threads())
@@ -75,7 +76,8 @@ class GenerationKeeper(Keeper):
         self.agents.changed.set()
 
     async def follow(self) -> None:
-        agents, machines = self.agents.usable(), self.agents.machines()
+        agents = self.agents.usable()
+        machines = self.agents.machines()
         try:
             plan = await asyncio.to_thread(self._plan, machines)
         except NotEnoughMemory as error:
@@ -107,7 +109,8 @@ class GenerationKeeper(Keeper):
             )
 
         def plan_for(context_tokens: int) -> SplitPlan:
-            bits, uses_integers = self._settings.bits, self._served.uses_integers
+            bits = self._settings.bits
+            uses_integers = self._served.uses_integers
             work = Generation(context_tokens, BATCH_TOKENS, bits, uses_integers)
             previous = self.plan
             if previous and previous.cache_tokens < context_tokens:
@@ -171,7 +174,8 @@ class GenerationKeeper(Keeper):
             pipeline.share = share
         context_tokens = min(self._max_context_tokens, plan.cache_tokens)
         self._engine.limits = replace(self._engine.limits, context_tokens=context_tokens)
-        self._engine.pipelines, self._served = pipelines, weights
+        self._engine.pipelines = pipelines
+        self._served = weights
         if plan is not self.plan:
             self.plan = plan
             self._settings.on_plan(self._with_context(plan))

@@ -67,7 +67,8 @@ class GenerationPipeline:
     is_closed: bool = False  # set before any of its agents loads another shard
 
     def __post_init__(self) -> None:
-        self._loop, self._number = asyncio.get_running_loop(), next(_PIPELINE_NUMBERS)
+        self._loop = asyncio.get_running_loop()
+        self._number = next(_PIPELINE_NUMBERS)
         self._entrance = asyncio.Lock()  # No batch may overtake one that awaits its embeddings.
         # The last stage embeds each new token and the likely next draft, which saves a call.
         self._embedded: dict[int, tuple[Chunk, Tensor]] = {}
@@ -90,7 +91,8 @@ class GenerationPipeline:
             tensors = {"hidden": await self._embed(work.batch)}
         values = {"pipeline": self._number, "number": work.number, **write_batch(work.batch)}
         hops = [Hop(agent, partial(self._forward, agent, values)) for agent in self.agents[:-1]]
-        last, values = self.agents[-1], {**values, "samplings": work.samplings}
+        last = self.agents[-1]
+        values = {**values, "samplings": work.samplings}
         hops.append(Hop(last, partial(self._forward, last, values)))
         response = (await run_chain(self.routes, hops, Message(tensors=tensors)))[-1]
         sampled = map(read_sampled, response.values["sampled"])
@@ -123,7 +125,8 @@ class GenerationPipeline:
         for change in work.batch.changes:
             if isinstance(change, Release):
                 self._embedded.pop(change.id, None)
-        keys, row = [chunk.id for chunk in work.batch.chunks if chunk.needs_logits], 0
+        keys = [chunk.id for chunk in work.batch.chunks if chunk.needs_logits]
+        row = 0
         for key, (start, tokens) in zip(keys, response.values["embedded"], strict=True):
             hidden_1TH = response.tensors["hidden"][:, row : row + len(tokens)]
             self._embedded[key] = Chunk(key, start, tuple(tokens), True), hidden_1TH

@@ -42,7 +42,8 @@ def fits_one_process(source: Source, memory_bytes: int) -> bool:
         return True
     if source.is_huggingface:  # It is loaded in the precision of its files.
         return PROCESS_BYTES + size.file_bytes <= memory_bytes
-    spec, gpu_bits = source.spec, 0
+    spec = source.spec
+    gpu_bits = 0
     if isinstance(spec, LanguageModelSpec) and visible_gpus():
         gpu_bits = (spec.compute_bits or 16) if spec.lora else 32
     bits = min(getattr(spec, "bits", None) or gpu_bits, gpu_bits) or None

@@ -80,9 +80,11 @@ class Outline:
             INPUT
         ]:
             raise JobError(unsupported("serve-split/inputs", type(module).__name__))
-        names, stored = _layers(module, opened.signature), module.state_dict()
+        names = _layers(module, opened.signature)
+        stored = module.state_dict()
         passes = list(pass_sample(module, opened.signature, names[1:]))
-        chain, weight_names = [], {}
+        chain = []
+        weight_names = {}
         for name, (layer, _, outputs) in zip(names, passes, strict=True):
             weight_names[name] = tuple(key for key in layer.state_dict() if key in stored)
             sent_bytes = sum(each.nbytes for each in name_outputs(outputs).values())

@@ -54,10 +54,16 @@ class StagedModel:
     def __init__(
         self, outline: TorchModel, stages: Stages, loop: asyncio.AbstractEventLoop
     ) -> None:
-        self.outline, self.stages, self.loop = outline, stages, loop
-        self.name, self.version, self.batching = outline.name, outline.version, outline.batching
-        self.inputs, self.outputs = outline.inputs, outline.outputs
-        self.class_names, self.logits = outline.class_names, outline.logits
+        self.outline = outline
+        self.stages = stages
+        self.loop = loop
+        self.name = outline.name
+        self.version = outline.version
+        self.batching = outline.batching
+        self.inputs = outline.inputs
+        self.outputs = outline.outputs
+        self.class_names = outline.class_names
+        self.logits = outline.logits
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """Split a batch into micro-batches, so that the stages compute in parallel."""
@@ -103,10 +109,12 @@ class Pipeline:
         limits: Limits,
         on_hang: Callable[[bool], object] = lambda is_hung: None,
     ) -> None:
-        self.version, self.stages = outline.version, tuple(stages.agents)
+        self.version = outline.version
+        self.stages = tuple(stages.agents)
         self._app = ServingApp(StagedModel(outline, stages, asyncio.get_running_loop()), limits)
         self._app.on_hang = on_hang
-        self._num_open, self._has_responded = 0, asyncio.Event()
+        self._num_open = 0
+        self._has_responded = asyncio.Event()
 
     @property
     def lost(self) -> str:

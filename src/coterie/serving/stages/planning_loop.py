@@ -18,7 +18,8 @@ class Keeper(ABC):
     """Calls `follow` after each change of the agents, and sets aside those that fail."""
 
     def __init__(self, agents: AgentPool, on_change: OnChange) -> None:
-        self.agents, self.on_change = agents, on_change
+        self.agents = agents
+        self.on_change = on_change
         self.has_begun = asyncio.Event()  # set once it serves or waits for other machines
 
     @abstractmethod

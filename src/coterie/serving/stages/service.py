@@ -56,7 +56,8 @@ class PipelineKeeper(Keeper):
     ) -> None:
         super().__init__(agents, on_change)
         self.pool = ReplicaPool(self._call, 0.0)
-        self._settings, self._weights = settings, weights
+        self._settings = settings
+        self._weights = weights
         agents.measure_device = self._measure
         self._measured: dict[str, MeasuredMachine] = {}  # without their links
         self._described: set[RemoteAgent] = set()
@@ -120,7 +121,8 @@ class PipelineKeeper(Keeper):
         return machine
 
     async def _plan(self, machines: list[MeasuredMachine]) -> list[PipelinePlan]:
-        settings, outline = self._settings, self._settings.outline
+        settings = self._settings
+        outline = self._settings.outline
         said, self._lack = self._lack, ""
         running = [plan for plan, pipeline in self._running.values() if not pipeline.lost]
         try:
@@ -145,7 +147,8 @@ class PipelineKeeper(Keeper):
 
     async def _start(self, plan: PipelinePlan, stages: list[RemoteAgent]) -> None:
         """Start a plan's pipeline with the newest weights, unless it already has them."""
-        outline, weights = self._settings.outline, self._weights
+        outline = self._settings.outline
+        weights = self._weights
         versions = [p.version for same, p in self._running.values() if same == plan and not p.lost]
         if weights.version in versions:
             earlier, pipeline = self._running[plan.name]
@@ -232,7 +235,8 @@ class StageService:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[ReplicaPool]:
         """Yield a pool that is ready or waits for machines, or raise `JobError` if it fails."""
-        weights, soon = self.newer.open_newest(), asyncio.get_running_loop().call_soon_threadsafe
+        weights = self.newer.open_newest()
+        soon = asyncio.get_running_loop().call_soon_threadsafe
         quiet = replace(self.agents, on_listen=lambda *_: None)  # until the server has started
         async with open_pool(quiet, only_losses(self.on_change)) as pool:
             keeper = PipelineKeeper(pool, self.settings, weights, self.on_change)

@@ -45,7 +45,8 @@ class PredictionStage:
         self, context: StageContext, build: Callable[[str], nn.Module] | None = None
     ) -> None:
         self.module: nn.Module = nn.Identity()
-        self._build, self._device = build or partial(_build_offered, context), context.device
+        self._build = build or partial(_build_offered, context)
+        self._device = context.device
         self._context = context
         self._received: tempfile.TemporaryDirectory[str] | None = None
 
@@ -92,7 +93,8 @@ class PredictionStage:
         self.module = module.eval().to(self._device)
 
     def _unload(self) -> None:
-        was_traced, self.module = isinstance(self.module, fx.GraphModule), nn.Identity()
+        was_traced = isinstance(self.module, fx.GraphModule)
+        self.module = nn.Identity()
         if was_traced:  # A traced module has reference cycles.
             gc.collect()
 
@@ -139,7 +141,8 @@ def _time_layer(layer: nn.Module, inputs: Sequence[Tensor], device: str, seconds
         return torch.full_like(like, 0.01 if like.is_floating_point() else 0, device=device)
 
     weights = {name: make_up(each) for name, each in named_tensors(layer).items()}
-    given, num = tuple(map(make_up, inputs)), 0
+    given = tuple(map(make_up, inputs))
+    num = 0
     with torch.inference_mode():
         torch.func.functional_call(layer, weights, given)
         start_s = device_time_s()

@@ -23,7 +23,8 @@ ReadRows = Callable[[slice], Tensor]
 
 def pack_head(model: Any, weights: TensorFiles) -> None:
     """Replace a plain head by a packed one, if the files hold it in 16 bits under its own name."""
-    head, embeddings = model.get_output_embeddings(), model.get_input_embeddings()
+    head = model.get_output_embeddings()
+    embeddings = model.get_input_embeddings()
     is_plain = type(head) is nn.Linear and isinstance(embeddings, nn.Embedding)
     if not is_plain or not isinstance(head.weight, FrozenWeight) or not linear_weights(head):
         return
@@ -43,7 +44,8 @@ def pack_head(model: Any, weights: TensorFiles) -> None:
 class _SlicedHead(nn.Module):
     def __init__(self, head: nn.Linear, read: ReadRows) -> None:
         super().__init__()
-        self.parts, num_rows = nn.ModuleList(), slice_rows(head.in_features)
+        self.parts = nn.ModuleList()
+        num_rows = slice_rows(head.in_features)
         for start in range(0, head.out_features, num_rows):
             release_freed_memory()
             rows = slice(start, min(start + num_rows, head.out_features))

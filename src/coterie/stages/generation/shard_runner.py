@@ -52,10 +52,12 @@ class ShardBlocks:
         model: Any = base_model(shard.model)
         self.model = model
         self.modules: Sequence[nn.Module] = shard.blocks
-        self.device, self.dtype = shard.device, shard.dtype
+        self.device = shard.device
+        self.dtype = shard.dtype
         self.context_tokens = model_context_tokens(model.config.get_text_config())
         self.fused: list[Callable[..., Tensor]] = []
-        self._shard, self._text_model = shard, text_model(self.model)
+        self._shard = shard
+        self._text_model = text_model(self.model)
 
     def forward(
         self, chunk: Chunk, hidden_1TW: Tensor | None, cache: Any, **options: Any
@@ -104,7 +106,8 @@ def choose_shard_runner(
         use_cpu_kernels(part.model, shard.set_forward)
     if len(compiled := integer_blocks(part.modules)) == len(part.modules):
         part.fused += compiled
-    example, attention = _example(part), packable_attention(part)
+    example = _example(part)
+    attention = packable_attention(part)
     if shard.device.type == "cpu" and can_pack():
         _pack_blocks(part, spare_bytes, fuses=attention is not None)
         if shard.shard.has_ends and _only_calls_head(part, shard):
@@ -124,10 +127,12 @@ def _choices(part: ShardBlocks, attention: dict[int, Attention] | None) -> Itera
 
 def _example(part: ShardBlocks) -> Example:
     """Compute a prompt at once and then single tokens, as `generate` does."""
-    num_prompt, generator = example_length(part), torch.Generator().manual_seed(0)
+    num_prompt = example_length(part)
+    generator = torch.Generator().manual_seed(0)
     length = num_prompt + NEW_TOKENS - 1
     tokens = tuple(torch.randint(EXAMPLE_TOKENS, (length,), generator=generator).tolist())
-    rows, cache = [], None
+    rows = []
+    cache = None
     for start, end in itertools.pairwise((0, *range(num_prompt, length + 1))):
         chunk = Chunk(0, start, tokens[start:end], needs_logits=True)
         output_1TW, cache = part.forward(chunk, part.example_input(chunk.tokens), cache)

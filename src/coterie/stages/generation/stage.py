@@ -76,7 +76,8 @@ class GenerationStage:
     def load(self, request: Message) -> Message:
         """Build a shard, and return the names of the adapter's tensors that it needs."""
         self.unload(request)
-        values, device = request.values, self._context.device
+        values = request.values
+        device = self._context.device
         source = ModelSource.from_json(values["source"])
         self._check_code(source)
         options = ShardOptions(
@@ -135,7 +136,8 @@ class GenerationStage:
     @torch.inference_mode()
     def forward(self, request: Message) -> Message:
         """Run the blocks on a batch. The last stage also samples tokens and embeds them."""
-        values, batch = request.values, read_batch(request.values)
+        values = request.values
+        batch = read_batch(request.values)
         if values["pipeline"] < self._pipeline:  # Its input has arrived late.
             raise Aborted("the batch belongs to an earlier pipeline")
         self._pipeline = values["pipeline"]
@@ -174,7 +176,8 @@ class GenerationStage:
         if not samplings:
             return Message({"sampled": [], "embedded": []})
         rows = to_device(torch.tensor(logit_rows(batch.chunks)), hidden_1TH.device)
-        size, sampled = LOGIT_ROWS if hidden_1TH.is_cpu else GPU_LOGIT_ROWS, list[Sampled | str]()
+        size = LOGIT_ROWS if hidden_1TH.is_cpu else GPU_LOGIT_ROWS
+        sampled = list[Sampled | str]()
         draws = [row for each in samplings for row in read_sampling(each)]
         for part in torch.split(hidden_1TH[:, rows], size, 1):
             sampled += sample_rows(self.shard.logits(part)[0], draws[len(sampled) :][:size])
@@ -190,7 +193,8 @@ class GenerationStage:
         return torch.cat(list(map(self.shard.embed, tokens, positions)), 1)
 
     def _spare_bytes(self) -> int:
-        device, limit_bytes = self._context.device, self._context.memory_bytes
+        device = self._context.device
+        limit_bytes = self._context.memory_bytes
         free_bytes = device_free_bytes(device)
         return min(free_bytes, limit_bytes - used_bytes(device)) if limit_bytes else free_bytes
 

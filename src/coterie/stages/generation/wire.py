@@ -87,7 +87,8 @@ def read_sampling(values: Mapping[str, Any]) -> Sequence[Draw | Target]:
     """Return what `write_sampling` or `write_scoring` asks of each of its rows of logits."""
     if "target" in values:
         return [Target(values["target"], values["num_top"])]
-    sampling, tokens = Sampling(**values["sampling"]), values["tokens"] or [0] * values["position"]
+    sampling = Sampling(**values["sampling"])
+    tokens = values["tokens"] or [0] * values["position"]
     masks = [Mask(zlib.decompress(base64.b64decode(bits)), n) for bits, n in values["masks"]]
     first = Draw(sampling, tokens, values["num_prompt"], values["num_top"], *masks[:1])
     return Draft(tuple(values["draft"]), tuple(masks[1:])).draws(first)

@@ -21,7 +21,9 @@ class Cast:
     """Plans again whenever the usable agents change, and logs each new set of roles."""
 
     def __init__(self, work: OnlineWork, pool: AgentPool, log: events.Log) -> None:
-        self.work, self._pool, self._log = work, pool, log
+        self.work = work
+        self._pool = pool
+        self._log = log
         self._lock = threading.Lock()  # The learner's placement plans in another thread.
         self._latest: Roles | None = None
         self._result: tuple[list[str], Roles | NotEnoughMemory] | None = None  # for these agents
@@ -63,7 +65,8 @@ class Cast:
 
     def _report(self, roles: Roles) -> None:
         if self._waiting_since_s is not None:
-            seconds, self._waiting_since_s = time.monotonic() - self._waiting_since_s, None
+            seconds = time.monotonic() - self._waiting_since_s
+            self._waiting_since_s = None
             text = "The agents can hold all roles again."
             self._log(events.Waiting(members=[], over=True, seconds=seconds, text=text))
         if (by_agent := roles_by_agent(roles)) != self._logged:
@@ -73,6 +76,7 @@ class Cast:
     def _report_shortage(self, shortage: NotEnoughMemory) -> None:
         # Before the first plan, the learner's placement reports the shortage.
         if self._latest is not None and self._waiting_since_s is None:
-            absent, self._waiting_since_s = self._pool.absent(), time.monotonic()
+            absent = self._pool.absent()
+            self._waiting_since_s = time.monotonic()
             text = " ".join(["Training is waiting for an agent.", *absent.values(), str(shortage)])
             self._log(events.Waiting(members=[*absent], over=False, text=text))

@@ -47,11 +47,11 @@ class GeneratorService:
     def load(self, request: Message) -> None:
         """Load the base model with the values that the learner has, and an empty adapter."""
         self.unload(request)
-        values, spec, device = request.values, spec_of(self._job), self._context.device
-        source, dtype = (
-            accepted_source(self._job, values["source"]),
-            tuned_dtype(spec.precision, device),
-        )
+        values = request.values
+        spec = spec_of(self._job)
+        device = self._context.device
+        source = accepted_source(self._job, values["source"])
+        dtype = tuned_dtype(spec.precision, device)
         options = ShardOptions(values["bits"], spec.lora, device=device, dtype=dtype)
         model, _ = load_shard(source, Shard(**values["shard"]), open_weights(source), options)
         named = adapter_weights(model)
@@ -67,7 +67,10 @@ class GeneratorService:
     @command
     def unload(self, request: Message) -> None:
         """Free the model."""
-        self._parameters, self._version, self._received, self._parts = [], -1, None, {}
+        self._parameters = []
+        self._version = -1
+        self._received = None
+        self._parts = {}
         if vars(self).pop("_engine", None) is not None:
             gc.collect()
             release_freed_memory()
@@ -126,7 +129,8 @@ class GeneratorService:
 
     def _run(self, groups: Sequence[Sequence[Request]], number: int) -> list[list[Output]]:
         """Start a request only once the cache has what it shares with the earlier ones."""
-        engine, outputs = self._engine, dict[tuple[int, int], list[Output]]()
+        engine = self._engine
+        outputs = dict[tuple[int, int], list[Output]]()
         keys: dict[int, tuple[int, int]] = {}
 
         def start(group: int, members: range) -> None:

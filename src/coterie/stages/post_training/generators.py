@@ -68,8 +68,11 @@ class Generators:
     def __init__(
         self, context: FeedContext, cast: Cast, steps: GeneratorSteps, is_exact: bool
     ) -> None:
-        self._pool, self._log, self._cast = context.pool, context.log, cast
-        (self._provide, self._respond), self._is_exact = steps, is_exact
+        self._pool = context.pool
+        self._log = context.log
+        self._cast = cast
+        (self._provide, self._respond) = steps
+        self._is_exact = is_exact
         self.leases: list[Lease] = []  # that are open, in the order of their use
         self.awaited: Sequence[Lease] = ()  # by the learner
         self._adapter: tuple[int, Tensor] = -1, torch.empty(0)
@@ -89,7 +92,8 @@ class Generators:
     def publish(self, version: int, vector: Tensor) -> None:
         """Offer a new adapter. A generator that is still receiving an older one may skip it."""
         if self._learning_since_s is not None:
-            seconds, self._learning_since_s = time.monotonic() - self._learning_since_s, None
+            seconds = time.monotonic() - self._learning_since_s
+            self._learning_since_s = None
             earlier_s = self._learn_s or seconds
             self._learn_s = earlier_s + SPEED_WEIGHT * (seconds - earlier_s)
         self._adapter = version, vector
@@ -139,7 +143,8 @@ class Generators:
                 self._keepers[agent] = self._start(self._update(each))
 
     async def _update(self, generator: RemoteGenerator) -> None:
-        agent, (version, vector) = generator.agent, self._adapter
+        agent = generator.agent
+        (version, vector) = self._adapter
         try:
             if not generator.is_loaded:
                 await generator.load(await self._provide(agent))
@@ -155,7 +160,8 @@ class Generators:
     def _set_aside(self, generator: RemoteGenerator, failure: StageFailed) -> None:
         if generator.agent.is_local:
             raise _as_error(failure)
-        generator.is_loaded, generator.version = False, -1
+        generator.is_loaded = False
+        generator.version = -1
         self._pool.set_aside(failure)
 
     # -- generating -------------------------------------------------------------------------------
@@ -185,12 +191,15 @@ class Generators:
         del self._work[generator]
 
     def _outlook(self, roles: Roles, ready: Sequence[RemoteGenerator], primary: str) -> Outlook:
-        now_s, ends_in_s, busy_s = time.monotonic(), dict[Lease, float](), {}
+        now_s = time.monotonic()
+        ends_in_s = dict[Lease, float]()
+        busy_s = {}
         for generator, work in self._work.items():
             busy_s[generator] = max(POLL_S, work.ends_s - now_s)
             for lease in work.leases:
                 ends_in_s[lease] = min(ends_in_s.get(lease, math.inf), work.ends_s - now_s, key=abs)
-        awaited, (learners, teachers) = {*self.awaited}, roles.places
+        awaited = {*self.awaited}
+        (learners, teachers) = roles.places
         prompts = [
             OpenPrompt(key, each.due, each.min_version, each in awaited, ends_in_s.get(each))
             for key, each in enumerate(self.leases)
@@ -199,7 +208,8 @@ class Generators:
         workers = [
             Worker(g.agent.name, g.version, g.group_s, most, busy_s.get(g, 0)) for g in ready
         ]
-        learn_s, since_s = self._learn_s or roles.learn_s, self._learning_since_s
+        learn_s = self._learn_s or roles.learn_s
+        since_s = self._learning_since_s
         is_scoring = bool(awaited and teachers) and all(each.result.done() for each in awaited)
         return Outlook(
             prompts,

@@ -47,9 +47,11 @@ class GrpoFeed(OnlineFeed):
         self._has_learned = self._is_checked = False
 
     async def judge(self, groups: Groups) -> Judged:
-        settings, episodes = self.task.settings, [each for group in groups for each in group]
+        settings = self.task.settings
+        episodes = [each for group in groups for each in group]
         assert isinstance(settings, GrpoSpec)
-        rewards, size = await self._rewards(episodes), settings.group_size
+        rewards = await self._rewards(episodes)
+        size = settings.group_size
         parts = (rewards[start : start + size] for start in range(0, len(rewards), size))
         found = [each for part in parts for each in advantages(part, settings)]
         # The user's own loss may have a gradient without an advantage.

@@ -57,7 +57,9 @@ class OnlineFeed(Feed):
     """Generates responses on the pool. A subclass turns them into samples and metrics."""
 
     def __init__(self, task: OnlineTask, context: FeedContext) -> None:
-        self.task, self.context, self.evaluate_every = task, context, task.settings.evaluate_every
+        self.task = task
+        self.context = context
+        self.evaluate_every = task.settings.evaluate_every
         self.cast = Cast(task.online_work, context.pool, context.log)
         self.narrow = lambda machines: self.cast.plan(machines).for_learner(machines)
         self.num_steps = 0  # that the learner has taken
@@ -104,11 +106,13 @@ class OnlineFeed(Feed):
     async def begin(
         self, learner: SplitLearner, num_steps: int, batches: Iterator[Sequence[int]]
     ) -> None:
-        self.num_steps, self._batches = num_steps, batches
+        self.num_steps = num_steps
+        self._batches = batches
         await self._publish(learner)
 
     async def samples(self, learner: SplitLearner, indices: Sequence[int]) -> Sequence[Sample]:
-        step, began_s = self._upcoming[0], time.monotonic()
+        step = self._upcoming[0]
+        began_s = time.monotonic()
         assert [*step.indices] == [*indices], "the prompts were generated in another order"
         judged = await self._wait(asyncio.shield(step.judged), step.leases)
         groups = [lease.result.result() for lease in step.leases]
@@ -123,7 +127,8 @@ class OnlineFeed(Feed):
         await self._publish(learner)
 
     async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
-        prompts, size = self.task.data.records.validation, self.task.settings.group_size
+        prompts = self.task.data.records.validation
+        size = self.task.settings.group_size
         parts = (prompts[start : start + size] for start in range(0, len(prompts), size))
         leases = [Lease(partial(_greedy, each), self.num_steps, self.num_steps) for each in parts]
         self._generators.leases[:0] = leases
@@ -159,7 +164,8 @@ class OnlineFeed(Feed):
             self._generators.leases += leases
 
     def _group(self, due: int, index: int) -> list[Episode]:
-        prompt, members = self.task.data.records.train[index], range(self.task.settings.group_size)
+        prompt = self.task.data.records.train[index]
+        members = range(self.task.settings.group_size)
         return [Episode(prompt, named_seed(self.task.job.seed, (due, index, n))) for n in members]
 
     async def _judge_when_complete(self, leases: Sequence[Lease]) -> Judged:

@@ -41,9 +41,13 @@ class OnlineTask(ObjectiveTask):
         self.work = self.online_work.training
 
     def _online_work(self) -> OnlineWork:
-        job, spec, settings, data = self.job, spec_of(self.job), self.settings, self.data
+        job = self.job
+        spec = spec_of(self.job)
+        settings = self.settings
+        data = self.data
         lengths = [len(each.tokens) for each in (*data.records.train, *data.records.validation)]
-        prompt_tokens, num_responses = statistics.mean(lengths), job.batch * settings.group_size
+        prompt_tokens = statistics.mean(lengths)
+        num_responses = job.batch * settings.group_size
         response_tokens = min(settings.max_new_tokens, MAX_ASSUMED_TOKENS)
         num_prompts = job.batch if self.shares_prefixes else num_responses
         step_tokens = math.ceil(num_prompts * prompt_tokens + num_responses * response_tokens)

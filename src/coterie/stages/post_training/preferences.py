@@ -60,7 +60,8 @@ class _PreferenceFeed(Feed):
     """Scores each pair with the base model once. With LoRA, that happens when it is first used."""
 
     def __init__(self, task: PreferenceTask, context: FeedContext) -> None:
-        self._task, self._context = task, context
+        self._task = task
+        self._context = context
         self._pairs = [*task.data.records.train, *task.data.records.validation]
         self._reference: dict[int, Tensor] = {}
 
@@ -81,7 +82,8 @@ class _PreferenceFeed(Feed):
 
     async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
         indices = range(self._task.data.num_train, len(self._pairs))
-        samples, settings = await self.samples(learner, indices), spec_of(self._task.job).dpo
+        samples = await self.samples(learner, indices)
+        settings = spec_of(self._task.job).dpo
         assert settings is not None
         scored = [*zip(await self._score(learner, indices, True), samples, strict=True)]
         found = [float(margins(own, **each.inputs, settings=settings)) for own, each in scored]
@@ -102,7 +104,8 @@ class _PreferenceFeed(Feed):
         return [each["logprobs"] for each in found]
 
     def _inputs(self, index: int) -> dict[str, Tensor]:
-        reference_L, num_chosen = self._reference[index], count_labels(self._pairs[index].chosen)
+        reference_L = self._reference[index]
+        num_chosen = count_labels(self._pairs[index].chosen)
         numbers_L = torch.arange(len(reference_L))
         signs_L = torch.where(numbers_L < num_chosen, 1.0, -1.0)
         return {"reference_L": reference_L, "signs_L": signs_L, "starts_L": numbers_L == 0}

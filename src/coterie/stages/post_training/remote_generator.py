@@ -42,12 +42,14 @@ class RemoteGenerator:
 
     async def send_adapter(self, version: int, vector: Tensor) -> None:
         """Send an adapter in parts, with only as many in flight as the link needs."""
-        link, size = self.agent.link, len(vector) if self.agent.is_local else PART_VALUES
+        link = self.agent.link
+        size = len(vector) if self.agent.is_local else PART_VALUES
         part_bytes = size * vector.itemsize
         window_bytes = 2 * part_bytes + int(2 * link.round_trip_s * link.bytes_per_s if link else 0)
         async with Window[Message](window_bytes) as window:
             for start in range(0, len(vector), size):
-                values, part = {"version": version, "start": start}, vector[start : start + size]
+                values = {"version": version, "start": start}
+                part = vector[start : start + size]
                 request = Message(values, {"part": part})
                 await window.add(self.agent.call("generator.receive", request), part_bytes)
         await self.agent.call("generator.complete", Message({"version": version}))
@@ -86,4 +88,5 @@ class RemoteGenerator:
     def add_time(self, group_s: float) -> None:
         """Update the time that the responses to one prompt take."""
         weight = SPEED_WEIGHT if self.is_measured else 1.0
-        self.group_s, self.is_measured = self.group_s + weight * (group_s - self.group_s), True
+        self.group_s = self.group_s + weight * (group_s - self.group_s)
+        self.is_measured = True

@@ -34,7 +34,8 @@ class ObjectiveTask(PretrainedSplit):
 
     def __init__(self, job: Job, data: PostTrainingData) -> None:
         super().__init__(job)
-        self.job, self.data = job, data
+        self.job = job
+        self.data = data
         self.warnings: Sequence[str] = data.records.notes
         data.check_tokens(self.size.vocabulary_size)
         self.loss = objective_loss(spec_of(job), job.root)

@@ -48,7 +48,8 @@ class TeacherModel:
     def of(cls, spec: LanguageModelSpec, root: str | Path) -> TeacherModel:
         """Describe a job's teacher without reading weights, or raise JobError if it is unfit."""
         assert spec.distillation is not None
-        name, length = spec.distillation.teacher, max_length(spec, root)
+        name = spec.distillation.teacher
+        length = max_length(spec, root)
         own = LanguageModelSpec(
             model=name,
             train=spec.train,
@@ -80,14 +81,19 @@ class Teacher:
     """Loads the teacher where the roles place it, and hides the loss of its agents."""
 
     def __init__(self, model: TeacherModel, pool: AgentPool, cast: Cast, layout: Layout) -> None:
-        self._model, self._pool, self._cast, self._layout = model, pool, cast, layout
-        self._lock, self._version = asyncio.Lock(), 0
+        self._model = model
+        self._pool = pool
+        self._cast = cast
+        self._layout = layout
+        self._lock = asyncio.Lock()
+        self._version = 0
         self._pipelines: Pipelines | None = None
         self._holders: set[RemoteAgent] = set()
 
     async def score(self, samples: Sequence[Sample], **options: int) -> list[dict[str, Tensor]]:
         """Return the `logprobs` and the `tokens` that are most likely at each label."""
-        shares, has_failed = traits_of(self._model.source).can_share, False
+        shares = traits_of(self._model.source).can_share
+        has_failed = False
         async with self._lock:
             for _ in range(MAX_LOSSES_IN_A_ROW):
                 try:
@@ -115,7 +121,8 @@ class Teacher:
         )
 
     async def _load(self) -> Pipelines:
-        planned, agents = (await self._cast.roles()).teachers, self._pool.usable()
+        planned = (await self._cast.roles()).teachers
+        agents = self._pool.usable()
         places = [(agents[each.agent], each.shard) for each in planned]
         loaded = self._pipelines.stages if self._pipelines else ()
         if self._pipelines and places == [(each.agent, each.planned.shard) for each in loaded]:

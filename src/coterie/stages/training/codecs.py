@@ -11,7 +11,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-EXACT, BFLOAT16, INT8 = "exact", "bfloat16", "int8"
+EXACT = "exact"
+BFLOAT16 = "bfloat16"
+INT8 = "int8"
 LOSSY_CODECS = (INT8, BFLOAT16)  # the smallest first
 GROUP_CHANNELS = 64  # that share a scale
 # A few channels of a language model are far larger than the rest, and would dominate the scales.

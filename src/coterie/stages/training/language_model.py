@@ -41,7 +41,8 @@ class PretrainedSplit:
         spec = spec_of(job)
         self.source = source = ModelSource.of(spec, job.root)
         self.size, self.layout = split_size(source, spec.lora), trained_layout(source, spec.lora)
-        self.num_stages, self.max_grad_norm = spec.stages, spec.max_grad_norm
+        self.num_stages = spec.stages
+        self.max_grad_norm = spec.max_grad_norm
         self._trains_all = spec.lora is None
         self.trains_embedding = self._trains_all or self.size.ends.adapter_params > 0
         self.scales_loss = spec.precision in ("auto", "float16")
@@ -50,7 +51,8 @@ class PretrainedSplit:
         """Yield the encoders and buffers, which make the checkpoint of all weights complete."""
         if not self._trains_all:
             return
-        model, weights = empty_model(self.source), open_weights(self.source)
+        model = empty_model(self.source)
+        weights = open_weights(self.source)
         state = model.state_dict(keep_vars=True)
         for group in stored_groups(model, weights.index):
             if not state[group.target].requires_grad:

@@ -60,8 +60,12 @@ class SplitLearner:
         log: events.Log,
         state: ShardedState | None = None,
     ) -> None:
-        self._task, self._placement, self._folder, self._log = task, placement, folder, log
-        self._state, self._steps_since_state = state, list[Step]()
+        self._task = task
+        self._placement = placement
+        self._folder = folder
+        self._log = log
+        self._state = state
+        self._steps_since_state = list[Step]()
         self._pipelines: Pipelines | None = None
         self._cause = "first plan"  # of the next plan
         self._codec: str | None = None  # It is chosen again after each split and evaluation.
@@ -70,7 +74,8 @@ class SplitLearner:
         self.snapshot_pause_s = 0.0  # for which the last snapshot held training up
         self._background: tuple[Snapshot, asyncio.Task[None]] | None = None
         self._lost_at_s: float | None = None
-        self.num_losses, self.longest_pause_s = 0, 0.0
+        self.num_losses = 0
+        self.longest_pause_s = 0.0
 
     @property
     def is_ready(self) -> bool:
@@ -120,7 +125,8 @@ class SplitLearner:
         await self.abandon_snapshot()
         if self._state is None or self._steps_since_state:
             self._unsaved_s = 0.0
-            self._state, self._steps_since_state = await self._surviving(self._fetch_state), []
+            self._state = await self._surviving(self._fetch_state)
+            self._steps_since_state = []
         return self._state
 
     def begin_snapshot(
@@ -170,7 +176,8 @@ class SplitLearner:
 
     def split_again(self, cause: str) -> None:
         """Make a new plan before the next operation."""
-        self._pipelines, self._cause = None, cause
+        self._pipelines = None
+        self._cause = cause
 
     @property
     def _micro_tokens(self) -> int:
@@ -184,7 +191,8 @@ class SplitLearner:
         with private_random_state(), initial_seed(named_seed(step.seed, step.number)):
             # A replayed step must augment its samples in the same way.
             batches = self._task.micro_batches(step.samples, self._micro_tokens)
-        seed, is_scaled = f"{step.seed}/{step.number}", self._task.scales_loss
+        seed = f"{step.seed}/{step.number}"
+        is_scaled = self._task.scales_loss
         for scale in self._loss_scale.candidates() if is_scaled else [1.0]:
             loss, norm = await pipelines.compute_gradient(batches, seed, codec, scale)
             if math.isfinite(norm) or not math.isfinite(loss):
@@ -251,7 +259,8 @@ class SplitLearner:
         for step in self._steps_since_state:
             await self._take(step, pipelines)
         if self._lost_at_s is not None:
-            pause_s, self._lost_at_s = time.monotonic() - self._lost_at_s, None
+            pause_s = time.monotonic() - self._lost_at_s
+            self._lost_at_s = None
             self.longest_pause_s = max(self.longest_pause_s, pause_s)
             for stage in pipelines.stages:
                 self._log(events.Pause(member=stage.agent.name, seconds=pause_s))

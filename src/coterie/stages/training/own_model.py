@@ -41,7 +41,8 @@ class SplitOwnModel:
         self._whole = _build(job, self.data)
         self.layout = Layout.of(self._whole.model)
         checked = self._check(job)
-        self.size, self.trains_embedding = checked.size, checked.trains_embedding
+        self.size = checked.size
+        self.trains_embedding = checked.trains_embedding
         self._is_random = checked.is_random
         self.work = Training(job.batch, 1, job.batch, trains_all=True, compute_bits=32)
         self.num_stages = spec.stages

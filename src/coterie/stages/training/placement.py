@@ -66,8 +66,12 @@ class Placement:
         expects_agents: bool = False,
         narrow: Narrow | None = None,
     ) -> None:
-        self._pool, self._task, self._work, self._log = pool, task, work, log
-        self._expects_agents, self._has_other_roles = expects_agents, narrow is not None
+        self._pool = pool
+        self._task = task
+        self._work = work
+        self._log = log
+        self._expects_agents = expects_agents
+        self._has_other_roles = narrow is not None
         self._narrow: Narrow = narrow or (lambda machines: machines)
         self.report = SplitReport(task, log)
         self.plan: SplitPlan | None = None
@@ -91,7 +95,8 @@ class Placement:
         if self._move is not None and self._move.done():
             move, self._move = self._move, None
             return move.result()
-        usable, routes = self._pool.usable(), self._pool.routes
+        usable = self._pool.usable()
+        routes = self._pool.routes
         if self._move is None and self._working <= set(usable.values()):
             if new := [name for name, agent in usable.items() if agent not in self._considered]:
                 self._move = self._pool.start(self._prepare_move(f"{', '.join(new)} joined"))
@@ -175,10 +180,13 @@ class Placement:
         return ""
 
     async def _prepare_rebalance(self, evidence: Evidence) -> str:
-        agents, machines, plan = self._pool.usable(), self._pool.machines(), self.plan
+        agents = self._pool.usable()
+        machines = self._pool.machines()
+        plan = self.plan
         if plan is None or not self._working <= set(agents.values()):
             return ""
-        size, provide = self._task.size, self._task.provide
+        size = self._task.size
+        provide = self._task.provide
         try:
             own = await asyncio.to_thread(self._narrow, machines)
         except NotEnoughMemory:
@@ -280,10 +288,12 @@ class Placement:
             self._pool.send_soon(agent.call("train.unload"))
 
     async def _choose(self) -> _Choice:
-        agents, machines = self._pool.usable(), self._pool.machines()
+        agents = self._pool.usable()
+        machines = self._pool.machines()
         self._considered = set(agents.values())
         self._num_route_changes = self._pool.routes.num_changes
-        size, num_stages = self._task.size, self._task.num_stages
+        size = self._task.size
+        num_stages = self._task.num_stages
         # An agent that has connected again may have another speed, so it counts as a new one.
         known = {each.name: f for each, f in self._slowdowns.items() if not each.is_lost}
         own = calibrated(await asyncio.to_thread(self._narrow, machines), known)
@@ -291,7 +301,8 @@ class Placement:
         return _Choice(plan, agents, _limits(machines), self._slowdowns)
 
     async def _wait_for_plan(self) -> _Choice:
-        began_s, said = time.monotonic(), ""
+        began_s = time.monotonic()
+        said = ""
         while True:
             self._pool.changed.clear()
             try:

@@ -32,8 +32,11 @@ class SplitReport:
     """Writes the events that `coterie explain` and `coterie top` show."""
 
     def __init__(self, task: SplitTask, log: events.Log) -> None:
-        self._task, self._log, self._memory = task, log, MemoryEvents(log)
-        self.strategy, self.shares = "", dict[str, int]()
+        self._task = task
+        self._log = log
+        self._memory = MemoryEvents(log)
+        self.strategy = ""
+        self.shares = dict[str, int]()
         self._number = 0  # of the current decision
         self._plan: SplitPlan | None = None
         self._agents: list[RemoteAgent] = []
@@ -51,7 +54,9 @@ class SplitReport:
     ) -> None:
         """Log the outcome of the previous plan, and the decision for a new one."""
         self.end_plan()
-        self._number, self._plan, self._limit_bytes = self._number + 1, plan, limit_bytes
+        self._number = self._number + 1
+        self._plan = plan
+        self._limit_bytes = limit_bytes
         self._agents = [stage.agent for stage in pipelines.stages]
         for agent, stage in zip(self._agents, plan.stages, strict=True):
             earlier_bytes = self._predicted_bytes.get(agent, 0)
@@ -87,7 +92,8 @@ class SplitReport:
         num_samples, seconds = map(sum, zip(*self._unreported, strict=True))
         for replica, share in zip(pipelines.replicas, pipelines.shares, strict=True):
             for stage in replica:
-                compute_s, stage.compute_s = min(stage.compute_s, seconds), 0.0
+                compute_s = min(stage.compute_s, seconds)
+                stage.compute_s = 0.0
                 work = events.Work(
                     member=stage.agent.name,
                     last_round=step,
@@ -119,7 +125,8 @@ class SplitReport:
 
     def end_plan(self) -> None:
         """Log the speed of the current plan, and the peak memory of each process."""
-        plan, work = self._plan, self._task.work
+        plan = self._plan
+        work = self._task.work
         if plan is not None and self._num_samples:
             predicted_s = work.step_tokens / plan.tokens_per_s
             achieved_s = self._spent_s * work.num_examples / self._num_samples
@@ -134,7 +141,10 @@ class SplitReport:
             for agent in filter(self._peak_bytes.__contains__, self._agents):
                 self._log_peak(agent.name, self._peak_bytes[agent], self._predicted_bytes[agent])
             self._log_peak(COORDINATOR, peak_resident_bytes(), self._own_predicted_bytes)
-        self._num_samples, self._spent_s, self._unreported, self._next_report_s = 0, 0.0, [], 0.0
+        self._num_samples = 0
+        self._spent_s = 0.0
+        self._unreported = []
+        self._next_report_s = 0.0
 
     def _log_peak(self, name: str, peak_bytes: int, predicted_bytes: int) -> None:
         subject = "The coordinator" if name == COORDINATOR else name

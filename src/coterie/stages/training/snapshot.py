@@ -23,7 +23,9 @@ class Snapshot:
     """One transfer of a pipeline's state. No optimizer may step until `allows_step` is set."""
 
     def __init__(self, task: SplitTask, stages: Sequence[RemoteStage], is_awaited: bool) -> None:
-        self._task, self._stages, self._is_awaited = task, stages, is_awaited
+        self._task = task
+        self._stages = stages
+        self._is_awaited = is_awaited
         self._unprotected = set(stages)  # whose state an optimizer step would overwrite
         self.allows_step = asyncio.Event()
         self.seconds = 0.0

@@ -81,12 +81,14 @@ class TrainingStage:
     @command
     def load(self, request: Message) -> None:
         """Build a shard and its optimizer. The old shard is reused if it will be restored."""
-        values, description = request.values, request.values["description"]
+        values = request.values
+        description = request.values["description"]
         is_same = self.version is not None and self._held.description == description
         shard = self._held.shard if is_same and values["will_restore"] else None
         self.unload(request)
         if shard is None:
-            place, bits = Shard(**description["shard"]), description["bits"]
+            place = Shard(**description["shard"])
+            bits = description["bits"]
             shard = self._task_type.build_shard(
                 self._job, description["model"], place, bits, self._context.device
             )
@@ -171,7 +173,9 @@ class TrainingStage:
     @torch.no_grad()
     def score(self, request: Message) -> Message:
         """Run the last stage, and return the log-probabilities of the labels or the top tokens."""
-        shard, values, tensors = self._held.shard, request.values, request.tensors
+        shard = self._held.shard
+        values = request.values
+        tensors = request.tensors
         assert isinstance(shard, ObjectiveShard)
         has_input = "hidden" in tensors
         hidden = decode(tensors, self._context.device) if has_input else self._embed(request)
@@ -182,7 +186,8 @@ class TrainingStage:
         return Message(tensors={"logprobs": logprobs_LK.cpu(), "tokens": tokens_LK.cpu()})
 
     def _forward(self, request: Message, compute: Callable[..., Tensor]) -> Tensor:
-        values, received = request.values, []
+        values = request.values
+        received = []
         if "hidden" in request.tensors:
             hidden = decode(request.tensors, self._context.device)
             received.append(hidden.requires_grad_(values["needs_gradient"]))
@@ -200,7 +205,8 @@ class TrainingStage:
         return encode(hidden, request.values["codec"], self._held.shard.num_exact_channels)
 
     def _embed(self, request: Message) -> Tensor:
-        tensors, seed = request.tensors, request.values["seed"]
+        tensors = request.tensors
+        seed = request.values["seed"]
         return self._in_mode(request).embed(tensors["inputs"], tensors["positions"], seed=seed)
 
     def _run_blocks(self, request: Message, hidden: Tensor) -> Tensor:
@@ -257,7 +263,8 @@ class TrainingStage:
         return self._describe()
 
     def _describe(self) -> Message:
-        entries, plain = [], []
+        entries = []
+        plain = []
         for name in self._held.parameters:
             for key, value in self._values_of(name).items():
                 if isinstance(value, Tensor):
@@ -269,7 +276,8 @@ class TrainingStage:
     @_of_current_plan
     def hold_state(self, request: Message) -> Message:
         """Describe the state between two steps, and keep it or a copy of it for `read`."""
-        held, described = self._held, self._describe()
+        held = self._held
+        described = self._describe()
         entries = [each for each in described.values["entries"] if each[1] != GRADIENT]
         held.snapshot, held.is_snapshot_copied = {}, request.values["copies"]
         for name, key, _ in entries:

@@ -23,7 +23,9 @@ from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.sharded_state import ShardedState
 from coterie.types import BYTES_PER_VALUE
 
-WEIGHT, GRADIENT = ".weight", ".gradient"  # Any other key names a part of the optimizer's state.
+# Any other key names a part of the optimizer's state.
+WEIGHT = ".weight"
+GRADIENT = ".gradient"
 MESSAGE_VALUES = 1 << 20
 BACKGROUND_VALUES = 1 << 18  # in a message behind which activations may have to wait
 
@@ -95,7 +97,9 @@ async def save_stage(
 async def restore_stage(stage: RemoteStage, state: ShardedState) -> None:
     """Give a stage the weights and optimizer state of its parameters."""
     entries = (await stage.call("describe")).values["entries"]
-    weights, plain, opened = state.weights, [], dict[tuple[str, str], Tensor]()
+    weights = state.weights
+    plain = []
+    opened = dict[tuple[str, str], Tensor]()
 
     def read_entries() -> Iterator[tuple[str, str, Sequence[int]]]:
         for name in (name for name, key, _ in entries if key == WEIGHT):
@@ -145,7 +149,8 @@ def _messages(
     entries: Iterable[tuple[str, str, Sequence[int]]], max_values: int
 ) -> Iterator[list[Slice]]:
     """Divide tensors, given by parameter, key and shape, into the slices of successive messages."""
-    slices, num_values = [], 0
+    slices = []
+    num_values = 0
     for name, key, shape in entries:
         size = math.prod(shape)
         for start in range(0, max(1, size), max_values):
@@ -153,6 +158,7 @@ def _messages(
             # Counting the whole tensor sends the end of a large one before the next one is read.
             if (num_values := num_values + size) >= max_values:
                 yield slices
-                slices, num_values = [], 0
+                slices = []
+                num_values = 0
     if slices:
         yield slices

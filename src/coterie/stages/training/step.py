@@ -114,7 +114,8 @@ class Pipelines:
     ) -> None:
         """Clip the gradient, and step every optimizer with the hyperparameters in `groups`."""
         scale = 1.0 if max_norm is None else min(1.0, max_norm / (norm + CLIP_EPSILON))
-        values, tensors = {"scale": scale / loss_scale}, {"groups": packed(groups)}
+        values = {"scale": scale / loss_scale}
+        tensors = {"groups": packed(groups)}
         await run_all(stage.call("step", values, tensors) for stage in self.stages)
 
     async def _run(
@@ -165,7 +166,8 @@ class _Schedule:
         self, stages: Sequence[RemoteStage], routes: Routes, trains_embedding: bool
     ) -> None:
         *self._earlier, self._last = stages
-        self._routes, self._trains_embedding = routes, trains_embedding
+        self._routes = routes
+        self._trains_embedding = trains_embedding
         self._slots = [asyncio.Semaphore(each.planned.num_in_flight) for each in self._earlier]
         self._started = asyncio.Semaphore(stages[0].planned.num_in_flight + NUM_EMBEDDED_AHEAD)
 
@@ -175,8 +177,10 @@ class _Schedule:
         positions = {"positions": batch.positions}
         inputs = {"inputs": batch.inputs, **positions}
         labels = {"label_positions": batch.label_positions, "labels": batch.labels, **positions}
-        labels, values["loss_inputs"] = labels | dict(batch.loss_inputs), [*batch.loss_inputs]
-        last, hops = self._last, []
+        labels = labels | dict(batch.loss_inputs)
+        values["loss_inputs"] = [*batch.loss_inputs]
+        last = self._last
+        hops = []
         if self._earlier:
             hops.append(_hop(last, "embed", Message(values, inputs), EMBED))
         else:  # The only stage embeds the inputs in its one call.
@@ -210,7 +214,8 @@ class _Schedule:
 
     async def score(self, batch: StageBatch, options: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the log-probabilities of a micro-batch in evaluation mode."""
-        values, positions = {**_EVALUATION, **options}, {"positions": batch.positions}
+        values = {**_EVALUATION, **options}
+        positions = {"positions": batch.positions}
         inputs = {"inputs": batch.inputs, **positions}
         labels = {"label_positions": batch.label_positions, "labels": batch.labels, **inputs}
         hops = [

@@ -15,8 +15,12 @@ class StepTimes:
     """Groups steps into periods. The first step is left out, because it warms the stages up."""
 
     def __init__(self, stages: Sequence[RemoteStage]) -> None:
-        self._stages, self._periods = stages, deque[Period](maxlen=MAX_PERIODS)
-        self._seconds, self._num_steps, self._num_new, self._is_warm = 0.0, 0, 0, False
+        self._stages = stages
+        self._periods = deque[Period](maxlen=MAX_PERIODS)
+        self._seconds = 0.0
+        self._num_steps = 0
+        self._num_new = 0
+        self._is_warm = False
 
     def add_step(self, seconds: float) -> None:
         """Count a step whose passes the stages have just run."""
@@ -27,9 +31,12 @@ class StepTimes:
             token_s = {each.agent.name: each.passes_s / each.num_tokens for each in self._stages}
             self._periods.append(Period(self._seconds, self._num_steps, token_s))
             self._num_new += 1
-        self._seconds, self._num_steps, self._is_warm = 0.0, 0, True
+        self._seconds = 0.0
+        self._num_steps = 0
+        self._is_warm = True
         for stage in self._stages:
-            stage.passes_s, stage.num_tokens = 0.0, 0
+            stage.passes_s = 0.0
+            stage.num_tokens = 0
 
     def take_if_new(self) -> list[Period]:
         """Return the recent periods if enough of them are new for another decision, or else []."""

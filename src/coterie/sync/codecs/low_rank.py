@@ -88,7 +88,8 @@ class PowerSGD(Sketch):
         raise_unless_finite(all_finite(first_sum), self)
         p_shapes = [(rows, self.rank) for _, (rows, _) in factored]
         *p_sums, rest = _split_matrices(first_sum, p_shapes)
-        agreed_N, all_p = own_N.new_empty(own_N.shape), [_orthonormalize(p) for p in p_sums]
+        agreed_N = own_N.new_empty(own_N.shape)
+        all_p = [_orthonormalize(p) for p in p_sums]
         for where in uncompressed:
             agreed_N[where], rest = rest.tensor_split([where.stop - where.start])
         if not factored:

@@ -59,7 +59,8 @@ def slabs(like_N: Tensor, block: int) -> Iterator[slice]:
     >>> [part.stop for part in slabs(torch.zeros(1_000_000), 1024)]
     [524288, 1000000]
     """
-    num, alignment = like_N.numel(), math.lcm(block, BITS_PER_BYTE)
+    num = like_N.numel()
+    alignment = math.lcm(block, BITS_PER_BYTE)
     target_size = CPU_SLAB if like_N.device.type == "cpu" else GPU_SLAB
     size = max(1, target_size // alignment) * alignment
     return (slice(start, min(start + size, num)) for start in range(0, num, size))
@@ -74,7 +75,8 @@ def pack_codes(codes_N: Tensor, width: int) -> Tensor:
     >>> pack_codes(torch.tensor([1, 0, 15], dtype=torch.uint8), 4)
     tensor([ 1, 15], dtype=torch.uint8)
     """
-    byte_dtype, pair_dtype = codes_N[:0].byte().dtype, codes_N[:0].short().dtype
+    byte_dtype = codes_N[:0].byte().dtype
+    pair_dtype = codes_N[:0].short().dtype
     codes_N = codes_N.view(byte_dtype)
     padded_size = -(-codes_N.numel() * width // BITS_PER_BYTE) * BITS_PER_BYTE // width
     if padded_size > codes_N.numel():
@@ -148,14 +150,14 @@ class Blockwise(Codec):
             )
 
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        num, block = delta_N.numel(), self._block_size(delta_N.numel())
+        num = delta_N.numel()
+        block = self._block_size(delta_N.numel())
         packed = as_bytes(delta_N[:0]).new_empty(self.packet_bytes(num))
         header_bytes = self._header_bytes(num)
-        scales_K, codes = (
-            packed[:header_bytes].view(self._scale_dtype(delta_N)),
-            packed[header_bytes:],
-        )
-        scratch, largest = delta_N[:0].float(), delta_N[:0].float().new_zeros(())
+        scales_K = packed[:header_bytes].view(self._scale_dtype(delta_N))
+        codes = packed[header_bytes:]
+        scratch = delta_N[:0].float()
+        largest = delta_N[:0].float().new_zeros(())
         for slab in slabs(delta_N, block):
             blocks_KB, scratch = _as_blocks(delta_N[slab], block, scratch)
             peak_K = self._block_magnitudes(blocks_KB, slab.stop - slab.start)
@@ -168,14 +170,17 @@ class Blockwise(Codec):
         return packed
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        num, block = like_N.numel(), self._block_size(like_N.numel())
+        num = like_N.numel()
+        block = self._block_size(like_N.numel())
         check_packet_size(packed, self.packet_bytes(num))
         packed = next_to(packed, like_N)
-        header_bytes, code_bits = self._header_bytes(num), self._code_bits()
+        header_bytes = self._header_bytes(num)
+        code_bits = self._code_bits()
         scales_K = from_bytes(packed[:header_bytes], self._scale_dtype(like_N)).float()
         out_N = like_N.new_empty(num)
         for slab in slabs(like_N, block):
-            size, first_block = slab.stop - slab.start, slab.start // block
+            size = slab.stop - slab.start
+            first_block = slab.start // block
             codes = packed[header_bytes + slab.start * code_bits // BITS_PER_BYTE :]
             codes_N = unpack_codes(codes[: -(-size * code_bits // BITS_PER_BYTE)], code_bits, size)
             values_N = self._dequantize(codes_N, out_N[slab])
@@ -245,7 +250,8 @@ class Blockwise(Codec):
 
     def _write_codes(self, codes_N: Tensor, codes: Tensor, slab: slice) -> None:
         """Write a slab's codes to their position in the packet."""
-        code_bits, signed_dtype = self._code_bits(), codes[:0].char().dtype
+        code_bits = self._code_bits()
+        signed_dtype = codes[:0].char().dtype
         if code_bits == BITS_PER_BYTE:
             codes[slab].view(signed_dtype).copy_(codes_N)
         else:

@@ -79,7 +79,8 @@ class TopK(Codec):
                 f"{self} can index at most {MAX_INDEXABLE_VALUES} values, but the model has "
                 f"{size}. Use ChunkTopK instead."
             )
-        values_N, num = delta_N.float(), _num_kept(self.density, size)
+        values_N = delta_N.float()
+        num = _num_kept(self.density, size)
         packed = as_bytes(values_N[:0]).new_empty(self.packet_bytes(size))
         if num:
             peaks = block_peaks(values_N)

@@ -96,7 +96,8 @@ def check_one_round(budget: Budget, releases: Releases) -> None:
 
 def _interval(releases: Releases) -> float:
     """Choose a grid finer than the typical loss of one release, within the limit on points."""
-    noise, rate = releases.noise, releases.rate
+    noise = releases.noise
+    rate = releases.rate
     greatest_loss = math.log1p(rate * math.expm1(10 / noise + 0.5 / noise**2))
     return max(min(0.1 * rate / noise, 0.01), greatest_loss / _MAX_POINTS)
 

@@ -44,7 +44,8 @@ class Ledger:
 
     def plus(self, releases: Releases) -> Ledger:
         """Return the ledger with these releases added."""
-        counts, kind = self._counts(), (releases.noise, releases.rate)
+        counts = self._counts()
+        kind = (releases.noise, releases.rate)
         counts[kind] = counts.get(kind, 0) + releases.count
         return Ledger(self.budget, tuple(Releases(*kind, num) for kind, num in counts.items()))
 

@@ -31,7 +31,8 @@ def secret_uniform(size: int) -> NDArray[np.float64]:
 def secret_normal(size: int) -> NDArray[np.float64]:
     """Draw standard normal values by the Box-Muller transform. The tails reach 9.4."""
     first, second = secret_uniform(size + size % 2).reshape(2, -1)
-    radius, angle = np.sqrt(-2.0 * np.log(first)), 2.0 * np.pi * second
+    radius = np.sqrt(-2.0 * np.log(first))
+    angle = 2.0 * np.pi * second
     return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:size]
 
 

@@ -132,7 +132,8 @@ class _KnownModules:
     """The modules that a job may name."""
 
     def __init__(self, root: str, shared_files: Collection[str], prefixes: Collection[str]) -> None:
-        self._root, self._prefixes = Path(root), [*map(stored_path, prefixes)]
+        self._root = Path(root)
+        self._prefixes = [*map(stored_path, prefixes)]
         # The run chooses this list, and it knows the contents of any installed package.
         self._shared = {self._root / name for name in shared_files if is_in_project(root, name)}
 
@@ -158,7 +159,8 @@ class _KnownModules:
 
     def _is_shared(self, module: str) -> bool:
         """Return whether a module and its packages are shared files, under their own names."""
-        path, files = module.replace(".", "/"), set(module_files(self._root, module))
+        path = module.replace(".", "/")
+        files = set(module_files(self._root, module))
         own = files & {self._root / f"{path}.py", self._root / path / "__init__.py"}
         if not own or not files <= self._shared:
             return False

@@ -166,7 +166,8 @@ def _build_on_datasets(
 
 def reinforcement_task(name: str, spec: ReinforcementSpec, root: str) -> ReinforcementTask:
     """Build a reinforcement learning task without the trial steps that `from_spec` takes."""
-    environment, model = spec.environment, spec.model
+    environment = spec.environment
+    model = spec.model
     task: object = instantiate(
         spec.algorithm,
         root,
@@ -202,7 +203,8 @@ def _build_multitask(name: str, spec: MultiSpec, root: str) -> MultiTask:
             return UnfitTask(each, str(error))
 
     tasks = [build_head(task_name, head_spec) for task_name, head_spec in spec.tasks.items()]
-    trunk, balance = model_source(spec.trunk, root), _build_balance(spec, root)
+    trunk = model_source(spec.trunk, root)
+    balance = _build_balance(spec, root)
     return MultiTask(name, trunk, tasks, balance, spec.place, spec.priority)
 
 

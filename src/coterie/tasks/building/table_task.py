@@ -44,7 +44,9 @@ class Rescaled(nn.Module):
 
     def __init__(self, network: nn.Module, mean: float, std: float) -> None:
         super().__init__()
-        self.network, self.mean, self.std = network, mean, std
+        self.network = network
+        self.mean = mean
+        self.std = std
 
     def forward(self, inputs: Tensor) -> Tensor:
         outputs: Tensor = self.network(inputs)

@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-INPUTS, ANSWERS = "inputs.npy", "answers.npy"
+INPUTS = "inputs.npy"
+ANSWERS = "answers.npy"
 
 
 def write(folder: Path, inputs_SF: NDArray[np.float32], answers_S: NDArray[np.generic]) -> None:

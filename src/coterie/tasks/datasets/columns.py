@@ -56,7 +56,8 @@ class ColumnDataset(BatchedDataset):
     """
 
     def __init__(self, columns: Mapping[str, ColumnValues], digest: str) -> None:
-        self.columns, self.digest = columns, digest
+        self.columns = columns
+        self.digest = digest
 
     @classmethod
     def of(cls, batches: Iterable[Mapping[str, Any]]) -> ColumnDataset:

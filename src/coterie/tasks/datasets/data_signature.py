@@ -67,7 +67,8 @@ def describe_data(task: IndexedTask) -> Signature:
 
 def describe_dataset(dataset: object) -> dict[str, Any]:
     """Return what a signature needs from a dataset, for agents that only receive its samples."""
-    task, raw = SimpleNamespace(test=dataset), {}
+    task = SimpleNamespace(test=dataset)
+    raw = {}
     datasets = list(datasets_of(task, "test"))
     with suppress(Exception):
         raw = _describe_raw(task)

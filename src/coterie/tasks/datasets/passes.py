@@ -52,7 +52,9 @@ class Transformed(_EpochAware):
     """
 
     def __init__(self, dataset: MapStyle, transform: SampleTransform, seed: int = 0) -> None:
-        self.dataset, self.transform, self.seed = dataset, transform, seed
+        self.dataset = dataset
+        self.transform = transform
+        self.seed = seed
         super().__init__()
 
     def __len__(self) -> int:
@@ -169,7 +171,9 @@ class Streamed(_EpochAware):
         set_epoch = getattr(self.stream, "set_epoch", None)
         if set_epoch is not None:
             set_epoch(data_epoch)
-        self._iterator, self._current_epoch, self._num_read = iter(self.stream), data_epoch, 0
+        self._iterator = iter(self.stream)
+        self._current_epoch = data_epoch
+        self._num_read = 0
 
     def _count_samples(self) -> int:
         try:

@@ -55,7 +55,8 @@ class CartPole:
         """Push each cart to the left (0) or to the right (1)."""
         x, x_speed, angle, angle_speed = self._state_4V[:, which]
         force = np.where(actions == 1, FORCE, -FORCE)
-        cosine, sine = np.cos(angle), np.sin(angle)
+        cosine = np.cos(angle)
+        sine = np.sin(angle)
         push = (force + POLE_MOMENT * np.square(angle_speed) * sine) / TOTAL_MASS
         angle_acceleration = (GRAVITY * sine - cosine * push) / (
             HALF_LENGTH * (4.0 / 3.0 - MASS_POLE * np.square(cosine) / TOTAL_MASS)

@@ -71,7 +71,8 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
     """A game as a single environment, whose reward is the mean reward of the players."""
 
     def __init__(self, game: Any, space_version: int = SPACE_VERSION) -> None:
-        self._game, self._calls = game, calls_of(game)
+        self._game = game
+        self._calls = calls_of(game)
         self._seats = [Seat(game, player, space_version) for player in self._calls.players()]
         if not self._seats:
             raise JobError("The game has no players. List them in its `possible_agents`.")
@@ -117,7 +118,8 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
         kind = kind_of(str(player))
         for row, seat in enumerate(self._seats):
             if row not in self._taken_rows and kind_of(str(seat.player)) == kind:
-                self._rows[player], seat.player = self._rows.pop(seat.player), player
+                self._rows[player] = self._rows.pop(seat.player)
+                seat.player = player
                 return row
         raise ValueError(
             f"There is no free place for {player} among the initial `possible_agents`."
@@ -180,7 +182,8 @@ class ParallelCalls:
     def step(self, actions: Mapping[Any, Any]) -> tuple[Reports, bool]:
         """Apply the actions, and return the reports and whether the episode is over."""
         observations, rewards, terminated, truncated, infos = self.game.step(actions)
-        reports, living = {}, set(self.game.agents)
+        reports = {}
+        living = set(self.game.agents)
         for name in {*actions, *living}:
             ends = (bool(terminated.get(name)), bool(truncated.get(name)))
             seen = _split(observations.get(name), infos.get(name))
@@ -198,7 +201,8 @@ class TurnCalls(ParallelCalls):
         return {name: Report(*self._observe(name), is_acting=True)}
 
     def step(self, actions: Mapping[Any, Any]) -> tuple[Reports, bool]:
-        game, reports = self.game, {}
+        game = self.game
+        reports = {}
         game.step(actions[game.agent_selection])
         for name in game.agents:
             seen = self._observe(name)[0] if game.truncations[name] else None
@@ -246,7 +250,8 @@ class UnityCalls(ParallelCalls):
         return Report(seen[0] if is_single else seen, is_allowed, is_acting=True)
 
     def _reports(self, observations: Any, rewards: Any, infos: Any) -> Reports:
-        reports, living = {}, set(self.game.agents)
+        reports = {}
+        living = set(self.game.agents)
         for name, given in observations.items():
             info = infos.get(name, {})
             # This key is the only sign of an end if the player respawns in the same step.
@@ -269,7 +274,8 @@ def calls_of(game: Any) -> ParallelCalls:
             f"{found} is not a PettingZoo game, because it lacks `possible_agents` or "
             "`action_space(agent)`. For a single-agent environment, use `ppo`."
         )
-    is_unity, has_turns = hasattr(game, "side_channel"), hasattr(game, "agent_iter")
+    is_unity = hasattr(game, "side_channel")
+    has_turns = hasattr(game, "agent_iter")
     if is_unity and has_turns:
         raise JobError(
             "`UnityAECEnv` is not supported. Wrap the Unity build in `UnityParallelEnv`."

@@ -84,7 +84,8 @@ class Choices:
         mask_M = np.concatenate([np.ravel(each) for each in dimensions]) != 0
         if len(mask_M) != self.mask_size:
             raise ValueError(f"it has {len(mask_M)} entries instead of {self.mask_size}")
-        allowed_A, start = np.ones(1, dtype=bool), 0
+        allowed_A = np.ones(1, dtype=bool)
+        start = 0
         for size in self.sizes:
             part = mask_M[start : start + size]
             allowed_A = np.logical_and.outer(allowed_A, part | ~part.any()).ravel()

@@ -88,7 +88,8 @@ def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environ
             make = functools.partial(make_single, source)
             return SingleEnvironments(make, num, seed, space_version_of(source))
         environments = native(num, seed)
-    is_game, name = hasattr(environments, "players"), describe(source)
+    is_game = hasattr(environments, "players")
+    name = describe(source)
     if is_game and not isinstance(source, Game):
         raise JobError(f"{name} is a multi-agent game. Use the algorithm `ippo` or `mappo`.")
     if isinstance(source, Game) and not is_game:

@@ -29,10 +29,12 @@ class Sample(NamedTuple):
 
 def sample_steps(source: EnvironmentSource, players: games.Players | None = None) -> Sample:
     """Take random steps with a fixed seed, so that all agents get the same result."""
-    random, which = np.random.default_rng(0), np.arange(1)
+    random = np.random.default_rng(0)
+    which = np.arange(1)
     with closing(make_environments(source, 1, seed=0)) as environments:
         seen = environments.reset(which)
-        largest, has_masks = seen[0], False
+        largest = seen[0]
+        has_masks = False
         for _ in range(NUM_STEPS):
             masks = masks_of(environments, which)
             has_masks |= masks is not None

@@ -57,7 +57,8 @@ class SingleEnvironments:
         self.num = num
         self.problems: Sequence[str] = ()
         self._space_version = space_version
-        self._make, self._seeds = make, np.random.default_rng(seed)
+        self._make = make
+        self._seeds = np.random.default_rng(seed)
         self._environments: list[Any] = []
         # Simulators are separate processes, so close them on garbage collection and at exit too.
         self._close = weakref.finalize(self, _close_all, self._environments, STEP_TIMEOUT_S)
@@ -101,7 +102,8 @@ class SingleEnvironments:
         with Deadline(self._timeout_s):
             observation, info = self._environments[index].reset(**seed)
         self._observe(index, observation, info)
-        self._is_seeded[index], self._logs[index] = True, log
+        self._is_seeded[index] = True
+        self._logs[index] = log
 
     def _observe(self, index: int, observation: Any, info: Any, reward: float = 0.0) -> None:
         array = self._observations(observation)
@@ -148,7 +150,9 @@ class SingleEnvironments:
                     self._observe(index, observation, info, rewards_K[at])
                 except Exception as error:  # raised by the user's code
                     self._discard(index, "step", error)
-                    rewards_K[at], terminated_K[at], truncated_K[at] = 0.0, False, True
+                    rewards_K[at] = 0.0
+                    terminated_K[at] = False
+                    truncated_K[at] = True
                     lost.append(at)
                     continue
                 self._num_failures[index] = 0
@@ -177,7 +181,8 @@ class SingleEnvironments:
         if text not in self.problems and len(self.problems) < MAX_PROBLEMS:
             self.problems = (*self.problems, text)
         _close_all([self._environments[index]], self._timeout_s)
-        self._environments[index], self._is_seeded[index] = None, False
+        self._environments[index] = None
+        self._is_seeded[index] = False
 
     def state(self) -> dict[str, Any] | None:
         """Return the seeds and actions that replay the running episodes, or None if incomplete."""
@@ -292,7 +297,9 @@ class EpisodeLog:
         random: Mapping[str, Any] | None = None,
         actions: Iterable[Any] = (),
     ) -> None:
-        self.seed, self._random, self.actions = seed, random, list(actions)
+        self.seed = seed
+        self._random = random
+        self.actions = list(actions)
         self.is_complete = seed is not None or random is not None
 
     @classmethod

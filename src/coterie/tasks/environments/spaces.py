@@ -233,7 +233,8 @@ def _parts_of(space: Any, space_version: int) -> tuple[Part, ...]:
     """Return the arrays of an observation, in the order in which Gymnasium flattens them."""
     from gymnasium import spaces
 
-    parts, start = [], 0
+    parts = []
+    start = 0
     for leaf in _leaves(space) if space_version > 1 else ():
         is_box, size = isinstance(leaf, spaces.Box), spaces.flatdim(leaf)
         max_byte = int(leaf.high.max()) if is_box and size and leaf.dtype == np.uint8 else None

@@ -77,7 +77,8 @@ def move_batch(model: nn.Module, data: Any) -> Any:
 def start_fit(model: nn.Module, optimizer: Optimizer | None) -> None:
     """Record the optimizer, and call `on_fit_start`."""
     state = state_of(model)
-    state.optimizer, state.has_started = optimizer, True
+    state.optimizer = optimizer
+    state.has_started = True
     call_hook(model, "on_fit_start")
 
 
@@ -97,7 +98,8 @@ def begin_epoch(model: nn.Module) -> None:
     data_epoch = state.progress.data_epoch
     if state.begun_epoch == data_epoch:
         return
-    is_first, state.begun_epoch = state.begun_epoch < 0, data_epoch
+    is_first = state.begun_epoch < 0
+    state.begun_epoch = data_epoch
     if is_first:
         call_hook(model, "on_train_start")
     call_hook(model, "on_train_epoch_start")
@@ -107,7 +109,8 @@ def training_loss(model: nn.Module, batch: Batch) -> Tensor:
     """Run `training_step` with its hooks, and raise NoLoss if it returns None."""
     begin_epoch(model)
     state = state_of(model)
-    batch_idx, data = state.progress.num_epoch_steps, move_batch(model, batch.data)
+    batch_idx = state.progress.num_epoch_steps
+    data = move_batch(model, batch.data)
     state.batch_size = batch.size
     if call_hook(model, "on_train_batch_start", data, batch_idx) == SKIP_EPOCH:
         raise JobError(
@@ -139,7 +142,8 @@ class FitHooks(TrainingHooks):
     may_unfreeze = True
 
     def __init__(self, model: nn.Module) -> None:
-        self._model, self._state = model, state_of(model)
+        self._model = model
+        self._state = state_of(model)
 
     def start(self, optimizer: Optimizer) -> None:
         start_fit(self._model, optimizer)
@@ -367,7 +371,8 @@ def validate(model: nn.Module, batches: Iterable[tuple[int, Any]]) -> dict[str, 
 
 
 def _run_step(model: nn.Module, size: int, batch: Any, batch_idx: int) -> None:
-    state, data = state_of(model), move_batch(model, batch)
+    state = state_of(model)
+    data = move_batch(model, batch)
     state.batch_size = size
     call_hook(model, "on_validation_batch_start", data, batch_idx)
     step = VALIDATION_STEP if overrides(model, VALIDATION_STEP) else "training_step"
@@ -381,12 +386,14 @@ def _run_step(model: nn.Module, size: int, batch: Any, batch_idx: int) -> None:
 @contextmanager
 def _validating(state: FitState) -> Iterator[None]:
     """Tell the module that it is being validated within the block."""
-    outer_size, state.is_validating = state.batch_size, True
+    outer_size = state.batch_size
+    state.is_validating = True
     try:
         yield
     finally:
         state.validated.reset()
-        state.batch_size, state.is_validating = outer_size, False
+        state.batch_size = outer_size
+        state.is_validating = False
 
 
 @contextmanager

@@ -65,7 +65,8 @@ class _Played:
     """A rollout of all games. An extra last step holds the tables that follow the rollout."""
 
     def __init__(self, num_steps: int, num_games: int, model: GamePolicies) -> None:
-        shape, (num_players, width) = (num_steps + 1, num_games), model.joint.observation_shape
+        shape = (num_steps + 1, num_games)
+        (num_players, width) = model.joint.observation_shape
         size = model.joint.action_size // num_players
         self.before_TVPW, self.after_TVPW = np.zeros((2, *shape, num_players, width), np.float32)
         self.actions_TVPX = np.zeros((*shape, num_players, size), dtype=np.float32)
@@ -83,8 +84,11 @@ class GameCollector:
         minibatches: Callable[[Experience], Iterator[Batch]],
         opponents: PastOpponents | None = None,
     ) -> None:
-        self._model, self._episodes, self._horizon = model, episodes, horizon
-        self._minibatches, self._opponents = minibatches, opponents
+        self._model = model
+        self._episodes = episodes
+        self._horizon = horizon
+        self._minibatches = minibatches
+        self._opponents = opponents
         self._sums_VP = np.zeros((episodes.num, len(model.players)), dtype=np.float32)
         self._device = device_of(model)
         self.remarks = episodes.remarks
@@ -114,7 +118,8 @@ class GameCollector:
         return experiences
 
     def _play(self, num_samples: int) -> _Played:
-        episodes, opponents = self._episodes, self._opponents
+        episodes = self._episodes
+        opponents = self._opponents
         episodes.begin()
         firsts = range(0, num_samples, episodes.num)
         played = _Played(len(firsts), episodes.num, self._model)
@@ -160,7 +165,8 @@ class GameCollector:
         """Return a team's rollout with scaled rewards, in which truncated episodes are
         bootstrapped.
         """
-        after_TVPW, size = played.after_TVPW, len(team.rows)
+        after_TVPW = played.after_TVPW
+        size = len(team.rows)
         is_terminated_TC = _column(after_TVPW, team, TERMINATED) > 0
         is_cut_TC = (_column(after_TVPW, team, TRUNCATED) > 0) | played.is_over_TV.repeat(size, 1)
         is_cut_TC &= ~is_terminated_TC
@@ -225,7 +231,8 @@ def turn_advantages(
     >>> found_TC[counts_TC].tolist()
     [5.0]
     """
-    rewards_TC, has_ended_TC = steps.rewards_TV.copy(), steps.has_ended_TV.copy()
+    rewards_TC = steps.rewards_TV.copy()
+    has_ended_TC = steps.has_ended_TV.copy()
     is_known_TC = steps.is_valid_TV.copy()
     waits_TC = ~has_ended_TC[:-1] & ~is_acting_TC[1:]
     for step in np.flatnonzero(waits_TC.any(1))[::-1]:
@@ -256,7 +263,8 @@ class PastOpponents:
         self.seats_VP = seats_VP
         self.versions: list[dict[str, Tensor]] = []
         self.num_seen = 0
-        self._model, self._size = model, size
+        self._model = model
+        self._size = size
         self._opponent = copy.deepcopy(model).requires_grad_(False)
 
     def draw(self) -> GamePolicies:
@@ -330,7 +338,8 @@ class IPPO(PPO):
                 "Multi-agent algorithms do not support recurrent models. Use a feed-forward "
                 "model, and include the necessary history in the observations."
             )
-        spaces, central_size = list(self.players.values()), self._central_size()
+        spaces = list(self.players.values())
+        central_size = self._central_size()
         is_normalised = self.normalise is not False
         teams = [
             TeamPolicy(spaces[rows[0]], self.model, is_normalised, self.width, rows, central_size)
@@ -370,7 +379,8 @@ class IPPO(PPO):
     def _play(
         self, model: nn.Module, choose: Choose, num_episodes: int, seed: int
     ) -> tuple[NDArray[np.float64], list[int]]:
-        game, max_games = Game(self.environment_source), self.num_environments
+        game = Game(self.environment_source)
+        max_games = self.num_environments
         with eval_mode(model), suitable_threads(model):
             returns_EP, lengths_E = play_matches(choose, game, num_episodes, seed, max_games)
         return returns_EP, lengths_E.tolist()
@@ -441,7 +451,8 @@ class SelfPlay(IPPO):
         success.
         """
         is_own_EP = alternating_seats(two_sides(self.players), num_episodes)
-        preferred, random = _preferred(model), np.random.default_rng([seed, 1])
+        preferred = _preferred(model)
+        random = np.random.default_rng([seed, 1])
 
         def choose(tables_KPW: NDArray[Any], episodes_K: Indices) -> NDArray[Any]:
             others_KPX = random_actions(self.players, tables_KPW, random)
@@ -460,7 +471,8 @@ class SelfPlay(IPPO):
 
 
 def _preferred(model: nn.Module) -> Choose:
-    policies, device = cast("GamePolicies", model), device_of(model)
+    policies = cast("GamePolicies", model)
+    device = device_of(model)
     return lambda tables_KPW, _: (
         policies.choose(torch.from_numpy(tables_KPW).to(device), TeamPolicy.prefer).cpu().numpy()
     )

@@ -79,7 +79,8 @@ def _play_once(
     """Play one episode in each game. A failed episode has the length 0."""
     which = np.arange(len(episodes))
     tables_KPW = environments.reset(which)
-    returns_EP, lengths_E = np.zeros(tables_KPW.shape[:2]), np.zeros_like(which)
+    returns_EP = np.zeros(tables_KPW.shape[:2])
+    lengths_E = np.zeros_like(which)
     counts_EP = np.ones_like(returns_EP, dtype=bool)  # Unity's players respawn
     while len(which) and lengths_E.max() < MAX_EPISODE_STEPS:
         actions_KPX = choose(tables_KPW, episodes[which])
@@ -90,5 +91,6 @@ def _play_once(
         lengths_E[which] += 1
         lengths_E[which[list(outcome.lost)]] = 0
         goes_on_K = ~(outcome.terminated | outcome.truncated)
-        which, tables_KPW = which[goes_on_K], after_KPW[goes_on_K]
+        which = which[goes_on_K]
+        tables_KPW = after_KPW[goes_on_K]
     return returns_EP, lengths_E

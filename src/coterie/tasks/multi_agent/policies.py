@@ -37,7 +37,9 @@ class _OwnPart(nn.Module):
 
     def __init__(self, network: nn.Module, shape: tuple[int, ...], num_choices: int = 0) -> None:
         super().__init__()
-        self.network, self._shape, self._num_choices = network, shape, num_choices
+        self.network = network
+        self._shape = shape
+        self._num_choices = num_choices
 
     def forward(self, inputs_N: Tensor) -> Tensor:
         size = math.prod(self._shape)
@@ -103,7 +105,8 @@ class GamePolicies(nn.Module):
     ) -> None:
         super().__init__()
         self._space_version = space_version
-        self.players, self.joint = players, games.joint_spaces(players)
+        self.players = players
+        self.joint = games.joint_spaces(players)
         self.teams = cast("Sequence[TeamPolicy]", nn.ModuleList(teams))
 
     def forward(self, observations_BPD: Tensor) -> Tensor:
@@ -128,7 +131,8 @@ class GamePolicies(nn.Module):
         """
         from coterie.tasks.environments.joint import Seat, calls_of
 
-        table_PW, calls = np.zeros(self.joint.observation_shape, dtype=np.float32), calls_of(game)
+        table_PW = np.zeros(self.joint.observation_shape, dtype=np.float32)
+        calls = calls_of(game)
         seats = {
             list(self.players).index(str(name)): Seat(game, name, self._space_version)
             for name in observations
@@ -151,7 +155,8 @@ class GamePolicies(nn.Module):
 
     def inputs(self, team: TeamPolicy, tables_BPW: Tensor) -> Tensor:
         """Return the inputs of a team's actor and critic, with one row per table and player."""
-        own_N, num = team.inputs(tables_BPW), len(tables_BPW)
+        own_N = team.inputs(tables_BPW)
+        num = len(tables_BPW)
         if not team.is_central:
             return own_N
         seen = [each.scaled(each.observations(tables_BPW)).reshape(num, -1) for each in self.teams]
@@ -178,7 +183,8 @@ def policy_teams(players: Players, policies: Sharing) -> list[Team]:
     """
     if policies == "kind":
         return list(grouped(players, lambda name: (kind_of(name), players[name])).values())
-    patterns, names = _patterns(policies), list(players)
+    patterns = _patterns(policies)
+    names = list(players)
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):
             raise JobError(

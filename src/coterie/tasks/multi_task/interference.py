@@ -20,7 +20,8 @@ from coterie.tasks.multi_task.task import MultiTask
 from coterie.types import Batch
 
 TaskMatrix = tuple[tuple[float, ...], ...]
-SHORTER, MAX_SHORTENINGS = 1 / 4, 6  # shrinks a step that overshoots
+SHORTER = 1 / 4  # shrinks a step that overshoots
+MAX_SHORTENINGS = 6
 
 
 @dataclass(frozen=True)
@@ -67,7 +68,8 @@ class Interference:
         pairs = [(i, j) for i in indices for j in indices if i != j]
         known = [(i, j) for i, j in pairs if not math.isnan(self.gain[i][j])]
         for i, j in sorted(known, key=lambda pair: self.gain[pair[0]][pair[1]]):
-            one, other, gain = self.names[i], self.names[j], self.gain[i][j]
+            one, other = self.names[i], self.names[j]
+            gain = self.gain[i][j]
             verb, moves = ("hurts", "raises") if gain < 0 else ("helps", "lowers")
             yield (
                 f"{one} {verb} {other}: a step for {one} {moves} {other}'s loss by "

@@ -492,7 +492,8 @@ class MultiTask(DatasetTask):
         groups = drop_answers(groups, non_finite)
         parts = self._compute_losses(model, groups, encode, batch.size)
         while found := find_non_finite(parts):
-            groups, non_finite = drop_answers(groups, found), [*non_finite, *found]
+            groups = drop_answers(groups, found)
+            non_finite = [*non_finite, *found]
             parts = self._compute_losses(model, groups, encode, batch.size)
         model.record_step(parts, non_finite)
         return groups, parts
@@ -506,7 +507,9 @@ class MultiTask(DatasetTask):
     def _judge(
         self, model: MultiTaskNet, groups: Sequence[SourceBatch], features: Sequence[Any], size: int
     ) -> dict[str, TaskLoss]:
-        parts, device, num_train = {}, device_of(model), self.num_train
+        parts = {}
+        device = device_of(model)
+        num_train = self.num_train
         for group, encoded in zip(groups, features, strict=True):
             for name, (answered, targets) in group.answers.items():
                 task, num = self.tasks[name], group.size if answered is None else len(answered)

@@ -187,7 +187,8 @@ class GradNorm(LossWeighting):
         gradient_norm_M = torch.where(seen_M, moment.gradient_norm_M(), 0.0)
         lag_M = torch.where(seen_M, moment.loss_M / first_M.clamp(min=MIN_LOSS), 0.0)
         num_seen = seen_M.sum().clamp(min=1)
-        weighted_norm_M, mean_lag = weight_M * gradient_norm_M, lag_M.sum() / num_seen
+        weighted_norm_M = weight_M * gradient_norm_M
+        mean_lag = lag_M.sum() / num_seen
         mean_norm = (weighted_norm_M.sum() / num_seen).clamp(min=MIN_LOSS)
         target_norm_M = mean_norm * (lag_M / mean_lag.clamp(min=MIN_LOSS)) ** self.alpha
         gradient_M = torch.where(
@@ -222,7 +223,8 @@ class FAMO(LossWeighting):
     def weigh(self, memory: BalanceState, moment: LossStatistics) -> tuple[Tensor, BalanceState]:
         """Update ξ from the effect of the last step, and return the new weights."""
         logit_M = memory["logit_M"]
-        share_M, fall_M = logit_M.softmax(0), -moment.log_loss_change_M().nan_to_num()
+        share_M = logit_M.softmax(0)
+        fall_M = -moment.log_loss_change_M().nan_to_num()
         delta_M = share_M * (fall_M - share_M @ fall_M)  # the softmax's Jacobian times the fall
         logit_M = logit_M - self.rate * (delta_M + self.decay * logit_M)
         unscaled_M = logit_M.softmax(0) / moment.loss_M.clamp(min=MIN_LOSS)

@@ -118,7 +118,8 @@ class RecurrentNetwork(nn.Module):
         self, source: ModelSource, spaces: Spaces, num_outputs: int, gain: float, position: int
     ) -> None:
         super().__init__()
-        self._shape, self._size = spaces.observation_shape, math.prod(spaces.observation_shape)
+        self._shape = spaces.observation_shape
+        self._size = math.prod(spaces.observation_shape)
         self.cell = Cell(built("model", source), self._shape)
         self.head = head(self.cell.num_features, num_outputs, gain)
         start = self._size + position * self.cell.state_size
@@ -136,7 +137,8 @@ class RecurrentNetwork(nn.Module):
         return outputs
 
     def _unroll(self, given: Sequences) -> Tensor:
-        features, states_BS = [], given.inputs_BL[:, 0, self._state_columns]
+        features = []
+        states_BS = given.inputs_BL[:, 0, self._state_columns]
         for step, inputs_B in enumerate(given.inputs_BL.unbind(1)):
             kept_BS = states_BS.masked_fill(given.is_first_BL[:, step, None], 0.0)
             features_B, states_BS = self.step(inputs_B, kept_BS)
@@ -177,11 +179,13 @@ class RecurrentPolicy:
     """A greedy policy that keeps a hidden state for each running episode."""
 
     def __init__(self, model: RecurrentActorCritic) -> None:
-        self._model, self._device = model, device_of(model)
+        self._model = model
+        self._device = device_of(model)
         self._states_KS: Tensor | None = None
 
     def __call__(self, observations_K: Tensor, action_mask: Tensor | None = None) -> Tensor:
-        network, scaled_K = self._model.policy, self._model.scaled(observations_K.to(self._device))
+        network = self._model.policy
+        scaled_K = self._model.scaled(observations_K.to(self._device))
         if self._states_KS is None:
             self._states_KS = scaled_K.new_zeros(len(scaled_K), network.cell.state_size)
         features_K, self._states_KS = network.cell(scaled_K, self._states_KS)

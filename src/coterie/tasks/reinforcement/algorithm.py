@@ -65,7 +65,8 @@ class Steps(NamedTuple):
         tensor([2.5000, 3.0000])
         """
         rests = (~self.terminated * (0 if next_values is None else next_values.flatten())).tolist()
-        sums, successors = self.rewards.tolist(), self.successors.tolist()
+        sums = self.rewards.tolist()
+        successors = self.successors.tolist()
         for row in reversed(range(len(sums))):
             sums[row] += gamma * (rests[row] if successors[row] < 0 else sums[successors[row]])
         return self.rewards.new_tensor(sums)
@@ -114,7 +115,8 @@ class Actor:
         episodes = self._episodes
         episodes.begin()
         counts = [min(episodes.num, left) for left in range(num, 0, -episodes.num)]
-        masks, parts = [], []
+        masks = []
+        parts = []
         for count in counts:
             masks.append(episodes.masks(count))
             parts.append(self._step(act, count, masks[-1]))
@@ -186,7 +188,8 @@ class AlgorithmCollector:
     """Calls an algorithm's `collect` for each lease, and keeps its state between leases."""
 
     def __init__(self, algorithm: Algorithm, model: nn.Module) -> None:
-        self._algorithm, self._model = algorithm, model
+        self._algorithm = algorithm
+        self._model = model
         self._episodes = OngoingEpisodes(algorithm.environment_source, algorithm.num_environments)
         self._memory: dict[str, Any] = {}
         self.remarks = self._episodes.remarks

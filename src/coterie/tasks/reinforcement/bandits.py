@@ -25,7 +25,8 @@ class EpsilonGreedy:
         _check_arms(num_arms)
         self.counts = np.zeros(num_arms, dtype=np.int64)
         self.means = np.zeros(num_arms)
-        self._exploration, self._random = exploration, np.random.default_rng(seed)
+        self._exploration = exploration
+        self._random = np.random.default_rng(seed)
 
     def choose(self) -> int:
         """Select an arm. Every arm is tried once first."""
@@ -62,7 +63,8 @@ class Thompson:
 
     def __init__(self, num_arms: int, seed: int = 0) -> None:
         _check_arms(num_arms)
-        self._gains, self._losses = np.ones(num_arms), np.ones(num_arms)
+        self._gains = np.ones(num_arms)
+        self._losses = np.ones(num_arms)
         self._random = np.random.default_rng(seed)
 
     def choose(self) -> int:

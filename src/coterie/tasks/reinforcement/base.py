@@ -195,7 +195,8 @@ class ReinforcementTask(abc.ABC):
 
 def greedy_policy(model: nn.Module) -> Act:
     """Return a model's greedy policy, which accepts observations on any device."""
-    device, greedy = device_of(model), cast("Agent", model).greedy
+    device = device_of(model)
+    greedy = cast("Agent", model).greedy
     return lambda observations, action_mask=None: call_policy(
         greedy, observations.to(device), action_mask
     )

@@ -58,7 +58,8 @@ class QNetwork(nn.Module):
 
     def __init__(self, values: ActionValues) -> None:
         super().__init__()
-        self.values, self.target = values, SlowCopy(values)
+        self.values = values
+        self.target = SlowCopy(values)
 
     def forward(self, observations_B: Tensor) -> Tensor:
         values_BA: Tensor = self.values(observations_B)
@@ -156,7 +157,8 @@ class DQN(ReplayTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Compute the importance-weighted Huber loss of the TD errors."""
-        network, data = cast("QNetwork", model), Transitions(*batch.data)
+        network = cast("QNetwork", model)
+        data = Transitions(*batch.data)
         with torch.no_grad():
             next_NA = network.target.network(data.next_observations_N)
             chooser_NA = network(data.next_observations_N) if self.double else next_NA

@@ -103,7 +103,8 @@ def _play_quotas(
 ) -> None:
     which = np.arange(environments.num)
     observations_K = environments.reset(which)
-    returns_V, lengths_V = np.zeros(environments.num), np.zeros(environments.num, dtype=np.int64)
+    returns_V = np.zeros(environments.num)
+    lengths_V = np.zeros(environments.num, dtype=np.int64)
     repeats_V = np.zeros_like(lengths_V)
     while len(which):
         with torch.no_grad():
@@ -121,19 +122,22 @@ def _play_quotas(
             if at in outcome.lost and repeats_V[index] < MAX_REPEATS:  # its return is unknown
                 repeats_V[index] += 1
                 continue
-            quotas_V[index], repeats_V[index] = quotas_V[index] - 1, 0
+            quotas_V[index] = quotas_V[index] - 1
+            repeats_V[index] = 0
             results[index].returns.append(float(returns_V[index]))
             results[index].lengths.append(int(lengths_V[index]))
             results[index].successes += [outcome.successes[at]] if at in outcome.successes else []
         ended = which[ended_K]
-        returns_V[ended], lengths_V[ended] = 0.0, 0
+        returns_V[ended] = 0.0
+        lengths_V[ended] = 0
         begins_anew_K = ended_K & (quotas_V[which] > 0)
         if begins_anew_K.any():
             observations_K[begins_anew_K] = environments.reset(which[begins_anew_K])
         is_left_K = quotas_V[which] > 0
         if isinstance(act, StatefulAct):
             act.end_episodes(ended_K, is_left_K)
-        which, observations_K = which[is_left_K], observations_K[is_left_K]
+        which = which[is_left_K]
+        observations_K = observations_K[is_left_K]
 
 
 def record_episode(act: Act, source: EnvironmentSource, seed: int, path: Path) -> int:
@@ -161,7 +165,8 @@ def _frames(act: Act, source: EnvironmentSource, seed: int) -> list[Any]:
     which = np.arange(1)
     try:
         environments = SingleEnvironments(make, 1, seed, space_version_of(source))
-        observations, has_ended = environments.reset(which), False
+        observations = environments.reset(which)
+        has_ended = False
         frames = [environments.image(0)]
         while not has_ended and len(frames) < MAX_FRAMES:
             with torch.no_grad():

@@ -267,7 +267,8 @@ class SlowCopy(nn.Module):
     @torch.no_grad()
     def follow(self, network: nn.Module, rate: float) -> None:
         """Update the target network by Polyak averaging. Buffers are copied."""
-        own, other = list[Tensor](self.network.parameters()), list[Tensor](network.parameters())
+        own = list[Tensor](self.network.parameters())
+        other = list[Tensor](network.parameters())
         foreach_lerp_(own, other, rate)
         if not self._has_buffers:
             return

@@ -128,4 +128,5 @@ class OngoingEpisodes:
         if self._environments is not None:
             self._problems = list(self.remarks())
             self._environments.close()
-        self._environments, self._stored = None, state
+        self._environments = None
+        self._stored = state

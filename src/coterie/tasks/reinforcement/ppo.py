@@ -125,7 +125,8 @@ class PPO(ReinforcementTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Compute the clipped surrogate loss plus the value loss, minus the entropy bonus."""
-        policy, data = cast("ActorCritic", model), Experience(*batch.data)
+        policy = cast("ActorCritic", model)
+        data = Experience(*batch.data)
         logs_N, entropy = policy.log_probabilities(
             data.observations_N, data.actions_N, data.masks_NA
         )

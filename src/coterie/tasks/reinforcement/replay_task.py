@@ -69,8 +69,10 @@ class Replay:
     """
 
     def __init__(self, size: int, priority: float, n_step: int = 1, gamma: float = 1.0) -> None:
-        self._n_step, self._gamma = n_step, gamma
-        self._size, self._priority = size, priority
+        self._n_step = n_step
+        self._gamma = gamma
+        self._size = size
+        self._priority = priority
         self._columns: list[NDArray[Any]] = []  # allocated when the first step is added
         self._num_added = 0
         self._priorities = np.zeros(size, dtype=np.float64)
@@ -140,10 +142,13 @@ class Replay:
     def _look_ahead(self, first_N: NDArray[np.intp]) -> tuple[NDArray[Any], ...]:
         """Combine each step with its successors into one n-step transition."""
         observations, actions, rewards, next_observations, goes_on, *masks = self._columns
-        last_N, sums_N, factors_N = first_N, rewards[first_N], np.ones(len(first_N), np.float32)
+        last_N = first_N
+        sums_N = rewards[first_N]
+        factors_N = np.ones(len(first_N), np.float32)
         for _ in range(self._n_step - 1):
             gaps_N = self._gaps[last_N]
-            last_N, has_next_N = (last_N + gaps_N) % self._size, gaps_N > 0
+            last_N = (last_N + gaps_N) % self._size
+            has_next_N = gaps_N > 0
             factors_N[has_next_N] *= self._gamma
             sums_N += has_next_N * factors_N * rewards[last_N]
         ends = next_observations[last_N], factors_N * goes_on[last_N]
@@ -230,8 +235,10 @@ class ReplayCollector:
     """Adds the current policy's steps to a replay buffer, and samples batches from it."""
 
     def __init__(self, model: nn.Module, task: ReplayTask) -> None:
-        self._model, self._explorer = model, cast("Explorer", model)
-        self._task, self._exploration = task, task.schedule()
+        self._model = model
+        self._explorer = cast("Explorer", model)
+        self._task = task
+        self._exploration = task.schedule()
         self._episodes = OngoingEpisodes(task.environment_source, task.num_environments)
         self.replay = Replay(task.buffer_size, task.priority, task.n_step, task.gamma)
         self._num_steps = 0
@@ -274,7 +281,8 @@ class ReplayCollector:
         self._num_steps += num_acting
 
     def _draw(self) -> Iterator[Batch]:
-        num, device = self._task.replay_batch, device_of(self._model)
+        num = self._task.replay_batch
+        device = device_of(self._model)
         positions, drawn = self.replay.draw(num)
         data = drawn.to(device)
         yield Batch(data, num)

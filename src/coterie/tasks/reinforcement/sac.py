@@ -190,7 +190,8 @@ class SAC(ReplayTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Sum the critic, policy and temperature losses. Each affects only its own parameters."""
-        agent, data = cast("SoftActorCritic", model), Transitions(*batch.data)
+        agent = cast("SoftActorCritic", model)
+        data = Transitions(*batch.data)
         temperature = agent.log_temperature.exp().detach()
         with torch.no_grad():
             next_NA, next_logs_N = agent.policy.draw(data.next_observations_N)

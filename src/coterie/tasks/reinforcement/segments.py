@@ -176,7 +176,8 @@ def discounted_sums(
 
 def minibatches(experience: Experience, num_passes: int, num_minibatches: int) -> Iterator[Batch]:
     """Yield shuffled minibatches for several epochs, with advantages normalised per minibatch."""
-    num, device = len(experience.advantages_N), experience.advantages_N.device
+    num = len(experience.advantages_N)
+    device = experience.advantages_N.device
     num_parts = min(num_minibatches, max(1, num // MIN_MINIBATCH))
     for _ in range(num_passes if num > 1 else 0):
         order_N = torch.randperm(num, device=device)
@@ -201,8 +202,11 @@ class SegmentCollector:
         num_passes: int,
         num_minibatches: int,
     ) -> None:
-        self._model, self._episodes, self._horizon = model, episodes, horizon
-        self._num_passes, self._num_minibatches = num_passes, num_minibatches
+        self._model = model
+        self._episodes = episodes
+        self._horizon = horizon
+        self._num_passes = num_passes
+        self._num_minibatches = num_minibatches
         self._sums_V = np.zeros(episodes.num, dtype=np.float32)  # running discounted rewards
         self.remarks = episodes.remarks
 
@@ -317,7 +321,8 @@ class SequenceCollector(SegmentCollector):
         length: int,
     ) -> None:
         super().__init__(model, episodes, horizon, num_passes, num_minibatches)
-        self._length, size = length, 2 * model.policy.cell.state_size
+        self._length = length
+        size = 2 * model.policy.cell.state_size
         self._states_VS = torch.zeros(episodes.num, size, device=device_of(model))
 
     def _inputs(self, scaled_V: Tensor, num_acting: int) -> Tensor:

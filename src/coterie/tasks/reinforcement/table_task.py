@@ -38,7 +38,8 @@ NUM_EXAMPLES = 16  # steps in the example batch
 
 def state_columns(spaces: Spaces) -> slice:
     """Return the columns of the one-hot state in an observation that may also hold a mask."""
-    size, mask = spaces.observation_shape[0], spaces.mask_columns
+    size = spaces.observation_shape[0]
+    mask = spaces.mask_columns
     if mask is None:
         return slice(0, size)
     return slice(mask.stop, size) if mask.stop < size else slice(0, mask.start - mask.step + 1)
@@ -49,7 +50,9 @@ class Walk:
 
     def __init__(self, source: EnvironmentSource) -> None:
         self._episodes = episodes = OngoingEpisodes(source, 1)
-        self.remarks, self.state, self.restore = episodes.remarks, episodes.state, episodes.restore
+        self.remarks = episodes.remarks
+        self.state = episodes.state
+        self.restore = episodes.restore
         self.allowed: Allowed = {}
 
     def position(self) -> int:
@@ -86,7 +89,8 @@ class GridWalk:
     def __init__(self, grids: Grids) -> None:
         self._moves = moves = grids.moves
         self._chances = moves.chances_SAO.tolist()
-        self._position, self._num_steps = -1, 0  # −1 between episodes
+        self._position = -1  # −1 between episodes
+        self._num_steps = 0
         self.allowed: Allowed = {}
 
     def position(self) -> int:
@@ -97,8 +101,10 @@ class GridWalk:
 
     def move(self, state: int, choice: int, draw: float) -> Step:
         """Take a step. The uniform random number `draw` selects the outcome."""
-        moves, at = self._moves, (state, choice, bisect_right(self._chances[state][choice], draw))
-        reached, is_over = moves.next_SAO.item(at), moves.ends_SAO.item(at)
+        moves = self._moves
+        at = (state, choice, bisect_right(self._chances[state][choice], draw))
+        reached = moves.next_SAO.item(at)
+        is_over = moves.ends_SAO.item(at)
         self._num_steps += 1
         self._position = -1 if is_over or self._num_steps >= moves.max_steps else reached
         return state, choice, moves.rewards_SAO.item(at), reached, is_over
@@ -180,7 +186,9 @@ class TableLearner:
     """Updates a Q-table from its own transitions and from those of other learners."""
 
     def __init__(self, table: Table, walk: Walk | GridWalk | GivenWalk, rule: TableRule) -> None:
-        self._table, self._walk, self._rule = table, walk, rule
+        self._table = table
+        self._walk = walk
+        self._rule = rule
         self.visits_SA = np.zeros(table.values.shape, dtype=np.int64)  # number of updates
         self.recent: deque[Step] = deque(maxlen=0)  # latest transitions, for knowledge sharing
 
@@ -190,7 +198,9 @@ class TableLearner:
             return self._correct(values_E, self._steps(values_E, num_steps), self.visits_SA)
 
     def _steps(self, values_E: Any, num_steps: int) -> Iterator[Step]:
-        walk, exploration, num = self._walk, self._rule.exploration, self.visits_SA.shape[1]
+        walk = self._walk
+        exploration = self._rule.exploration
+        num = self.visits_SA.shape[1]
         for explores, picks, draw in zip(*torch.rand(3, num_steps).tolist(), strict=True):
             state = walk.position()
             allowed = walk.allowed.get(state)
@@ -219,9 +229,13 @@ class TableLearner:
         self, values_E: Any, steps: Iterable[Step], visits_SA: NDArray[Any]
     ) -> list[float]:
         """Apply the TD update for each transition, and return the TD errors."""
-        rule, num, visits_E, errors = self._rule, visits_SA.shape[1], visits_SA.ravel().data, []
+        rule = self._rule
+        num = visits_SA.shape[1]
+        visits_E = visits_SA.ravel().data
+        errors = []
         for state, choice, reward, reached, is_over in steps:
-            next_A, at = values_E[reached * num : (reached + 1) * num], state * num + choice
+            next_A = values_E[reached * num : (reached + 1) * num]
+            at = state * num + choice
             if allowed := self._walk.allowed.get(reached):
                 next_A = [next_A[each] for each in allowed]
             promised = max(next_A)
@@ -325,7 +339,8 @@ class QLearning(ReinforcementTask):
         return torch.as_tensor(batch.data).to(values_SA).square().mean() + 0.0 * values_SA[0, 0]
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
-        source, max_steps = self.environment_source, self.max_test_steps
+        source = self.environment_source
+        max_steps = self.max_test_steps
         if grids := as_grids(source, num_episodes, seed):
             choices_S = cast("Table", model).values.argmax(1).cpu().numpy()
             returns, lengths = grids.follow(choices_S, max_steps)

@@ -132,7 +132,8 @@ def learn_table(
     """
     if rule not in ("q-learning", "sarsa"):
         raise JobError(f"Unknown rule {rule!r}. Use 'q-learning' or 'sarsa'.")
-    table, how = _empty_table(environment), TableRule(rate, gamma, exploration, rule == "sarsa")
+    table = _empty_table(environment)
+    how = TableRule(rate, gamma, exploration, rule == "sarsa")
     walk = GivenWalk(environment, seed)
     learner = TableLearner(table, walk, how)
     with fork_random_state():
@@ -146,7 +147,8 @@ def learn_table(
 
 
 def _empty_table(environment: Any) -> Table:
-    observations, actions = environment.observation_space, environment.action_space
+    observations = environment.observation_space
+    actions = environment.action_space
     if not (hasattr(observations, "n") and hasattr(actions, "n")):
         raise JobError(
             "A Q-table needs `Discrete` observations and actions, but the environment has "
@@ -157,7 +159,8 @@ def _empty_table(environment: Any) -> Table:
 
 def _arrays(model: Model) -> tuple[Floats, Floats]:
     """Return the expected rewards and the probabilities of non-terminal transitions."""
-    num_states, num_choices = len(model), max(map(len, model.values()))
+    num_states = len(model)
+    num_choices = max(map(len, model.values()))
     rewards_SA = np.zeros((num_states, num_choices))
     moves_SAS = np.zeros((num_states, num_choices, num_states))
     for state, choices in model.items():

@@ -73,11 +73,15 @@ class SampleCache:
         limit_bytes: int,
         check: Callable[[], None] = lambda: None,
     ) -> None:
-        self.limit_bytes, self.num_bytes = limit_bytes, 0
+        self.limit_bytes = limit_bytes
+        self.num_bytes = 0
         self.waited_s = 0.0  # for samples that could have been cached
-        self._send, self._check, self._pid = send, check, os.getpid()
+        self._send = send
+        self._check = check
+        self._pid = os.getpid()
         self._samples: OrderedDict[tuple[RemoteStore, int], bytes] = OrderedDict()
-        self._changed, self._is_closed = threading.Condition(), False
+        self._changed = threading.Condition()
+        self._is_closed = False
         self._calls: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._planned: deque[RemoteBatch] = deque(maxlen=MAX_PLANNED_BATCHES)
         self._prefetched: deque[RemoteBatch] = deque(maxlen=MAX_PLANNED_BATCHES)
@@ -242,7 +246,9 @@ class SampleCache:
 
     def _request(self, request: dict[str, Any]) -> tuple[dict[str, Any], float | None]:
         """Return the response, and its duration unless the source had to start first."""
-        body, began_s, was_ready = encode(request), time.monotonic(), True
+        body = encode(request)
+        began_s = time.monotonic()
+        was_ready = True
         while not (response := self._send(body)):
             was_ready = False
         return decode(response), time.monotonic() - began_s if was_ready else None

@@ -47,7 +47,8 @@ class RemoteSamples(Dataset[Any]):
 
     def source_indices(self, indices: Sequence[int]) -> list[int]:
         """Return the indices under which the source has these samples."""
-        numbers, num = [*map(operator.index, indices)], len(self)
+        numbers = [*map(operator.index, indices)]
+        num = len(self)
         if min(numbers) < -num or max(numbers) >= num:
             raise IndexError(f"An index is out of range for a dataset of {num} samples.")
         return [number % num for number in numbers]
@@ -79,9 +80,11 @@ class RemoteTensors(RemoteSamples, BatchedDataset):
 
     def take(self, indices: Sequence[int]) -> Any:
         data = np.frombuffer(b"".join(self._read(indices)), np.uint8)
-        rest, tensors = data.reshape(len(indices), self.store.sample_bytes), []
+        rest = data.reshape(len(indices), self.store.sample_bytes)
+        tensors = []
         for dtype, shape, num_bytes in self.description["fields"]:
-            values, rest = bytearray(rest[:, :num_bytes].tobytes()), rest[:, num_bytes:]
+            values = bytearray(rest[:, :num_bytes].tobytes())
+            rest = rest[:, num_bytes:]
             # Kernels may round differently on memory that torch has not aligned.
             tensors.append(to_tensor(values, dtype, [len(indices), *shape]).clone())
         return tensors if self.description["is_tuple"] else tensors[0]
@@ -95,7 +98,8 @@ class RemoteColumns(RemoteSamples, ColumnDataset):
         vars(self)["digest"] = self.description["order_digest"]
 
     def take(self, indices: Sequence[int]) -> Any:
-        names, rows = self.description["names"], self.__getitems__(indices)
+        names = self.description["names"]
+        rows = self.__getitems__(indices)
         if len(names) != 2:
             rows = [[row] if len(names) == 1 else row.values() for row in rows]
         columns = zip(names, zip(*rows, strict=True), strict=True)

@@ -36,7 +36,9 @@ class Receiver:
     def load(self, key: str, read: Read) -> LoadedData:
         """Return the local data if it equals the source's, and otherwise remote datasets."""
         self._check_unique(key)
-        own, states, local = SampleSource(), get_rng_states(), None
+        own = SampleSource()
+        states = get_rng_states()
+        local = None
         try:
             local = own.load(key, read)
             problem = own.descriptions[key].get("error", "")  # It may open files on demand.

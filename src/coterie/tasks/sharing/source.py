@@ -42,7 +42,8 @@ class SampleReader:
     kind = "samples"
 
     def __init__(self, dataset: Any) -> None:
-        self.dataset, self.varies = dataset, False
+        self.dataset = dataset
+        self.varies = False
         self._num_read = 0
 
     def describe(self) -> dict[str, Any]:
@@ -91,7 +92,8 @@ class SampleReader:
         """Read samples for a cache, or return None if a cache would freeze their augmentation."""
         if self.varies:
             return None
-        before, samples = encode(get_rng_states()), self.read(indices)
+        before = encode(get_rng_states())
+        samples = self.read(indices)
         checked = range(-self._num_read % CHECK_EVERY, len(indices), CHECK_EVERY)
         self._num_read += len(indices)
         self.varies = before != encode(get_rng_states()) or any(
@@ -244,7 +246,8 @@ class SampleSource:
             return encode({"error": quoted(error)})
 
     def _read(self, request: dict[str, Any]) -> dict[str, Any]:
-        reader, states = self._readers[request["key"]][request["part"]], request["rng_states"]
+        reader = self._readers[request["key"]][request["part"]]
+        states = request["rng_states"]
         if states is None:
             samples = reader.read_fixed(request["indices"].tolist())
         else:  # The augmentation draws the numbers that it would have drawn on the agent.

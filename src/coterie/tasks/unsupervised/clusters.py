@@ -96,7 +96,8 @@ class KMeans(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return minus half the squared distance to each centre, with shape (B, K)."""
-        x_BD, c_KD = inputs.flatten(1), self.centres
+        x_BD = inputs.flatten(1)
+        c_KD = self.centres
         squares = x_BD.square().sum(1, keepdim=True) + c_KD.square().sum(1)
         return x_BD @ c_KD.T - squares / 2
 
@@ -226,9 +227,11 @@ class GaussianMixture(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return the log of each component's weight times its density, with shape (B, K)."""
-        x_BD, v_KD = inputs.flatten(1), self.variances
+        x_BD = inputs.flatten(1)
+        v_KD = self.variances
         centre_D = self.means.detach().mean(0)  # centring reduces rounding errors
-        x_BD, m_KD = x_BD - centre_D, self.means - centre_D
+        x_BD = x_BD - centre_D
+        m_KD = self.means - centre_D
         distance_BK = x_BD.square() @ (1 / v_KD).T - 2 * x_BD @ (m_KD / v_KD).T
         distance_BK = distance_BK + (m_KD.square() / v_KD).sum(1)
         return self.logits.log_softmax(0) - (distance_BK + (2 * torch.pi * v_KD).log().sum(1)) / 2
@@ -311,7 +314,8 @@ class Clusters(DatasetTask):
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """Return `test_loss` and `negative_loss`, and `ami` if the task has labelled samples."""
-        cluster_model, device = cast(ClusterModel, model), device_of(model)
+        cluster_model = cast(ClusterModel, model)
+        device = device_of(model)
         with eval_mode(model):
             costs = [
                 cluster_model.energy(x.to(device)).cpu().double()

@@ -186,10 +186,8 @@ class Contrastive(DatasetTask):
 
         loss = {TEST_LOSS: mean(loss for _, _, loss in features)}
         if self.labelled_samples is not None:
-            probe_train, probe_test = (
-                self._embed_labelled(model, self.labelled_samples),
-                self._embed_labelled(model, self.held_out),
-            )
+            probe_train = self._embed_labelled(model, self.labelled_samples)
+            probe_test = self._embed_labelled(model, self.held_out)
             return {"accuracy": linear_probe(probe_train, probe_test), **loss}
         return {
             "alignment": mean(alignment(a, b) for a, b, _ in features),

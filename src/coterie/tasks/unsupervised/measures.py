@@ -43,10 +43,13 @@ def adjusted_mutual_information(found_S: Tensor, true_S: Tensor) -> float:
     """
     _, found_S = torch.unique(found_S, return_inverse=True)
     _, true_S = torch.unique(true_S, return_inverse=True)
-    num_found, num_true = int(found_S.max()) + 1, int(true_S.max()) + 1
+    num_found = int(found_S.max()) + 1
+    num_true = int(true_S.max()) + 1
     table_KC = (found_S * num_true + true_S).bincount(minlength=num_found * num_true)
     table_KC = table_KC.view(num_found, num_true).double()
-    sizes_K, sizes_C, num = table_KC.sum(1), table_KC.sum(0), float(len(found_S))
+    sizes_K = table_KC.sum(1)
+    sizes_C = table_KC.sum(0)
+    num = float(len(found_S))
     entropy = (_entropy(sizes_K / num) + _entropy(sizes_C / num)) / 2
     mutual_information = 2 * entropy - _entropy(table_KC / num)
     if num_found == num_true == 1 or num_found == num_true == num:
@@ -92,7 +95,8 @@ def linear_probe(
     >>> linear_probe((features, torch.tensor([3, 3, 7, 7])), (features, torch.tensor([3, 3, 7, 3])))
     0.75
     """
-    (x_SD, y_S), (test_SD, true_S) = train, test
+    (x_SD, y_S) = train
+    (test_SD, true_S) = test
     if len(x_SD) == 0 or len(test_SD) == 0:
         raise JobError(
             "The linear probe has no labelled samples. Add some to `labelled` and `test`."

@@ -40,14 +40,16 @@ class Dialer:
         identity: bytes,
         server_public: bytes = b"",
     ) -> None:
-        self.locator, self._channel = locator, channel
+        self.locator = locator
+        self._channel = channel
         self.is_connected = False
         self.num_connections = 0
         self.round_trip_s = 0.0
         self.socket = dealer = sockets.make_socket(context, zmq.DEALER, channel)
         key = locator.key
         sockets.use_client_keys(dealer, server_public or key.server_public, key.agent_secret)
-        dealer.identity, dealer.reconnect_ivl = identity, RECONNECT_MS
+        dealer.identity = identity
+        dealer.reconnect_ivl = RECONNECT_MS
         dealer.connect_timeout = int(1000 * RUN_SILENCE_S)  # TCP alone retries ever more rarely.
         self._service = "" if locator.is_direct else channel.service
         if self._service:
@@ -90,7 +92,8 @@ class Dialer:
 
     def _record(self, event: Handshake) -> Handshake:
         if event is Handshake.ACCEPTED:
-            self.is_connected, self._is_suspect = True, False
+            self.is_connected = True
+            self._is_suspect = False
             self.num_connections += 1
             self.round_trip_s = (time.monotonic() - self._opened_s) / HANDSHAKE_ROUND_TRIPS
             self._is_broken()  # The kernel's round trip is more exact.
@@ -157,5 +160,7 @@ class Dialer:
         if self._tunnel is not None:
             self._tunnel.close()
         self._handshakes.read_waiting()  # These events belong to the former connection.
-        self.is_connected, self._is_suspect, self._connection = False, False, None
+        self.is_connected = False
+        self._is_suspect = False
+        self._connection = None
         self._dial()

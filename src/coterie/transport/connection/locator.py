@@ -83,7 +83,8 @@ class Locator:
 
     def __init__(self, endpoint: str, key: ClientKey) -> None:
         self.given, separator, _ = endpoint.partition("#")
-        self.key, self.is_direct = key, bool(separator)
+        self.key = key
+        self.is_direct = bool(separator)
         self.endpoint = self.given  # where the run has responded last
         self.found_s = 0.0  # when a search has last ended an outage
         self.is_gone = False
@@ -120,7 +121,9 @@ class Locator:
         """Watch a connection until it is removed."""
         with self._lock:
             if not self._connections:
-                self._connections, self.is_gone, self._outage = {connection}, False, None
+                self._connections = {connection}
+                self.is_gone = False
+                self._outage = None
                 watched = (self._connections,)
                 threading.Thread(target=self._watch, args=watched, daemon=True).start()
             self._connections.add(connection)
@@ -131,7 +134,8 @@ class Locator:
 
     def record_contact(self, own_host: str) -> None:
         """Note that the run has proved its key to a connection from this address."""
-        self.has_met, self._own_host, self.is_gone = True, _plain(own_host), False
+        self.has_met, self._own_host = True, _plain(own_host)
+        self.is_gone = False
         self._was_on_this_machine |= self._own_host == host_of(self.endpoint)
 
     def learn(self, response: ProbeResponse) -> None:
@@ -155,14 +159,17 @@ class Locator:
     def _inherit(self, text: str) -> None:
         for tag, *endpoints in map(str.split, filter(str.strip, text.split(","))):
             if tag == self._tag and endpoints:
-                self.endpoint, self._told, self.has_met = endpoints[0], endpoints[1:], True
+                self.endpoint, self._told = endpoints[0], endpoints[1:]
+                self.has_met = True
 
     def _watch(self, connections: set[Connection]) -> None:
-        before_s, refresh_s = time.monotonic(), 0.0
+        before_s = time.monotonic()
+        refresh_s = 0.0
         while connections:
             time.sleep(POLL_S)
             now_s = time.monotonic()
-            elapsed_s, before_s = min(now_s - before_s, 4 * POLL_S), now_s
+            elapsed_s = min(now_s - before_s, 4 * POLL_S)
+            before_s = now_s
             if any(each.is_responsive for each in list(connections)):
                 self._end_outage()
                 if now_s >= refresh_s and self.asks_for_addresses and not _is_local(self.given):
@@ -214,17 +221,20 @@ class Locator:
             self._start(endpoint, lambda at=endpoint: self._look_at(at))  # type: ignore[misc]
 
     def _look_at(self, endpoint: str) -> None:
-        outage, began_s = self._outage, time.monotonic()
+        outage = self._outage
+        began_s = time.monotonic()
         finding, own_host = look_at(endpoint, None if self.is_direct else self.key)
         with self._lock:
             if outage is None or outage is not self._outage:
                 return
             if endpoint == self.endpoint:
-                outage.is_refusing, self._refused_host = finding is Finding.REFUSED, own_host
+                outage.is_refusing = finding is Finding.REFUSED
+                self._refused_host = own_host
             if finding is not Finding.RUN or outage.found_s > began_s:  # The fastest path wins.
                 return
             if endpoint != self.endpoint or not outage.found_s:
-                self.endpoint, outage.is_refusing = endpoint, False
+                self.endpoint = endpoint
+                outage.is_refusing = False
                 self.found_s = time.monotonic()
             outage.found_s = time.monotonic()
             outage.next_search_s = outage.lost_s + SLOW_SEARCH_S  # Connections need a moment.

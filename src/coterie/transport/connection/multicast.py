@@ -56,7 +56,9 @@ class Advertisement:
     """
 
     def __init__(self, service: str, name: str, port: int) -> None:
-        self._service, self._name, self._port = service, name, port
+        self._service = service
+        self._name = name
+        self._port = port
         self._zeroconf: Zeroconf | None = None
         self._hosts: list[str] = []
         self._properties: dict[str, str] | None = None  # None until the service is registered
@@ -99,7 +101,9 @@ class Advertisement:
 
         Its `update_interfaces` would avoid the restart, but only the newest releases have it.
         """
-        former, self._zeroconf, self._hosts, self._properties = self._zeroconf, None, hosts, None
+        former, self._zeroconf = self._zeroconf, None
+        self._hosts = hosts
+        self._properties = None
         if former is None and not hosts:
             return
         import zeroconf

@@ -45,7 +45,8 @@ def make_socket(context: zmq.Context[Any], kind: int, channel: Channel) -> Any:
 def use_client_keys(client: zmq.Socket[Any], server_public: bytes, secret: bytes) -> None:
     """Make a socket prove its own key, and accept only the server that has `server_public`."""
     client.curve_serverkey = server_public
-    client.curve_publickey, client.curve_secretkey = zmq.curve_public(secret), secret
+    client.curve_publickey = zmq.curve_public(secret)
+    client.curve_secretkey = secret
 
 
 def sender_key(frame: zmq.Frame) -> bytes:
@@ -84,10 +85,12 @@ class Listener:
         is_known: Callable[[bytes], bool],
         **options: int,
     ) -> None:
-        self._context, self._channel = context, channel
+        self._context = context
+        self._channel = channel
         self._authenticator = admit_keys(context, is_known)
         self.socket = make_socket(context, zmq.ROUTER, channel)
-        self.socket.curve_server, self.socket.curve_secretkey = True, secret
+        self.socket.curve_server = True
+        self.socket.curve_secretkey = secret
         self.socket.router_handover = True
         for name, value in options.items():  # Connections ignore options that are set after this.
             setattr(self.socket, name, value)

@@ -18,7 +18,8 @@ def request_service(connection: socket.socket, name: str) -> None:
     """Ask for a service in one round trip, or raise OSError."""
     request = _CONNECT_TO_NAME + bytes([len(name)]) + name.encode() + bytes(2)
     connection.sendall(VERSION + b"\x01" + _NO_AUTHENTICATION + request)
-    expected, received = VERSION + _NO_AUTHENTICATION + GRANTED, b""
+    expected = VERSION + _NO_AUTHENTICATION + GRANTED
+    received = b""
     while received != expected:
         received += (part := connection.recv(len(expected) - len(received)))
         if not (part and expected.startswith(received)):

@@ -32,7 +32,8 @@ class Tunnel:
         self, endpoint: str, service: str, prepare: Callable[[socket.socket], object]
     ) -> None:
         host, port = split_host_port(endpoint)
-        self._run_address, self._service = (dialable_host(host), port), service
+        self._run_address = (dialable_host(host), port)
+        self._service = service
         self._prepare = prepare
         self._listener = socket.create_server((LOOPBACK, 0))
         self.endpoint = endpoint_of(self._listener)

@@ -21,7 +21,9 @@ from coterie.transport.control.keys import JoinKey, write_secret
 from coterie.transport.control.messages import SERVER
 
 # These files are in the run folder.
-RUN_KEY_FILE, GUEST_KEY_FILE, ADMITTED_FILE = "join.key", "guest.key", "guests"
+RUN_KEY_FILE = "join.key"
+GUEST_KEY_FILE = "guest.key"
+ADMITTED_FILE = "guests"
 OWN_KEY_FILE = "own.key"  # for the processes that the run starts itself
 
 

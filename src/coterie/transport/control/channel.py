@@ -222,9 +222,11 @@ class ControlClient:
         self._context.destroy(linger=0)
 
     def _run(self) -> None:
-        dialer, outgoing = self._dialer, self._context.socket(zmq.PULL)
+        dialer = self._dialer
+        outgoing = self._context.socket(zmq.PULL)
         outgoing.connect("inproc://outgoing")
-        poller, next_heartbeat_s = zmq.Poller(), 0.0
+        poller = zmq.Poller()
+        next_heartbeat_s = 0.0
         for source in (dialer.socket, outgoing, dialer.monitor):
             poller.register(source, zmq.POLLIN)
         while True:
@@ -396,7 +398,8 @@ class ControlServer:
         own_key = keys.join_key.agent_public
         self._admission = admission or Admission(frozenset({own_key}), own_key=own_key)
         self._port = RunPort(listen, CONTROL, keys.server_secret, self._admission.is_known)
-        self._socket, self.port_forwarder = self._port.socket, self._port.forwarder
+        self._socket = self._port.socket
+        self.port_forwarder = self._port.forwarder
         self.endpoint = self.port_forwarder.endpoint  # host:port
         self._names = AgentNames()
 

@@ -29,7 +29,8 @@ TIMEOUT_S = 8.0
 # A rejection arrives sooner than this. Searching the local network for a machine takes 3 s.
 MAX_REJECTION_S = 2.0
 # The start of a ZeroMQ greeting (ZMTP 3.1), to which a server responds with its mechanism.
-_GREETING, _MECHANISM = b"\xff" + bytes(7) + b"\x01\x7f\x03\x01", b"CURVE"
+_GREETING = b"\xff" + bytes(7) + b"\x01\x7f\x03\x01"
+_MECHANISM = b"CURVE"
 
 
 @dataclass(frozen=True)
@@ -199,7 +200,8 @@ def check_response(response: ProbeResponse | Handshake, passed: dict[str, str]) 
         return Fault("key", "This key is no longer valid.", printable(response.refusal))
     role = "a guest of a federation, which needs --data" if response.is_federation else "an agent"
     passed["key"] = f"The key admits {role}."
-    own, other = coterie.__version__, printable(response.version)[:40]
+    own = coterie.__version__
+    other = printable(response.version)[:40]
     text = f"This machine has Coterie {own}, and the run has {other or 'an older version'}."
     series = {release_series(own), release_series(other)}
     if len(series) > 1 and UNKNOWN_VERSION not in series:

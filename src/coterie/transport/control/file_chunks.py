@@ -22,10 +22,12 @@ def split_file(
     blocks = (memoryview(block) for buffer in buffers for block in blocks_of(buffer) if len(block))
     rest: memoryview | None = None
     for index in range(num_chunks):
-        parts, space_bytes = [], chunk_bytes
+        parts = []
+        space_bytes = chunk_bytes
         while space_bytes and (rest := rest or next(blocks, None)):
             parts.append(rest[:space_bytes])
-            rest, space_bytes = rest[space_bytes:], space_bytes - len(parts[-1])
+            rest = rest[space_bytes:]
+            space_bytes = space_bytes - len(parts[-1])
         blob = b"".join(parts)
         yield StateChunk(ticket=ticket, file=file, index=index, total=num_chunks, blob=blob)
 

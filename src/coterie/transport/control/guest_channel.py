@@ -75,7 +75,8 @@ class ChunkJoiner:
         self._received += memoryview(chunk)[_POSITION.size :]
         if len(self._received) < num_bytes:
             return None
-        message, self._received = bytes(self._received), bytearray()
+        message = bytes(self._received)
+        self._received = bytearray()
         return message
 
 
@@ -97,7 +98,8 @@ class GuestServer:
         self._joiners = {name: ChunkJoiner(max_bytes) for name in names.values()}
         max_queued = QUEUED_MESSAGES * (max_bytes // CHUNK_BYTES + 1)
         self._port = RunPort(listen, GUEST, secret, names.__contains__, sndhwm=max_queued)
-        self._socket, self.endpoint = self._port.socket, self._port.forwarder.endpoint
+        self._socket = self._port.socket
+        self.endpoint = self._port.forwarder.endpoint
 
     def receive(self, timeout_s: float) -> Arrival | None:
         """Return the next arrival, or None after the timeout."""
@@ -171,9 +173,11 @@ class GuestClient:
             self._inbox.put(received)
 
     def _run(self) -> None:
-        dialer, outgoing = self._dialer, self._context.socket(zmq.PULL)
+        dialer = self._dialer
+        outgoing = self._context.socket(zmq.PULL)
         outgoing.connect("inproc://outgoing")
-        poller, next_heartbeat_s = zmq.Poller(), 0.0
+        poller = zmq.Poller()
+        next_heartbeat_s = 0.0
         for source in (dialer.socket, outgoing, dialer.monitor):
             poller.register(source, zmq.POLLIN)
         while True:

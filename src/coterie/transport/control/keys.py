@@ -48,7 +48,8 @@ class JoinKey:
     def parse(cls, text: str) -> JoinKey:
         """Parse a line of text, or raise `JoinError` if it is not a key."""
         head, _, body = text.strip().partition(":")
-        server_public, agent_secret = body[:KEY_LENGTH].encode(), body[KEY_LENGTH:].encode()
+        server_public = body[:KEY_LENGTH].encode()
+        agent_secret = body[KEY_LENGTH:].encode()
         if head != "coterie" or not (is_key(server_public) and is_key(agent_secret)):
             raise JoinError(
                 "This is not a valid join key. Copy the file join.key, which has one line, from "

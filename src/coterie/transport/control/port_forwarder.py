@@ -32,9 +32,11 @@ COPY_BYTES = 1 << 18  # buffered in each direction of a connection
 TARGET_TIMEOUT_S = 15.0  # the time in which a dead server is replaced
 STALL_TIMEOUT_S = 60.0  # for a peer to accept data; ZeroMQ itself gives up earlier
 DRAIN_TIMEOUT_S = 1.0  # to deliver the rest after one end has closed
-RETRY_S, PAUSE_S = 0.1, 0.01
+RETRY_S = 0.1
+PAUSE_S = 0.01
 PAIRING_SIGNATURE = b"\xffinvite/1\x7f"
-_CONTROL, _PAIRING = "/control", "/pairing"
+_CONTROL = "/control"
+_PAIRING = "/pairing"
 PAIRING_PORT_VARIABLE = "COTERIE_PAIRING_PORT"  # set while the command invites
 INVITING_PORT = 7391  # Tunnels, firewalls and machines that stay need a predictable port.
 
@@ -68,15 +70,19 @@ class _Backlog:
     def __init__(
         self, client: socket.socket, max_bytes: float, num_drains: Callable[[], int]
     ) -> None:
-        self.client, self.identity = client, b""
+        self.client = client
+        self.identity = b""
         self.read_at_drain = math.inf  # the number of drains when a whole message was first read
-        self._max_bytes, self._num_drains, self._num_bytes = max_bytes, num_drains, 0
+        self._max_bytes = max_bytes
+        self._num_drains = num_drains
+        self._num_bytes = 0
 
     def add(self, num_bytes: int) -> bool:
         """Count bytes, and return whether the client has to wait."""
         # An empty queue alone proves nothing, because ZeroMQ hides a message until it has ended.
         if self._num_drains() > self.read_at_drain:
-            self._num_bytes, self.read_at_drain = 0, math.inf
+            self._num_bytes = 0
+            self.read_at_drain = math.inf
         self._num_bytes += num_bytes
         return self._num_bytes > self._max_bytes
 
@@ -259,7 +265,8 @@ async def _first_to_end(
     copies: list[asyncio.Future[None]], client: socket.socket, floor_s: float
 ) -> set[asyncio.Future[None]]:
     """Wait for a copy to end. Return none if the client has fallen silent."""
-    timeout_s, was_silent = PING_S, False
+    timeout_s = PING_S
+    was_silent = False
     while True:
         done, _ = await asyncio.wait(copies, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         state = None if done else read_tcp_state(client)
@@ -285,7 +292,9 @@ class _OneWayCopy:
         must_wait: Callable[[int], bool] = lambda num_bytes: False,
     ) -> None:
         self._must_wait = must_wait  # counts the bytes that were read
-        self._loop, self._source, self._sink = asyncio.get_running_loop(), source, sink
+        self._loop = asyncio.get_running_loop()
+        self._source = source
+        self._sink = sink
         self._pending = memoryview(b"")
         self._stall_timer: asyncio.TimerHandle | None = None  # while the sink accepts nothing
         self.done: asyncio.Future[None] = self._loop.create_future()

@@ -55,7 +55,8 @@ class AddressStoreServer:
         context: zmq.Context[Any] = zmq.Context()  # Each context has one authenticator.
         self._authenticator = admit_keys(context, keys.join_key.agent_public.__eq__)
         self._socket = _make_socket(context, zmq.ROUTER)
-        self._socket.curve_server, self._socket.curve_secretkey = True, keys.server_secret
+        self._socket.curve_server = True
+        self._socket.curve_secretkey = keys.server_secret
         self._socket.ipv6 = ":" in address
         self._socket.bind(f"tcp://{format_host_port(address, '*')}")
         port = self._socket.last_endpoint.decode().rpartition(":")[2]
@@ -120,7 +121,8 @@ class AddressStore(Store):
             raise ValueError(
                 f"{address!r:.80} is not a store's address of the form host:port#key."
             ) from None
-        self._timeout, self._lock, self._num_requests = timeout, threading.Lock(), 0
+        self._timeout, self._lock = timeout, threading.Lock()
+        self._num_requests = 0
         self._socket = _make_socket(_context(), zmq.DEALER)
         use_client_keys(self._socket, key.server_public, key.agent_secret)
         self._handshakes = HandshakeMonitor(self._socket)

@@ -32,10 +32,12 @@ from coterie.transport.control.port_forwarder import (
 )
 from coterie.transport.data.relay import split_address
 
-CHUNK_BYTES, JOINED_BYTES = 1 << 18, 1 << 16
+CHUNK_BYTES = 1 << 18
+JOINED_BYTES = 1 << 16
 # These replace a call's number. READY: the callee has connected. GOODBYE: the server has ended.
 # From the caller, READY followed by a number cancels that call.
-READY, GOODBYE = b"", b"\0"
+READY = b""
+GOODBYE = b"\0"
 REJOIN = b"\1"  # Like GOODBYE, but the callee should join again.
 PART = b"+"  # follows the number of a call that has not ended yet
 PROBE_S, PROBE_GAP_S = 0.5, 0.01  # after a connection has closed: ZeroMQ does not say whose
@@ -53,7 +55,8 @@ class CallLost(CoterieError):
 
     def __init__(self, name: str, was_sent: bool) -> None:
         super().__init__(f"{name} disconnected before it responded.")
-        self.name, self.was_sent = name, was_sent
+        self.name = name
+        self.was_sent = was_sent
 
 
 class ServerLost(JoinError):
@@ -89,7 +92,8 @@ class CallServer:
         on_gone: Callable[[str], object] = lambda name: None,
         keys: CoordinatorKeys | None = None,
     ) -> None:
-        self._on_ready, self._on_gone = on_ready, on_gone
+        self._on_ready = on_ready
+        self._on_gone = on_gone
         self._open: dict[str, dict[bytes, asyncio.Future[Buffers]]] = {}  # by name and number
         self._on_part: dict[tuple[str, bytes], Callable[[Buffers], object]] = {}
         self._numbers = itertools.count(1)
@@ -216,7 +220,8 @@ class CallAnswerer:
         _, server_public = split_address(address)
         self.should_rejoin = False  # whether `run` has ended because the server was restarted
         self._about = about
-        self._context, locator = zmq.asyncio.Context(), Locator.of(forwarder or address, key)
+        self._context = zmq.asyncio.Context()
+        locator = Locator.of(forwarder or address, key)
         self._dialer = Dialer(self._context, CALLS, locator, name.encode(), server_public)
         self._dealer: zmq.asyncio.Socket = self._dialer.socket
         self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
@@ -314,7 +319,8 @@ def join_frames(parts: Buffers) -> Buffers:
     [0, 262144, 3]
     """
     (num,) = struct.unpack_from("<I", parts[0])
-    sizes, rest = struct.unpack_from(f"<{num}Q", parts[0], 4), parts[0][4 + 8 * num :]
+    sizes = struct.unpack_from(f"<{num}Q", parts[0], 4)
+    rest = parts[0][4 + 8 * num :]
     if len(parts) == 1:
         ends = list(itertools.accumulate(sizes))
         return [rest[end - size : end] for size, end in zip(sizes, ends, strict=True)]

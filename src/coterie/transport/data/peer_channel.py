@@ -30,8 +30,10 @@ class PeerChannel:
     """
 
     def __init__(self, links: PeerLinks, name: str, contacts: Mapping[str, str], me: str) -> None:
-        self.links, self.contacts = links, tuple(contacts.values())
-        self.rank, self.size = list(contacts).index(me), len(contacts)
+        self.links = links
+        self.contacts = tuple(contacts.values())
+        self.rank = list(contacts).index(me)
+        self.size = len(contacts)
         self.timeout_s: float | None = None  # for which `wait` tolerates that no data moves
         links.introduce(self.contacts)
         number = _number(name, *map(key_of, self.contacts))

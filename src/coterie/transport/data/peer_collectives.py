@@ -45,7 +45,9 @@ class Collectives:
     """
 
     def __init__(self, channel: PeerChannel) -> None:
-        self._channel, self._rank, self._ranks = channel, channel.rank, range(channel.size)
+        self._channel = channel
+        self._rank = channel.rank
+        self._ranks = range(channel.size)
         hosts = channel.hosts
         self._machines: dict[int, list[int]] = {}  # the ranks of each leader's machine
         for rank, host in enumerate(hosts):
@@ -152,7 +154,8 @@ class Collectives:
         self, call: str, outputs: Mapping[int, Tensor], inputs: Mapping[int, Tensor]
     ) -> None:
         """Send `inputs[j]` to rank j, and fill `outputs[j]` from it. Ranks may be left out."""
-        size, layout = len(self._ranks), f"<{2 * len(self._ranks)}Q"
+        size = len(self._ranks)
+        layout = f"<{2 * len(self._ranks)}Q"
         own = [
             side[j].nbytes if j in side else 0 for side in (inputs, outputs) for j in self._ranks
         ]
@@ -172,13 +175,15 @@ class Collectives:
 
     def _share(self, entry: bytes) -> memoryview:
         """Return the concatenated entries of all ranks."""
-        channel, known = self._channel, memoryview(entry)
+        channel = self._channel
+        known = memoryview(entry)
         if self._rank != self._leader:
             channel.wait(
                 [channel.send(self._leader, known), reply := channel.receive(self._leader)]
             )
             return reply.result()
-        near, far = self._followers, self._other_leaders
+        near = self._followers
+        far = self._other_leaders
         for sources, targets in ((near, far), (far, near)):
             channel.wait(receives := [channel.receive(j) for j in sources])
             known = memoryview(b"".join([known, *(each.result() for each in receives)]))
@@ -207,7 +212,8 @@ class Collectives:
 
     def _exchange(self, outgoing: Parts, incoming: Parts, combine: Combine | None = None) -> None:
         """Send and receive at once. With `combine`, all peers' parts go into the same vectors."""
-        channel, size = self._channel, len(self._ranks)
+        channel = self._channel
+        size = len(self._ranks)
         pending: list[Future[Any]] = [
             channel.send(j, each)
             for j in sorted(outgoing, key=lambda j: (j - self._rank) % size)
@@ -217,7 +223,8 @@ class Collectives:
         if combine is None:
             pending += [channel.receive(j, each) for j in sources for each in _slices(incoming[j])]
         elif sources:
-            totals, dtype = _slices(incoming[sources[0]]), incoming[sources[0]][0].dtype
+            totals = _slices(incoming[sources[0]])
+            dtype = incoming[sources[0]][0].dtype
             received = receive_slices(channel, sources, [*map(len, totals)])
             for total, parts in zip(totals, received, strict=True):
                 vector = torch.frombuffer(total, dtype=dtype)

@@ -28,11 +28,14 @@ class PeerGroup:
     """
 
     def __init__(self, channel: PeerChannel) -> None:
-        self.channel, self.rank, self.size = channel, channel.rank, channel.size
+        self.channel = channel
+        self.rank = channel.rank
+        self.size = channel.size
         self._sums = Sums(channel)
         self._calls = SimpleQueue[tuple[Callable[[], object], Work] | None]()
         self._thread: threading.Thread | None = None
-        self._lock, self._is_closed = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_closed = False
         self._failure: Exception | None = None
 
     def all_reduce(self, vector: Tensor, prepare: Callable[[], object] = lambda: None) -> Work:
@@ -47,7 +50,8 @@ class PeerGroup:
 
     def all_to_all(self, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> Work:
         """Send `outgoing[j]` to rank j, and fill `incoming[j]` with what rank j sends."""
-        sources, targets = [*map(bytes_of, outgoing)], [*map(bytes_of, incoming)]
+        sources = [*map(bytes_of, outgoing)]
+        targets = [*map(bytes_of, incoming)]
         others = [(self.rank + distance) % self.size for distance in range(1, self.size)]
 
         def exchange() -> None:

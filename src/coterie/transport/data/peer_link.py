@@ -42,13 +42,20 @@ STANDING = 0  # the channel that every link has, and that starts anew with each 
 REQUESTS, RESPONSES = 0, 1  # its lanes
 
 MIN_CHUNK_BYTES = 1 << 14
-RATE_MEMORY_S, CHUNKS_PER_MEMORY = 0.1, 8  # A chunk lasts about 12 ms at the link's recent rate.
+RATE_MEMORY_S = 0.1
+CHUNKS_PER_MEMORY = 8  # A chunk lasts about 12 ms at the link's recent rate.
 LOCAL_WINDOW_BYTES = 1 << 22  # More would only evict the processor's caches.
-GREET_S, LEADER_DELAY_S, REDIAL_S, ROUND_TRIP_S = 1.0, 1.0, 0.2, 10.0
+GREET_S = 1.0
+LEADER_DELAY_S = 1.0
+REDIAL_S = 0.2
+ROUND_TRIP_S = 10.0
 # The peer may have to hear of this side from the coordinator first. If its machine accepts the
 # dial, only its process is slow.
-CONNECT_S, ANSWERED_CONNECT_S = 10.0, 90.0
-MAX_UNOPENED, MAX_CLOSED, NUM_REPEATED_CLOSES = 4, 256, 16
+CONNECT_S = 10.0
+ANSWERED_CONNECT_S = 90.0
+MAX_UNOPENED = 4
+MAX_CLOSED = 256
+NUM_REPEATED_CLOSES = 16
 
 
 @dataclass
@@ -84,8 +91,10 @@ class Link:
     """The state of one pair. Callers hold the lock of the `PeerLinks`."""
 
     def __init__(self, board: Switchboard, contact: Contact, ip: str) -> None:
-        self._board, self._socket = board, board.socket
-        self.contact, self._ip = contact, ip
+        self._board = board
+        self._socket = board.socket
+        self.contact = contact
+        self._ip = ip
         self._leads = self._socket.contact.key < contact.key
         self.wanted_until_s = math.inf
         self.connection: Connection | None = None
@@ -115,7 +124,8 @@ class Link:
         """Follow the peer to another address."""
         has_moved = contact != self.contact and contact != self._greeted_as
         is_misdialed = (contact.port, ip) != (self.contact.port, self._ip)
-        self.contact, self._ip = contact, ip
+        self.contact = contact
+        self._ip = ip
         connection = self.connection
         if connection is None:
             if is_misdialed:
@@ -144,7 +154,8 @@ class Link:
                 conversation.end("has left the group")
             else:
                 self._conversations[number] = conversation
-        conversation.peer, conversation.window_bytes = peer, window_bytes
+        conversation.peer = peer
+        conversation.window_bytes = window_bytes
         return conversation
 
     def close(self, conversation: Conversation) -> None:
@@ -187,7 +198,8 @@ class Link:
     def flush(self) -> bool:
         """Fill the connection's queue, and return whether anything was sent."""
         self._board.blocked.discard(self)
-        connection, has_sent = self.connection, False
+        connection = self.connection
+        has_sent = False
         try:
             while connection is not None and (self._notices or self._sending):
                 if not self._send_next(connection):
@@ -213,7 +225,8 @@ class Link:
             chunk = frames[1].buffer if len(frames) > 1 else head[HEAD.size :]
             self._on_chunk(number, lane, value, chunk)
         elif kind == GRANT and (conversation := self._conversation(number)):
-            conversation.stream(lane).limit_bytes, conversation.is_used = value, True
+            conversation.stream(lane).limit_bytes = value
+            conversation.is_used = True
             self.start_sending(conversation, lane)
         elif kind == CLOSE and (conversation := self._conversation(number)):
             conversation.end("has left the group")
@@ -264,7 +277,8 @@ class Link:
             self._stop_dialing()
             return
         if self.dialed is None and now_s >= self._dial_at_s:
-            self.dialed, self._greet_at_s = self._socket.dial(self.contact, self._ip), now_s
+            self.dialed = self._socket.dial(self.contact, self._ip)
+            self._greet_at_s = now_s
             self._board.routes[self.dialed.route] = self, self.dialed
         if self.dialed is not None and now_s >= self._greet_at_s:
             self._greet_at_s = now_s + GREET_S
@@ -295,7 +309,8 @@ class Link:
             self._socket.send(connection.route, HEAD.pack(RESET, 0, 0, 0))
 
     def _greet(self, connection: Connection, kind: int) -> None:
-        head, contact = HEAD.pack(kind, 0, 0, self._choice), self._socket.contact.text()
+        head = HEAD.pack(kind, 0, 0, self._choice)
+        contact = self._socket.contact.text()
         try:
             self._socket.send(connection.route, head, contact.encode())
         except ConnectionError:
@@ -326,7 +341,9 @@ class Link:
             self._drop("has a new connection", ends_unused=False)
         if connection is not self.dialed:
             self._stop_dialing()
-        self.connection, self.dialed, self._greeted_as = connection, None, greeted_as
+        self.connection = connection
+        self.dialed = None
+        self._greeted_as = greeted_as
         connection.adopt(frame, self._socket.channel.max_unsent_bytes)
         for conversation in self._conversations.values():
             conversation.unconnected_s = 0.0
@@ -388,7 +405,8 @@ class Link:
             if self.connection is not None and not self.connection.is_local:
                 self._board.meter.add(len(chunk), self._chunk_at_s, now_s)
         # While nothing receives, the gaps between chunks show the window and not the link.
-        self._chunk_stream, self._chunk_at_s = stream if stream.is_receiving else None, now_s
+        self._chunk_stream = stream if stream.is_receiving else None
+        self._chunk_at_s = now_s
         self.take(conversation, lane, lambda _: stream.add_chunk(size, chunk))
 
     def _notify(self, kind: int, value: int) -> None:

@@ -82,10 +82,12 @@ class PeerLinks:
         )
         self._socket = PeerSocket(address, encrypts, channel, self._links.__contains__)
         self._board = Switchboard(self._socket, self._serve_requests)
-        self._lock, self._pid, self._is_closed = threading.Lock(), os.getpid(), False
+        self._lock, self._pid = threading.Lock(), os.getpid()
+        self._is_closed = False
         self._wakeup, self._waker = socket.socketpair()
         self._waker.setblocking(False)
-        self._ticked_s, self._retry_s = -math.inf, MIN_RETRY_S
+        self._ticked_s = -math.inf
+        self._retry_s = MIN_RETRY_S
         self._probes: list[tuple[float, int]] = []  # a heap of times, each with a descriptor
         self.thread = threading.Thread(target=self._run, name="peer links", daemon=True)
         self.thread.start()
@@ -205,7 +207,8 @@ class PeerLinks:
                 try:
                     return change()
                 finally:
-                    completions, board = self._take_completions(), self._board
+                    completions = self._take_completions()
+                    board = self._board
                     # A call of ZeroMQ may have consumed the signal for which the thread waits.
                     if board.blocked or board.broken or self._socket.has_message():
                         self._wake()
@@ -264,7 +267,8 @@ class PeerLinks:
         return response
 
     def _serve_requests(self, link: Link, standing: Conversation) -> None:
-        talk, key = Talk(self, link, standing), link.contact.key.hex()
+        talk = Talk(self, link, standing)
+        key = link.contact.key.hex()
 
         def respond(request: memoryview) -> None:
             try:
@@ -281,7 +285,8 @@ class PeerLinks:
         with selectors.DefaultSelector() as selector, self._wakeup, self._waker:
             for descriptor in (*self._socket.descriptors, self._wakeup.fileno()):
                 selector.register(descriptor, selectors.EVENT_READ)
-            timeout_s, router = 0.0, self._socket.descriptors[0]
+            timeout_s = 0.0
+            router = self._socket.descriptors[0]
             try:
                 while not self._is_closed:
                     ready = [key.fd for key, _ in selector.select(timeout_s)]
@@ -299,7 +304,8 @@ class PeerLinks:
 
     def _work(self, has_news: bool) -> float:
         """Do what is due, and return how long the thread may sleep."""
-        board, now_s = self._board, time.monotonic()
+        board = self._board
+        now_s = time.monotonic()
         if has_news or now_s >= self._ticked_s + TICK_S:
             self._handle_news(now_s)
         if self._probes and now_s >= self._probes[0][0]:
@@ -343,7 +349,8 @@ class PeerLinks:
                     heapq.heappush(self._probes, (now_s + delay_s, descriptor))
         if now_s >= self._ticked_s + TICK_S:
             # The time for which this process was suspended or busy does not count against a peer.
-            elapsed_s, self._ticked_s = min(now_s - self._ticked_s, 2 * TICK_S), now_s
+            elapsed_s = min(now_s - self._ticked_s, 2 * TICK_S)
+            self._ticked_s = now_s
             for key, link in list(self._links.items()):
                 link.tick(elapsed_s)
                 if link.is_idle:
@@ -374,11 +381,14 @@ class Talk:
     """Sends and receives in one conversation, from any thread."""
 
     def __init__(self, links: PeerLinks, link: Link, conversation: Conversation) -> None:
-        self._links, self._link, self._conversation = links, link, conversation
+        self._links = links
+        self._link = link
+        self._conversation = conversation
 
     def send(self, data: memoryview, lane: int) -> Future[None]:
         """Send a message. Its memory may be changed again once the future is done."""
-        done, conversation = Future[None](), self._conversation
+        done = Future[None]()
+        conversation = self._conversation
 
         def change() -> None:
             conversation.stream(lane).add_send(data, done)
@@ -441,7 +451,8 @@ def _complete(completions: Completions) -> None:
 
 def _unpack(request: memoryview) -> list[memoryview]:
     num_buffers = struct.unpack_from("<Q", request, 8)[0]
-    buffers, end = [], 8 * (2 + num_buffers)
+    buffers = []
+    end = 8 * (2 + num_buffers)
     for size in struct.unpack_from(f"<{num_buffers}Q", request, 16):
         start = end + -end % ALIGNMENT_BYTES
         buffers.append(request[start : (end := start + size)])

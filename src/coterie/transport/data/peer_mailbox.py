@@ -47,7 +47,9 @@ class Mailbox:
     """Takes over a group's direct lane. Each future yields the rank at the other end."""
 
     def __init__(self, group: PeerGroup) -> None:
-        self._group, self._lock, self._numbers = group, threading.RLock(), itertools.count()
+        self._group = group
+        self._lock = threading.RLock()
+        self._numbers = itertools.count()
         self._messages: list[_Message] = []
         self._receives: list[_Receive] = []
         self._sends: dict[int, dict[int, Future[int]]] = {}  # by peer and number
@@ -56,7 +58,9 @@ class Mailbox:
 
     def send(self, peer: int, tensor: Tensor, tag: int) -> Future[int]:
         """Send a contiguous tensor."""
-        done, data, number = Future[int](), bytes_of(tensor), next(self._numbers)
+        done = Future[int]()
+        data = bytes_of(tensor)
+        number = next(self._numbers)
         envelope = ENVELOPE.pack(False, number, tag, str(tensor.dtype).encode())
         with self._lock:
             self._listen(peer)
@@ -108,7 +112,8 @@ class Mailbox:
                 self._messages.append(message)
 
     def _deliver(self, message: _Message, receive: _Receive) -> None:
-        target, num_bytes = receive.target, len(message.data)
+        target = receive.target
+        num_bytes = len(message.data)
         if (num_bytes, message.dtype) != (target.nbytes, str(target.dtype)):
             problem = (
                 f"rank {message.sender} sent {num_bytes} bytes of {message.dtype}, but rank "

@@ -41,12 +41,15 @@ from coterie.transport.data.peer_contacts import (
 MAX_CHUNK_BYTES = 1 << 20
 MAX_QUEUED_CHUNKS = 8  # for one peer, which bounds how long other messages wait behind them
 MAX_WAITING_HANDSHAKES = BACKLOG = 1024
-RECONNECT_MS, MAX_RECONNECT_MS = 200, 1000
+RECONNECT_MS = 200
+MAX_RECONNECT_MS = 1000
 ZAP_ENDPOINT = "inproc://zeromq.zap.01"  # where ZeroMQ asks for authentication (RFC 27)
 LOCAL, REMOTE = "local", "remote"  # the domains of the socket file and of the TCP port
 
 # Plain numbers, because operations on pyzmq's flags take longer than sending a small message.
-_NOBLOCK, _MORE, _POLLIN = int(zmq.NOBLOCK), int(zmq.SNDMORE), int(zmq.POLLIN)
+_NOBLOCK = int(zmq.NOBLOCK)
+_MORE = int(zmq.SNDMORE)
+_POLLIN = int(zmq.POLLIN)
 
 
 @dataclass(eq=False)
@@ -90,7 +93,9 @@ class PeerSocket:
     def __init__(
         self, address: str, encrypts: bool, channel: Channel, is_known: Callable[[bytes], bool]
     ) -> None:
-        self.channel, self._encrypts, self._is_known = channel, encrypts, is_known
+        self.channel = channel
+        self._encrypts = encrypts
+        self._is_known = is_known
         self._secret = X25519PrivateKey.generate()
         self._key = self._secret.public_key().public_bytes_raw()
         self._context: zmq.Context[Any] = zmq.Context()
@@ -100,8 +105,10 @@ class PeerSocket:
         self._handshakes: list[list[bytes]] = []
         self._router = router = make_socket(self._context, zmq.ROUTER, channel)
         router.router_mandatory = True
-        router.sndhwm, router.backlog = MAX_QUEUED_CHUNKS, BACKLOG
-        router.reconnect_ivl, router.reconnect_ivl_max = RECONNECT_MS, MAX_RECONNECT_MS
+        router.sndhwm = MAX_QUEUED_CHUNKS
+        router.backlog = BACKLOG
+        router.reconnect_ivl = RECONNECT_MS
+        router.reconnect_ivl_max = MAX_RECONNECT_MS
         router.connect_timeout = int(1000 * RUN_SILENCE_S)  # TCP alone retries ever more rarely.
         self._monitor = self._watch_connections()
         self.descriptors = [int(each.fd) for each in (router, self._zap, self._monitor)]
@@ -138,10 +145,12 @@ class PeerSocket:
         path = local_path(peer.key) if peer.host == self.contact.host else None
         is_local = path is not None and is_listening(path)
         url = f"ipc://{path}" if is_local else _normalized(format_host_port(ip, peer.port))
-        router, connection = self._router, Connection(secrets.token_bytes(16), is_local, url)
+        router = self._router
+        connection = Connection(secrets.token_bytes(16), is_local, url)
         self._prepare(is_local, is_ipv6=":" in ip)
         if not is_local and self._encrypts:
-            router.curve_serverkey, router.curve_publickey = peer.key, self._key
+            router.curve_serverkey = peer.key
+            router.curve_publickey = self._key
             router.curve_secretkey = self._secret.private_bytes_raw()
         else:  # With NULL, libzmq can abort if it reconnects while it awaits authentication.
             router.plain_username = self._key.hex().encode()
@@ -178,7 +187,8 @@ class PeerSocket:
 
     def receive(self) -> tuple[bytes, list[zmq.Frame]]:
         """Return the route and the frames of the waiting message."""
-        route, frames = self._router.recv(), [self._router.recv(copy=False)]
+        route = self._router.recv()
+        frames = [self._router.recv(copy=False)]
         while frames[-1].more:
             frames.append(self._router.recv(copy=False))
         return route, frames
@@ -238,7 +248,8 @@ class PeerSocket:
         if not self._is_known(key := credentials[0] if is_curve else _from_hex(credentials[0])):
             return False
         is_proven = is_curve or hmac.compare_digest(credentials[1], self._password(key, key))
-        status, user = b"200" if is_proven else b"400", domain + b" " + key.hex().encode()
+        status = b"200" if is_proven else b"400"
+        user = domain + b" " + key.hex().encode()
         self._zap.send_multipart([route, b"", version, number, status, b"", user, b""])
         return True
 

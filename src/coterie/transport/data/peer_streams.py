@@ -50,7 +50,8 @@ class Stream:
 
     def __init__(self, completions: Completions) -> None:
         self._completions = completions
-        self._sends, self._receives = deque[_Transfer](), deque[_Transfer]()
+        self._sends = deque[_Transfer]()
+        self._receives = deque[_Transfer]()
         self._chunks = deque[tuple[int, memoryview]]()  # each with the size of its message
         self._sent_bytes = self._taken_bytes = self._granted_bytes = 0
         self._awaited_bytes = 0  # that the receives still lack, as far as it is known
@@ -163,7 +164,8 @@ class Conversation:
     def end(self, problem: str, is_silent: bool = False) -> None:
         """Fail all transfers. Messages that have arrived completely can still be received."""
         if not self.problem:
-            self.problem, self.is_silent = problem, is_silent
+            self.problem = problem
+            self.is_silent = is_silent
         for stream in self.streams.values():
             stream.fail(self._error)
 

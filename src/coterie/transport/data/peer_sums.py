@@ -39,14 +39,16 @@ class Sums:
     """Blocking sums, for one thread at a time. All members call them in the same order."""
 
     def __init__(self, channel: PeerChannel) -> None:
-        self._channel, hosts = channel, channel.hosts
+        self._channel = channel
+        hosts = channel.hosts
         self._is_one_machine = len(set(hosts)) == 1
         firsts = {host: rank for rank, host in reversed(list(enumerate(hosts)))}
         leaders = list(range(channel.size)) if self._is_one_machine else sorted(firsts.values())
         self._leader = channel.rank if channel.rank in leaders else firsts[hosts[channel.rank]]
         own_machine = (rank for rank, host in enumerate(hosts) if host == hosts[channel.rank])
         self._followers = [rank for rank in own_machine if rank not in leaders]
-        self._leaders, self._others = leaders, [j for j in leaders if j != channel.rank]
+        self._leaders = leaders
+        self._others = [j for j in leaders if j != channel.rank]
         self._link = ONE_MACHINE if self._is_one_machine else UNMEASURED
         self._num_sums = 0
         self._may_share = self._is_one_machine and channel.size > 1
@@ -55,7 +57,9 @@ class Sums:
 
     def all_reduce(self, vector_N: Tensor) -> None:
         """Sum the members' vectors in place."""
-        channel, memory, dtype = self._channel, bytes_of(vector_N), vector_N.dtype
+        channel = self._channel
+        memory = bytes_of(vector_N)
+        dtype = vector_N.dtype
         if self._may_share:
             self._may_share, self._shared = False, share_memory(channel)
             if self._is_closed:
@@ -83,7 +87,8 @@ class Sums:
             self._shared.close()
 
     def _sum_among_leaders(self, memory: memoryview, dtype: torch.dtype) -> None:
-        channel, others = self._channel, self._others
+        channel = self._channel
+        others = self._others
         is_direct = choose_all_reduce(len(memory), len(self._leaders), *self._link)[0] == "direct"
         figures = self._exchange_figures()
         shares = [memory] * len(self._leaders) if is_direct else self._split(memory, dtype.itemsize)
@@ -92,7 +97,8 @@ class Sums:
         pending: list[Future[Any]] = [*figures, *(each for row in sends for each in row)]
         if not is_direct:  # A peer returns a slice only after it has received that slice.
             pending += [channel.receive(j, each, RESULTS) for j in others for each in slices[j]]
-        own_slices, place = slices[channel.rank], self._leaders.index(channel.rank)
+        own_slices = slices[channel.rank]
+        place = self._leaders.index(channel.rank)
         for number, parts in enumerate(receive_slices(channel, others, [*map(len, own_slices)])):
             if is_direct:
                 channel.wait(row[number] for row in sends)
@@ -105,7 +111,8 @@ class Sums:
             self._link = LinkEstimate(max(row[0] for row in rows), min(row[1] for row in rows))
 
     def _split(self, memory: memoryview, itemsize: int) -> list[memoryview]:
-        numel, size = len(memory) // itemsize, len(self._leaders)
+        numel = len(memory) // itemsize
+        size = len(self._leaders)
         bounds = [numel * i // size * itemsize for i in range(size + 1)]
         return [memory[start:end] for start, end in pairwise(bounds)]
 
@@ -115,7 +122,8 @@ class Sums:
         is_due = self._num_sums.bit_count() == 1 or not self._num_sums % MAX_SUMS_PER_AGREEMENT
         if self._is_one_machine or not is_due:
             return []
-        channel, links = self._channel, self._channel.links
+        channel = self._channel
+        links = self._channel.links
         round_trips_s = [links.round_trip_s(channel.contacts[j]) or 0.0 for j in self._others]
         num_bytes, seconds = links.transfers()
         is_measured = num_bytes >= MIN_MEASURED_BYTES and seconds > 0
@@ -132,7 +140,8 @@ def _add_in_order(
     own: memoryview, place: int, others: Sequence[memoryview], dtype: torch.dtype
 ) -> None:
     """Overwrite `own` with the sum of all vectors, among which it has this place."""
-    own_N, parts = torch.frombuffer(own, dtype=dtype), [as_vector(each, dtype) for each in others]
+    own_N = torch.frombuffer(own, dtype=dtype)
+    parts = [as_vector(each, dtype) for each in others]
     if place:
         for part_N in parts[1:place]:
             combine_serially(Tensor.add_, parts[0], part_N)

@@ -60,7 +60,9 @@ class PipelineTransport:
     def __init__(
         self, links: PeerLinks, inbox: Inbox, while_waiting: WaitContext = nullcontext
     ) -> None:
-        self._links, self._inbox, self._while_waiting = links, inbox, while_waiting
+        self._links = links
+        self._inbox = inbox
+        self._while_waiting = while_waiting
         self._channel: PeerChannel | None = None  # of all agents, whose pipelines may change
         self._group: PeerChannel | None = None
         self._group_version: int | None = None
@@ -142,8 +144,11 @@ class _StageBatch:
     def __init__(
         self, link: _StageLink, stage: nn.Module, loss: LossFunction, inputs: Any, targets: Any
     ) -> None:
-        self._link, self._stage, self._loss = link, stage, loss
-        self._inputs, self._targets = inputs, targets
+        self._link = link
+        self._stage = stage
+        self._loss = loss
+        self._inputs = inputs
+        self._targets = targets
         self._num_micro = 0
         self._passes = StagePasses()
         self._loss_parts: list[float] = []
@@ -190,8 +195,11 @@ class _StageLink:
     """Exchanges tensors with the neighbouring stages. Sending never waits, to avoid deadlocks."""
 
     def __init__(self, group: PeerChannel, inbox: Inbox, while_waiting: WaitContext) -> None:
-        self._group, self._inbox, self._while_waiting = group, inbox, while_waiting
-        self.index, self.size = group.rank, group.size
+        self._group = group
+        self._inbox = inbox
+        self._while_waiting = while_waiting
+        self.index = group.rank
+        self.size = group.size
         self.is_first, self.is_last = self.index == 0, self.index == self.size - 1
         self._in_flight: list[Work] = []
         self.waited_s = 0.0
@@ -236,10 +244,12 @@ class _StageLink:
     def _receive_announced(self) -> tuple[int, list[Tensor], list[bool]]:
         peer = self.index - 1
         num_micro, num_values, *header = self._receive(peer, [HEADER_LENGTH], torch.int64).tolist()
-        values, needs_grad = [], []
+        values = []
+        needs_grad = []
         for _ in range(num_values):
             (kind, needed, num_dims), header = header[:3], header[3:]
-            shape, header = header[:num_dims], header[num_dims:]
+            shape = header[:num_dims]
+            header = header[num_dims:]
             values.append(self._receive(peer, shape, DTYPES[kind]))
             needs_grad.append(bool(needed))
         return num_micro, values, needs_grad

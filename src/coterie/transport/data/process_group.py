@@ -46,7 +46,8 @@ class PeerToPeerTransport:
     def __init__(
         self, address: str, inbox: Inbox, encrypts: bool = True, coordinator_host: str = ""
     ) -> None:
-        self._inbox, self.coordinator_host = inbox, coordinator_host
+        self._inbox = inbox
+        self.coordinator_host = coordinator_host
         self.links = PeerLinks(address, encrypts, coordinator_host)
         self._membership: _Membership | None = None
         self._nccl_groups: dict[tuple[str, ...], NcclGroup | None] = {}  # None: they cannot use it
@@ -72,7 +73,8 @@ class PeerToPeerTransport:
         `devices` are the IDs of the agents' devices, which determine whether NCCL is used.
         """
         self.leave()
-        name, by_member = f"group {group_version}", dict(zip(members, contacts, strict=True))
+        name = f"group {group_version}"
+        by_member = dict(zip(members, contacts, strict=True))
         self.links.introduce(contacts, replaces=True)
         channel = call_or_abort(lambda: PeerChannel(self.links, name, by_member, me))
         self._membership = _Membership(name, members, devices, {members: PeerGroup(channel)})
@@ -90,7 +92,8 @@ class PeerToPeerTransport:
             return _OnGpus(
                 call_or_abort(lambda: nccl_group.allreduce([vector_N])), nccl_group, among
             )
-        group, copy = self._group(among), start_copy_to_host(vector_N)
+        group = self._group(among)
+        copy = start_copy_to_host(vector_N)
         return _InPlace(group.all_reduce(copy.buffer, copy.wait), copy.buffer, vector_N)
 
     def stream_all_reduce(self) -> AllReduceStream:
@@ -201,7 +204,8 @@ class PeerToPeerTransport:
         if not self._do_all(self._can_use_nccl, participants):  # one may have failed before
             return None
         prefix = "/".join((self._require_membership().name, *participants))
-        rank, endpoint = self._group(participants).rank, self._share_store(participants)
+        rank = self._group(participants).rank
+        endpoint = self._share_store(participants)
         group = NcclGroup(host_of(self.contact))
 
         def connect() -> None:
@@ -224,7 +228,8 @@ class PeerToPeerTransport:
 
     def _share_store(self, participants: tuple[str, ...]) -> str:
         """Return the endpoint of the first participant's store, in which NCCL's ranks meet."""
-        channel, address = self._group(participants).channel, host_of(self.contact)
+        channel = self._group(participants).channel
+        address = host_of(self.contact)
         if channel.rank:
             await_work(receiving := channel.receive(0, None, NCCL_STORE), self._inbox)
             return bytes(receiving.result()).decode()

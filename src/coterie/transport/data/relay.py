@@ -181,7 +181,8 @@ class ServerTransport(RelayCollectives):
     ) -> None:
         _, server_public = split_address(address)
         super().__init__(me, inbox)
-        self._context, locator = zmq.Context(), Locator.of(forwarder or address, key)
+        self._context = zmq.Context()
+        locator = Locator.of(forwarder or address, key)
         self._dialer = Dialer(self._context, RELAY, locator, me.encode(), server_public)
         self._is_connected = False  # whether the relay has confirmed this peer's HELLO
         self._last_connected_s = time.monotonic()
@@ -198,7 +199,8 @@ class ServerTransport(RelayCollectives):
         return self._dialer.locator.endpoint
 
     def _run(self) -> None:
-        dialer, poller = self._dialer, zmq.Poller()
+        dialer = self._dialer
+        poller = zmq.Poller()
         for source in (dialer.socket, dialer.monitor, self._wakeup_reader):
             poller.register(source, zmq.POLLIN)
         while not self._is_closing:
@@ -241,7 +243,8 @@ class ServerTransport(RelayCollectives):
             return
         self._on_chunk(chunk)
         if chunk.kind == PEER_JOINED and chunk.peer == self.me:
-            self._is_connected, self.lost_reason = True, ""
+            self._is_connected = True
+            self.lost_reason = ""
 
     def _send(self, chunk: MessageChunk) -> None:
         frames = chunk.frames()
@@ -286,7 +289,8 @@ class RelayServer(Mailbox):
         on_rejected: Callable[[str, str], None] = lambda origin, reason: None,
     ) -> None:
         super().__init__(SERVER, inbox)
-        self._on_rejected, self._num_rejected = on_rejected, 0
+        self._on_rejected = on_rejected
+        self._num_rejected = 0
         self._peers: dict[str, _PeerQueue] = {}
         _, secret = zmq.curve_keypair()
         self._listener = Listener(zmq.Context(), RELAY, secret, frozenset(agent_keys).__contains__)
@@ -343,7 +347,8 @@ class RelayServer(Mailbox):
             return
         if chunk.kind >= ACK and origin in self._peers:
             self._peers[origin].acknowledge(chunk.key)
-        forwarded, peer = chunk._replace(peer=origin), self._peers.get(chunk.peer)
+        forwarded = chunk._replace(peer=origin)
+        peer = self._peers.get(chunk.peer)
         if chunk.peer == self.me:
             self._on_chunk(forwarded)
         elif peer is None:
@@ -382,7 +387,8 @@ def _receive_frames(sock: zmq.Socket[bytes]) -> Iterator[list[bytes]]:
 
 def split_address(address: str) -> tuple[str, bytes]:
     """Split host:port#key into the endpoint and the key, which may itself contain `:` and `#`."""
-    endpoint, key = address[: -KEY_LENGTH - 1], address[-KEY_LENGTH:]
+    endpoint = address[: -KEY_LENGTH - 1]
+    key = address[-KEY_LENGTH:]
     if not endpoint or address[-KEY_LENGTH - 1] != "#" or not is_key(key.encode()):
         raise JoinError(f"{address!r:.80} is not a server's address of the form host:port#key.")
     return endpoint, key.encode()

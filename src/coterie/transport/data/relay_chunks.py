@@ -53,7 +53,8 @@ class MessageChunk(NamedTuple):
 
     def frames(self) -> list[bytes | memoryview]:
         """Encode the chunk as two frames, a header and a payload."""
-        peer, channel = self.peer.encode(), self.channel.encode()
+        peer = self.peer.encode()
+        channel = self.channel.encode()
         lengths = len(peer), len(channel)
         header = HEADER.pack(_MAGIC, self.kind, *lengths, *self[3:7])
         return [header + peer + channel, self.payload]
@@ -67,7 +68,9 @@ def decode_chunk(frames: Sequence[bytes]) -> MessageChunk:
     """
     if len(frames) != 2 or len(frames[0]) < HEADER.size:
         raise BadMessage(f"The {len(frames)} frames are not a header and a payload.")
-    header, names, payload = frames[0][: HEADER.size], frames[0][HEADER.size :], frames[1]
+    header = frames[0][: HEADER.size]
+    names = frames[0][HEADER.size :]
+    payload = frames[1]
     magic, kind, *lengths, message_id, number, total_bytes, previous_id = HEADER.unpack(header)
     if magic != _MAGIC or not HELLO <= kind <= NACK or len(names) != sum(lengths) or not lengths[0]:
         raise BadMessage("The chunk's header is malformed.")

@@ -147,8 +147,10 @@ class Mailbox:
         self.me = me
         self.lost_reason = ""  # why no message can arrive now, if so
         self.sent_bytes = self.received_bytes = 0  # with headers, without those of ZeroMQ
-        self._inbox, self._lock = inbox, threading.Lock()
-        self._outgoing, self._incoming = _SendBuffer(), _ReceiveBuffer()
+        self._inbox = inbox
+        self._lock = threading.Lock()
+        self._outgoing = _SendBuffer()
+        self._incoming = _ReceiveBuffer()
         self._session = secrets.randbits(32) << 32
         self._num_messages = 0
         self._is_closing = False

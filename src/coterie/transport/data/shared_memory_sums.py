@@ -25,22 +25,28 @@ from coterie.transport.data.peer_contacts import KEY_BYTES, local_path
 from coterie.transport.data.peer_streams import PeerLost
 from coterie.transport.data.peer_tensors import combine_serially
 
-MIN_BLOCK_BYTES, MAX_BLOCK_BYTES, REGION_BYTES = 1 << 16, 1 << 20, 1 << 25
+MIN_BLOCK_BYTES = 1 << 16
+MAX_BLOCK_BYTES = 1 << 20
+REGION_BYTES = 1 << 25
 MAX_REPEATED_BYTES = 1 << 18  # Adding up this much on every member is cheaper than another wait.
 SIZE = struct.Struct("<Q")
-YES, NO = memoryview(b"1"), memoryview(b"")
+YES = memoryview(b"1")
+NO = memoryview(b"")
 
 
 class SharedMemorySums:
     """Blocking sums in the order of ranks. `sockets` lead to the first member, or from it."""
 
     def __init__(self, rank: int, size: int, sockets: Sequence[socket.socket], file: int) -> None:
-        self._rank, self._size, self._sockets = rank, size, sockets
+        self._rank = rank
+        self._size = size
+        self._sockets = sockets
         self._block_bytes = block_bytes = _block_bytes(size)
         region = memoryview(mmap.mmap(file, 2 * size * block_bytes))
         blocks = [region[start:][:block_bytes] for start in range(0, len(region), block_bytes)]
         # The members alternate between two sets, because others may still read the previous one.
-        self._blocks, self._spare_blocks = blocks[:size], blocks[size:]
+        self._blocks = blocks[:size]
+        self._spare_blocks = blocks[size:]
         # Closing a descriptor while a thread uses it could send data to an unrelated file.
         weakref.finalize(self, _close_all, sockets).atexit = False
 
@@ -88,7 +94,9 @@ def share_memory(channel: PeerChannel) -> SharedMemorySums | None:
 
 
 def _offer(channel: PeerChannel, temporary: ExitStack) -> tuple[list[socket.socket], int]:
-    others, key, file = range(1, channel.size), secrets.token_bytes(KEY_BYTES), -1
+    others = range(1, channel.size)
+    key = secrets.token_bytes(KEY_BYTES)
+    file = -1
     if (path := local_path(key)) is not None:
         with suppress(OSError):
             file = _make_file(2 * channel.size * _block_bytes(channel.size), temporary)

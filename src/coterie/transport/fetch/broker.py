@@ -58,7 +58,8 @@ class FetchBroker(Endpoint):
             header = Header.model_validate_json(head.bytes)
         except ValueError:
             return
-        sender, key = first.bytes, sender_key(head)
+        sender = first.bytes
+        key = sender_key(head)
         process = sender.partition(b"#")[0]
         name = name_of_agent(process)
         refusal = self._admission.refusal(process, key, time.monotonic())

@@ -48,10 +48,12 @@ class FetchClient(Endpoint):
     """
 
     def __init__(self, endpoint: str, key: JoinKey, name: str) -> None:
-        self._context, identity = zmq.Context(), f"{make_identity(name)}#{secrets.token_hex(8)}"
+        self._context = zmq.Context()
+        identity = f"{make_identity(name)}#{secrets.token_hex(8)}"
         self._dialer = Dialer(self._context, FETCH, Locator.of(endpoint, key), identity.encode())
         super().__init__(self._dialer.socket)
-        self.endpoint, self.name = self._dialer.locator.given, name
+        self.endpoint = self._dialer.locator.given
+        self.name = name
         self._requests: dict[int, _Request] = {}
         self._numbers = itertools.count(1)
         self._is_connected = self._is_refused = False
@@ -103,7 +105,8 @@ class FetchClient(Endpoint):
             head, *frames = self._socket.recv_multipart(zmq.NOBLOCK, copy=False)
         except zmq.Again:  # The connection has just been replaced.
             return
-        header, body = Header.model_validate_json(head.bytes), join_body(frames)
+        header = Header.model_validate_json(head.bytes)
+        body = join_body(frames)
         if header.kind == "response":
             self._finish(header.number, body)
         elif header.kind == "error":

@@ -30,7 +30,8 @@ from coterie.transport.fetch.files import (
 from coterie.transport.fetch.progress import TransferProgress, check_free_space
 
 # The open requests bound the memory of both machines. Many small files share one round trip.
-MAX_OPEN_BYTES, MAX_OPEN_REQUESTS = 16 << 20, 1024
+MAX_OPEN_BYTES = 16 << 20
+MAX_OPEN_REQUESTS = 1024
 PARTIAL_FOLDER = ".partial"
 
 
@@ -104,7 +105,9 @@ class Download:
         remote = [block for block in blocks if not block.local_file]
         num_bytes = sum(block.num_bytes for block in remote)
         progress = TransferProgress(self.what, num_bytes) if self.shows_progress else None
-        waiting, responses, open_bytes = deque(remote), deque[Future[bytes]](), 0
+        waiting = deque(remote)
+        responses = deque[Future[bytes]]()
+        open_bytes = 0
         for block in remote:
             while waiting and open_bytes < MAX_OPEN_BYTES and len(responses) < MAX_OPEN_REQUESTS:
                 open_bytes += waiting[0].num_bytes

@@ -79,7 +79,8 @@ class Endpoint(ABC):
 
     def _run(self) -> None:
         readers = {self._wakeup_reader.fileno(): self._run_calls, **self._readers}
-        poller, next_tick_s = zmq.Poller(), 0.0
+        poller = zmq.Poller()
+        next_tick_s = 0.0
         for source in readers:
             poller.register(source, zmq.POLLIN)
         while not self._is_closed:

@@ -10,9 +10,13 @@ from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import Listing
 
 # Each service has its own thread, so a slow listing delays neither blocks nor reports.
-NEEDED_MODELS, MODEL_LISTING, MODEL_BLOCKS = "needed models", "model listings", "model files"
-BACKUP_STATUS, BACKUP_BLOCKS = "backup status", "backup files"
-DATA_LISTING, RUN_LISTING = "data listings", "run listings"
+NEEDED_MODELS = "needed models"
+MODEL_LISTING = "model listings"
+MODEL_BLOCKS = "model files"
+BACKUP_STATUS = "backup status"
+BACKUP_BLOCKS = "backup files"
+DATA_LISTING = "data listings"
+RUN_LISTING = "run listings"
 WEIGHT_BLOCKS = "weights"
 
 

@@ -30,7 +30,9 @@ class TransferProgress:
     """Prints a line at the start, every few seconds, and at the end."""
 
     def __init__(self, what: str, total_bytes: int) -> None:
-        self._what, self._total_bytes, self._done_bytes = what, total_bytes, 0
+        self._what = what
+        self._total_bytes = total_bytes
+        self._done_bytes = 0
         self._began_s = self._printed_s = time.monotonic()
         if total_bytes:
             _print(f"receiving {what}: {_size(total_bytes)}")
@@ -38,7 +40,8 @@ class TransferProgress:
     def add(self, num_bytes: int) -> None:
         """Count bytes that have arrived."""
         self._done_bytes += num_bytes
-        now_s, total = time.monotonic(), _size(self._total_bytes)
+        now_s = time.monotonic()
+        total = _size(self._total_bytes)
         if self._done_bytes >= self._total_bytes:
             _print(f"received {self._what}: {total} in {now_s - self._began_s:.1f} s")
         elif now_s - self._printed_s >= INTERVAL_S:

@@ -27,8 +27,11 @@ from coterie.runs.folder.written_files import (
 from coterie.transport.fetch.files import FileInfo, describe, extends
 from coterie.transport.fetch.messages import Message
 
-STATUS, OFFERS, UPLOADS = "script status", "script offers", "script uploads"
-LISTING, BLOCKS = "script listings", "script files"
+STATUS = "script status"
+OFFERS = "script offers"
+UPLOADS = "script uploads"
+LISTING = "script listings"
+BLOCKS = "script files"
 MAX_FILE_BYTES = 100 * 10**9
 MAX_NAMES = 8  # in one message for the user
 NEW_FOLDER_NS = 3 * 10**9  # This machine's ranks may be about to create a folder themselves.
@@ -39,7 +42,8 @@ CODE_NAME = re.compile(
     r"|[cm]?js|pl|rb)[. ]*|.*\.(dist|egg)-info/.*",
     re.IGNORECASE | re.DOTALL,
 )
-PROGRAM_STARTS, CHECKPOINT_STARTS = (b"#!/", b"#! /", b"\x7fELF"), (b"PK\3\4", b"\x80")
+PROGRAM_STARTS = (b"#!/", b"#! /", b"\x7fELF")
+CHECKPOINT_STARTS = (b"PK\3\4", b"\x80")
 
 Verdict = Literal["done", "send", "later"]
 Time = Annotated[int, Field(ge=0, lt=2**63)]
@@ -131,7 +135,9 @@ class SharedFolder:
     """One machine's copy of the folder that the script takes to be shared."""
 
     def __init__(self, files: WrittenFiles, machine: str, is_hub: bool) -> None:
-        self.files, self._machine, self._is_hub = files, machine, is_hub
+        self.files = files
+        self._machine = machine
+        self._is_hub = is_hub
         self.incoming = files.folder / "incoming"
         self._problems = defaultdict[str, set[str]](set)
         self._reported = set[tuple[str, str]]()
@@ -151,7 +157,8 @@ class SharedFolder:
 
     def describe(self, record: Record, clock_offset_ns: int = 0) -> Entry | None:
         """Return the entry of a record, or None if the file may not be offered."""
-        name, path = record.name, self.files.project / record.name
+        name = record.name
+        path = self.files.project / record.name
         if record.state == "open" or is_hidden(name):
             return None
         if record.state == "withheld":
@@ -222,7 +229,8 @@ class SharedFolder:
 
     def _follow_moves(self, entry: Entry) -> Entry | None:
         """Rename or drop a file whose folder the script has moved before the file arrived."""
-        name, followed = entry.name, set[str]()
+        name = entry.name
+        followed = set[str]()
         while self._is_hub and (move := self._later_move(name, entry.written_ns, followed)):
             self.files.exchanged.put(Record(name, "finished", version=entry.version))
             if not move.target:
@@ -245,7 +253,8 @@ class SharedFolder:
         return None
 
     def _place(self, entry: Entry, content: Path | None, is_idle: bool, must_end: bool) -> Verdict:
-        path, own = self.files.project / entry.name, self.files.own(entry.name)
+        path = self.files.project / entry.name
+        own = self.files.own(entry.name)
         is_busy = own is not None and own.state == "open"
         if own and own.version == entry.version:
             return "done"
@@ -348,7 +357,8 @@ class SharedFolder:
         self.report(name, f"{text}, because {why}.")
 
     def _delete(self, entry: Entry, is_idle: bool) -> Verdict:
-        own, path = self.files.own(entry.name), self.files.project / entry.name
+        own = self.files.own(entry.name)
+        path = self.files.project / entry.name
         if own and own.state != "open" and self._follows(entry, own):
             if not (is_idle or own.origin):
                 return "later"  # This machine's ranks may be about to delete it themselves.
@@ -365,7 +375,8 @@ class SharedFolder:
 
     def _move_folder(self, entry: Entry, is_idle: bool) -> Verdict:
         """Rename or delete the files that the folder would have held on a shared disk."""
-        folder, prefix = self.files.project / entry.name, f"{entry.name.removesuffix('/')}/"
+        folder = self.files.project / entry.name
+        prefix = f"{entry.name.removesuffix('/')}/"
         names = [name for name in self.files.records.all() if name.startswith(prefix)]
         inside = [*filter(None, map(self.files.own, names))] if self._is_hub else []
         if not is_idle and not all(each.origin for each in inside):

@@ -75,7 +75,8 @@ class CodeBook:
 
     def issue(self, expires_s: float) -> Code:
         """Create a new invitation code that is valid until `expires_s`."""
-        self.current, self.expires_s = Code.draw(self.by_number), expires_s
+        self.current = Code.draw(self.by_number)
+        self.expires_s = expires_s
         return self.current
 
     def retire(self, reason: str) -> None:

@@ -115,7 +115,8 @@ class Session:
     """One side of an exchange. Invalid messages raise ValueError, and lost connections OSError."""
 
     def __init__(self, connection: socket.socket, is_run: bool) -> None:
-        self._connection, self._is_run = connection, is_run
+        self._connection = connection
+        self._is_run = is_run
 
     def start(self, password: str) -> str:
         """Start the key exchange, and return the public SPAKE2 message for the peer."""

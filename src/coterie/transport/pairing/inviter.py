@@ -57,20 +57,24 @@ class Inviter:
     clock: Callable[[], float] = time.monotonic
 
     def __post_init__(self) -> None:
-        self._book, self._lock, self._run_id = CodeBook(), threading.RLock(), secrets.token_hex(8)
+        self._book = CodeBook()
+        self._lock = threading.RLock()
+        self._run_id = secrets.token_hex(8)
         self._has_told_version = False
 
     def refresh(self) -> InvitationState:
         """Replace a code that has expired or was used, and return the state."""
         with self._lock:
-            book, now_s = self._book, self.clock()
+            book = self._book
+            now_s = self.clock()
             if book.current and now_s >= book.expires_s:
                 book.retire("expired")
                 self.tell("The code has expired.")
             has_key = (self.key or self.guest_keys) and now_s < self.until_s
             if has_key and not (book.current or book.is_locked):
                 book.issue(min(now_s + codes.LIFETIME_S, self.until_s))
-            numbers, remaining_s = tuple(book.by_number), book.expires_s - now_s
+            numbers = tuple(book.by_number)
+            remaining_s = book.expires_s - now_s
             return InvitationState(book.current, self._guest, remaining_s, numbers, book.is_locked)
 
     def skip_guest(self, name: str) -> None:
@@ -115,7 +119,8 @@ class Inviter:
 
     def _respond_to_code(self, session: Session, opening: Opening) -> None:
         with self._lock:
-            code, request = self._book.by_number.get(opening.number), None
+            code = self._book.by_number.get(opening.number)
+            request = None
             refusal = "locked" if self._book.is_locked else "" if code else "unknown"
             is_attempt = not refusal and code == self._book.current  # Old codes admit nobody.
             if is_attempt and not self._book.begin_attempt():

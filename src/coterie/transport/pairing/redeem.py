@@ -52,7 +52,8 @@ def discover_and_redeem(code: Code, request: Request, search_s: float) -> tuple[
 
 
 def _discovered(browser: Browser, number: int, search_s: float) -> Iterator[str]:
-    tried, remaining_s = set[str](), search_s
+    tried = set[str]()
+    remaining_s = search_s
     while remaining_s > 0:
         for endpoint in sorted(set(browser.endpoints(number)) - tried):
             tried.add(endpoint)

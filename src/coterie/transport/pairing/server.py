@@ -32,7 +32,8 @@ class PairingServer:
     def __init__(self) -> None:
         self._listener = socket.create_server((LOOPBACK, 0))
         self._listener.settimeout(POLL_S)
-        self._closing, self._slots = threading.Event(), threading.Semaphore(MAX_CONNECTIONS)
+        self._closing = threading.Event()
+        self._slots = threading.Semaphore(MAX_CONNECTIONS)
         self._thread: threading.Thread | None = None
         os.environ[PAIRING_PORT_VARIABLE] = str(self._listener.getsockname()[1])
 

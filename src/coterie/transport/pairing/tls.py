@@ -17,7 +17,8 @@ from pydantic import BaseModel, Field
 
 Certificate = Annotated[str, Field(pattern=r"^([0-9a-f]{2}){1,1024}$")]  # in DER
 # Certificates are pinned, so they never expire. A machine's clock may also be wrong.
-_VALID_FROM, _VALID_UNTIL = datetime.datetime(1970, 1, 1), datetime.datetime(9999, 12, 31)
+_VALID_FROM = datetime.datetime(1970, 1, 1)
+_VALID_UNTIL = datetime.datetime(9999, 12, 31)
 
 
 class OwnKey(BaseModel, frozen=True):

@@ -43,10 +43,12 @@ class NetworkStudent(ActingStudent):
         self._masks_KA: Tensor | None = None
 
     def _play(self, num_episodes: int, seed: int) -> Episodes:
-        task, policy = self._task, self._task.policy(self.model)
+        task = self._task
+        policy = self._task.policy(self.model)
         seen: list[Tensor] = []
         masks: list[Tensor] = []
-        random, num_calls = torch.Generator().manual_seed(seed), 0
+        random = torch.Generator().manual_seed(seed)
+        num_calls = 0
         size = 1 + MAX_DEMONSTRATIONS // min(num_episodes, task.num_environments)
 
         def act(observations_B: Tensor, action_mask: Tensor | None = None) -> Tensor:
@@ -90,9 +92,11 @@ class NetworkStudent(ActingStudent):
 
     def imitate(self, demonstrations: Mapping[str, Tensor]) -> Tensor:
         """Return the parameters after training on demonstrations, and leave the model unchanged."""
-        seen_K, wanted_KA = demonstrations["observations"], demonstrations["actions"]
+        seen_K = demonstrations["observations"]
+        wanted_KA = demonstrations["actions"]
         criterion = F.cross_entropy if self._task.spaces.is_discrete else F.mse_loss
-        weights, random = self.weights(), torch.Generator().manual_seed(self.num_steps)
+        weights = self.weights()
+        random = torch.Generator().manual_seed(self.num_steps)
         optimizer = Adam([p for p in self.model.parameters() if p.requires_grad], IMITATION_RATE)
         shape = (NUM_IMITATION_STEPS, IMITATION_BATCH)
         try:
@@ -126,7 +130,8 @@ class OffPolicyStudent(NetworkStudent):
             next_masks_TA = columns[5] if len(columns) > 5 else None
             self._replay.add(*columns[:4], columns[4] == 0, next_masks_VA=next_masks_TA)
             self._own_since = self.num_samples_seen
-        self._received, self._transitions = (), {}
+        self._received = ()
+        self._transitions = {}
         return super().step()
 
     def transitions(self) -> Mapping[str, Tensor]:
@@ -143,7 +148,8 @@ class OffPolicyStudent(NetworkStudent):
 
     def absorb(self, transitions: Mapping[str, Tensor]) -> None:
         """Queue transitions for the replay buffer, and train on them if they are to be tested."""
-        actions_T, num_choices = transitions["actions"], self._task.spaces.num_actions
+        actions_T = transitions["actions"]
+        num_choices = self._task.spaces.num_actions
         if num_choices and ((actions_T < 0) | (actions_T >= num_choices)).any():
             raise KnowledgeUpdateError(
                 f"The transitions contain actions outside 0 to {num_choices - 1}."
@@ -161,13 +167,15 @@ class OffPolicyStudent(NetworkStudent):
 
     def _update(self, received: list[Tensor]) -> None:
         num = cast("ReplayTask", self._task).replay_batch
-        drawn_B, (_, own) = torch.randint(len(received[0]), (num,)), self._replay.draw(num)
+        drawn_B = torch.randint(len(received[0]), (num,))
+        (_, own) = self._replay.draw(num)
         own_columns = [each for each in (*own[:5], own.next_masks_NA) if each is not None]
         mixed = [torch.cat([a[drawn_B], b]) for a, b in zip(received, own_columns, strict=False)]
         self._learner.update(self._batch(mixed))
 
     def _batch(self, columns: list[Tensor]) -> Batch:
-        num, device = len(columns[0]), device_of(self.model)
+        num = len(columns[0])
+        device = device_of(self.model)
         return Batch(as_transitions(columns, torch.ones(num)).to(device), num)
 
     def snapshot(self) -> object:

@@ -28,7 +28,8 @@ class _StepsAdapter:
     """Adapts a task that has environment steps instead of samples. The whole model is the trunk."""
 
     def __init__(self, task: IndexedTask) -> None:
-        self.task, self.train_indices = task, range(task.num_train)
+        self.task = task
+        self.train_indices = range(task.num_train)
 
     def head_name(self, model: nn.Module) -> str:
         return ""

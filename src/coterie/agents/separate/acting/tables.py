@@ -41,7 +41,8 @@ class TabularStudent(ActingStudent):
     def transitions(self) -> Mapping[str, Tensor]:
         """Return recent transitions, with their absolute TD errors as priorities."""
         if not self._transitions:
-            steps, shape = self._collector.recent, self._collector.visits_SA.shape
+            steps = self._collector.recent
+            shape = self._collector.visits_SA.shape
             self._transitions = rows_of(steps, self._collector.errors(steps), shape)
         return self._transitions
 
@@ -59,7 +60,8 @@ class TabularStudent(ActingStudent):
 
     def surprises(self) -> Tensor:
         """Return the summed absolute TD error of each entry in recent transitions."""
-        steps, sums_SA = self._collector.recent, np.zeros(self._collector.visits_SA.shape)
+        steps = self._collector.recent
+        sums_SA = np.zeros(self._collector.visits_SA.shape)
         for step, error in zip(steps, self._collector.errors(steps), strict=True):
             sums_SA[step[:2]] += abs(error)
         return torch.from_numpy(sums_SA.ravel())
@@ -75,7 +77,8 @@ class TabularStudent(ActingStudent):
         self.place_visits(kept[1])
 
 
-MOVES, REWARDS = "moves", "rewards"
+MOVES = "moves"
+REWARDS = "rewards"
 
 
 def rows_of(
@@ -109,7 +112,8 @@ def steps_of(rows: Mapping[str, Tensor], table_shape: tuple[int, ...]) -> Iterat
     Repeats are spread evenly. In a row, they would make the table forget an action's other
     outcomes.
     """
-    moves_K, repeats_K = rows[MOVES].numpy(), rows[REPEATS].long().numpy()
+    moves_K = rows[MOVES].numpy()
+    repeats_K = rows[REPEATS].long().numpy()
     shape = _move_shape(table_shape)
     if ((moves_K < 0) | (moves_K >= math.prod(shape))).any():
         raise KnowledgeUpdateError(f"The transitions do not fit a table of {shape[0]:,} states.")

@@ -60,7 +60,8 @@ class DraftModel:
         A call reads only one chunk of a long prompt, whose response gets no draft until later.
         """
         self._follow(lengths, responses)
-        batch, drafts = self._scheduler.schedule(), Drafts()
+        batch = self._scheduler.schedule()
+        drafts = Drafts()
         self._scheduler.advance(batch)
         while batch.chunks:
             chunks = []
@@ -75,7 +76,8 @@ class DraftModel:
 
     def clear(self) -> None:
         """Free all caches."""
-        self._scheduler, self._sequences = replace(self._scheduler), {}
+        self._scheduler = replace(self._scheduler)
+        self._sequences = {}
         self._runner.clear()
 
     def _follow(self, lengths: Mapping[int, int], responses: Mapping[int, Response]) -> None:
@@ -92,7 +94,8 @@ class DraftModel:
 
     def _continue(self, sequence: Sequence, draft: tuple[int, ...]) -> Chunk:
         # A full window can return only to a position within its last chunk.
-        limit, sequence.draft = self._runner.layout.rewind_tokens, draft
+        limit = self._runner.layout.rewind_tokens
+        sequence.draft = draft
         is_full = limit is not None and len(sequence.tokens) + len(draft) > limit
         num_kept = 0 if is_full else len(draft) - 1
         return Chunk(sequence.id, len(sequence.tokens) + num_kept, draft[num_kept:], True)
@@ -101,7 +104,8 @@ class DraftModel:
     def _sample(
         self, batch: Batch, responses: Mapping[int, Response], drafts: Drafts
     ) -> list[tuple[int, int]]:
-        keys, rows = [chunk.id for chunk in batch.chunks if chunk.needs_logits], []
+        keys = [chunk.id for chunk in batch.chunks if chunk.needs_logits]
+        rows = []
         for key, logits_V in zip(keys, self._runner.run(batch)[0], strict=True):
             request, draft = responses[key].request, drafts.get(key, ())
             biases = tuple(each for each in request.sampling.logit_bias if each[0] < len(logits_V))

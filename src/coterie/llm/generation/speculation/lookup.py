@@ -63,7 +63,8 @@ class Lookup:
 
     def _search(self) -> None:
         """Find the latest of the longest matches."""
-        self._match_end, self._match_length = len(self._text), 0
+        self._match_end = len(self._text)
+        self._match_length = 0
         end = len(self._text) - 1
         for length in range(1, LONG_MATCH_TOKENS + 1):
             if (start := self._text.rfind(self._text[-length:], 0, end)) < 0:

@@ -90,7 +90,9 @@ class PassCosts:
         known = {n: s for n, each in self._by_size.items() if (s := self._typical(each))}
         # Guesses are optimistic, because a size is measured only once it is chosen.
         slopes = (max(0.0, each.cost - 1) / each.num_drafted for each in known.values())
-        slope, sizes, costs = min([self._assumed_slope, *slopes]), [0], [1.0]
+        slope = min([self._assumed_slope, *slopes])
+        sizes = [0]
+        costs = [1.0]
         for num_bits in range(1, max_drafted.bit_length() + 1):
             if sample := known.get(num_bits):
                 sizes.append(sample.num_drafted)
@@ -136,7 +138,8 @@ def plan_drafts(
         if probability >= MIN_PROBABILITY
     ]
     candidates.sort(reverse=True)
-    lengths, num_expected = [0] * len(rates), float(len(rates))
+    lengths = [0] * len(rates)
+    num_expected = float(len(rates))
     best = Plan(1.0, [*lengths])
     for (probability, index), cost in zip(candidates, costs[1:], strict=False):
         lengths[index] += 1

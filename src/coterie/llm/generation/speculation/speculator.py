@@ -71,7 +71,8 @@ class Speculator:
         self._histories = {key: h for key, h in self._histories.items() if key in responses}
         if (load := (len(batch.chunks), len(scheduler.running))) not in self._costs:
             self._costs[load] = PassCosts(len(batch.chunks))
-        costs, proposed = self._costs[load], dict[int, Draft]()
+        costs = self._costs[load]
+        proposed = dict[int, Draft]()
         rooms = {chunk.id: self._follow(responses[chunk.id], scheduler) for chunk in batch.chunks}
         max_drafted = min(scheduler.max_batch_tokens, MAX_PASS_TOKENS) - len(rooms)
         if max_drafted > 0 and not costs.needs_plain_pass:
@@ -134,7 +135,8 @@ class Speculator:
         costs: PassCosts,
         responses: Mapping[int, Response],
     ) -> Drafts:
-        drafts, start_s = Drafts(), perf_counter()
+        drafts = Drafts()
+        start_s = perf_counter()
         try:
             for drafts in model.steps(lengths, responses):
                 end_s = perf_counter()

@@ -23,7 +23,8 @@ class AllRanksSampler(Sampler[int]):
     """
 
     def __init__(self, inner: Any, batch_size: int) -> None:
-        self.inner, self.rank_batch_size = inner, batch_size
+        self.inner = inner
+        self.rank_batch_size = batch_size
 
     @property
     def epoch(self) -> int:

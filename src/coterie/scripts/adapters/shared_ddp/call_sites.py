@@ -70,9 +70,13 @@ def usage_at(stack: Stack, loops: frozenset[Place] = frozenset()) -> Usage:
 
     `loops` holds the lines that have iterated over a DataLoader.
     """
-    averaged, sources, divisors = set[int | None](), set[tuple[Place, str]](), list[Divisor]()
+    averaged = set[int | None]()
+    sources = set[tuple[Place, str]]()
+    divisors = list[Divisor]()
     is_ambiguous = False
-    is_passed, divides_loss, returned = True, False, list[frozenset[int | None]]()
+    is_passed = True
+    divides_loss = False
+    returned = list[frozenset[int | None]]()
     for depth, (file, line) in enumerate(stack):
         function, statement = locate((file, line))
         if statement is None or not (is_passed or any(returned)):
@@ -104,7 +108,8 @@ def usage_at(stack: Stack, loops: frozenset[Place] = frozenset()) -> Usage:
 
 
 def _read_divisor(depth: int, node: ast.expr, file: str) -> Divisor:
-    is_world_size, is_rank_size = _is_world_size(node, file), _counts_rank_samples(node, file)
+    is_world_size = _is_world_size(node, file)
+    is_rank_size = _counts_rank_samples(node, file)
     return Divisor(depth, node, is_world_size, is_rank_size, _is_alias(node, file))
 
 
@@ -166,7 +171,8 @@ def variables_in(node: ast.AST) -> Iterator[ast.expr]:
 
 def locate(place: Place) -> tuple[ast.AST, ast.stmt | None]:
     """Return the innermost function and statement at a line."""
-    tree, line = parse_file(place[0]), place[1]
+    tree = parse_file(place[0])
+    line = place[1]
     statements = (each for each in ast.walk(tree) if isinstance(each, ast.stmt))
     around = [each for each in statements if each.lineno <= line <= (each.end_lineno or 0)]
     functions = [tree, *(each for each in around if isinstance(each, ast.FunctionDef))]
@@ -272,7 +278,8 @@ def _follow_forward(nodes: Sequence[ast.AST], holders: _Holders) -> None:
 
 
 def _follow_backward(nodes: Sequence[ast.AST], given: set[str]) -> set[str]:
-    origins, unexplained = set(given), set(given)
+    origins = set(given)
+    unexplained = set(given)
     for node in reversed(nodes):
         for target, value in _assignments(node):
             if _variables(target) & unexplained:

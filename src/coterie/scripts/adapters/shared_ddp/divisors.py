@@ -38,7 +38,8 @@ class RankSizes:
     """The world size, and the number of samples that one rank draws from each sampler."""
 
     def __init__(self, num_ranks: int) -> None:
-        self._num_ranks, self._lengths = num_ranks, set[int]()
+        self._num_ranks = num_ranks
+        self._lengths = set[int]()
         self.accumulation_name = ""  # every step confirms what this variable means
 
     def note_sampler(self, sampler: object) -> None:

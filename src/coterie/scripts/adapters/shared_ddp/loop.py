@@ -74,7 +74,8 @@ class _RankSums(SummedLosses):
 
     def __init__(self, me: GroupAgent, sizes: LoaderSizes, num_ranks: int) -> None:
         super().__init__("auto", sizes)
-        self._me, self.num_ranks = me, num_ranks
+        self._me = me
+        self.num_ranks = num_ranks
         self._is_checked = me.is_alone and num_ranks == 1  # for coupled samples
 
     def scaled(  # type: ignore[override]
@@ -118,7 +119,8 @@ class DdpLoop:
     """The models, optimizers and loaders of a script that has initialised its process group."""
 
     def __init__(self, me: GroupAgent, num_ranks: int) -> None:
-        self.me, self.num_ranks = me, num_ranks
+        self.me = me
+        self.num_ranks = num_ranks
         self.models: list[nn.Module] = []
         self.optimizers = ScriptOptimizers(self._check_step)
         self.metrics = RankMetrics(me, num_ranks)
@@ -169,7 +171,9 @@ class DdpLoop:
         return is_alike and (is_same or is_likely)
 
     def _prepare(self, loader: DataLoader[Any]) -> SharedLoader:
-        me, sampler, self._place = self.me, cast(AllRanksSampler, loader.sampler), script_place()
+        me = self.me
+        sampler = cast(AllRanksSampler, loader.sampler)
+        self._place = script_place()
         optimizers = self.optimizers.newest(self.models)
         self._accumulation = accumulation = find_accumulation(list(script_frames()), optimizers)
         self.metrics.sizes.accumulation_name = accumulation.name
@@ -222,7 +226,8 @@ class DdpLoop:
             raise self._accumulation_error()
 
     def _accumulation_error(self) -> JobError:
-        num, reading = self._accumulation.num_batches, self._accumulation.reading
+        num = self._accumulation.num_batches
+        reading = self._accumulation.reading
         return JobError(ACCUMULATION_ERROR.format(place=self._place, num=num, reading=reading))
 
 

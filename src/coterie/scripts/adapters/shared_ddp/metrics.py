@@ -56,7 +56,8 @@ class RankMetrics:
     """Tracks the samples that a script has seen, and reduces its metrics."""
 
     def __init__(self, me: GroupAgent, num_ranks: int) -> None:
-        self._me, self._num_ranks = me, num_ranks
+        self._me = me
+        self._num_ranks = num_ranks
         self._training_loop: Stack = ()
         self._evaluation_loops: set[Stack] = set()
         self._is_training = self._is_evaluating = False
@@ -73,7 +74,9 @@ class RankMetrics:
     @contextmanager
     def training(self) -> Iterator[None]:
         """Follow an epoch."""
-        self._training_loop, self._counts, self._is_training = script_stack(), {}, True
+        self._training_loop = script_stack()
+        self._counts = {}
+        self._is_training = True
         try:
             yield
         finally:
@@ -84,7 +87,8 @@ class RankMetrics:
     def evaluating(self) -> Iterator[None]:
         """Follow an iteration over the samples of all ranks."""
         self._evaluation_loops.add(script_stack())
-        self._is_evaluating, self.has_just_trained = True, False
+        self._is_evaluating = True
+        self.has_just_trained = False
         try:
             yield
         finally:
@@ -98,8 +102,11 @@ class RankMetrics:
 
     def note_batch(self, index: int | None) -> None:
         """Record the training batch that the script receives next."""
-        step, order, member = self._me.loop.newest_step, self._me.loop.order, self._me.member
-        self._index, self.has_just_trained = index, True
+        step = self._me.loop.newest_step
+        order = self._me.loop.order
+        member = self._me.member
+        self._index = index
+        self.has_just_trained = True
         self._num_calls.clear()
         if index is None or step is None or order is None or member is None:
             return
@@ -117,7 +124,8 @@ class RankMetrics:
 
     def reduce(self, values: Values, operation: str) -> Values:
         """Return the "sum", "avg", "min" or "max" of these values over the ranks."""
-        stack, loops = script_stack(), (self._training_loop, *self._evaluation_loops)
+        stack = script_stack()
+        loops = (self._training_loop, *self._evaluation_loops)
         usage = usage_at(stack, frozenset(place for loop in loops for place in loop))
         is_in_model = any(frame.f_code.co_name == "forward" for frame in script_frames())
         if self.has_just_trained and (usage.divides_loss or is_in_model):
@@ -148,7 +156,8 @@ class RankMetrics:
         if not self._training_loop or (is_complete and not self.has_just_trained):
             return values
         parts, num_samples = self._collect(values, "total" in kinds)
-        counts, columns = [n for n, _ in parts], [*zip(*(v for _, v in parts), strict=True)]
+        counts = [n for n, _ in parts]
+        columns = [*zip(*(v for _, v in parts), strict=True)]
         differ = [not math.isclose(min(each), max(each), rel_tol=1e-5) for each in columns]
         is_partial = (is_trained and not is_evaluated) or (self.has_just_trained and is_trained)
         combined = []
@@ -179,7 +188,8 @@ class RankMetrics:
 
     def _is_in_lockstep(self) -> bool:
         """Return whether all agents reach this call. A new group must first complete a step."""
-        member, (version, formed_round) = self._me.member, self._group
+        member = self._me.member
+        (version, formed_round) = self._group
         if not self._is_training or member is None:
             return True
         if self._index is None or member.membership.version != version:
@@ -187,7 +197,8 @@ class RankMetrics:
         return member.committed_round > formed_round and member.active_strategy.has_common_steps
 
     def _next_key(self) -> str:
-        place, epoch = script_place(), self._me.loop.num_epochs if self._training_loop else 0
+        place = script_place()
+        epoch = self._me.loop.num_epochs if self._training_loop else 0
         self._num_calls[place] += 1
         batch = f"{self._index} in group {self._group[0]}" if self._is_training else "end"
         return f"{place} epoch {epoch} {batch} call {self._num_calls[place]}"

@@ -31,7 +31,8 @@ class BatchNumbering:
     def note_batch(self, number: int, index: int | None) -> None:
         """Record the number of a batch in this iteration, and its index in the epoch if known."""
         if number == 0:
-            self._num_epochs, self._offset = self._num_epochs + 1, 0
+            self._num_epochs = self._num_epochs + 1
+            self._offset = 0
         if index is not None:
             self._offset = index - number
 
@@ -51,7 +52,9 @@ class BatchNumbering:
         return pairs if torch.compiler.is_compiling() else self._renumber(pairs)
 
     def _renumber(self, pairs: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
-        epoch, offset, is_followed = self._num_epochs + 1, 0, True
+        epoch = self._num_epochs + 1
+        offset = 0
+        is_followed = True
         for number, item in pairs:
             is_followed = is_followed and self._num_epochs == epoch
             offset = self._offset if is_followed else offset

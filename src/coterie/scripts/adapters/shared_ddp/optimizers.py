@@ -34,7 +34,8 @@ class ScriptOptimizers:
 
     def newest(self, models: Sequence[nn.Module]) -> list[Optimizer]:
         """Return the latest optimizer of each of the models' parameters."""
-        free, found = {id(p) for model in models for p in model.parameters()}, list[Optimizer]()
+        free = {id(p) for model in models for p in model.parameters()}
+        found = list[Optimizer]()
         for reference in reversed(self._created):
             if (optimizer := reference()) is not None and free & {*_parameter_ids(optimizer)}:
                 free -= {*_parameter_ids(optimizer)}

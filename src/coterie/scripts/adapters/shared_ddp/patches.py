@@ -170,7 +170,8 @@ def _new_group(world: _World, original: Original, *args: Any, **options: Any) ->
 
 def _reduce(world: _World, original: Original, *args: Any, **options: Any) -> _Finished:
     given = _arguments(original, args, options)
-    tensor, names = given["tensor"], ("sum", "avg", "min", "max")
+    tensor = given["tensor"]
+    names = ("sum", "avg", "min", "max")
     operation = next((n for n in names if given["op"] == getattr(dist.ReduceOp, n.upper())), None)
     gradients = (p.grad for model in world.loop.models for p in model.parameters())
     is_gradient = any(g.data_ptr() == tensor.data_ptr() for g in gradients if _is_dense(g))
@@ -186,7 +187,8 @@ def _is_dense(gradient: Tensor | None) -> TypeGuard[Tensor]:
 
 def _broadcast(world: _World, original: Original, *args: Any, **options: Any) -> _Finished:
     """Use the first agent's plain values. Every agent has computed the others as rank 0."""
-    given, metrics = _arguments(original, args, options), world.loop.metrics
+    given = _arguments(original, args, options)
+    metrics = world.loop.metrics
     if given["src"] or given.get("group_src"):
         refuse("collective", original.__name__)
     if (tensor := given.get("tensor")) is None:
@@ -211,7 +213,8 @@ class LocalModel(DistributedDataParallel):
     """A DistributedDataParallel that only calls its module, since Coterie combines gradients."""
 
     require_backward_grad_sync = True
-    __getstate__, __setstate__ = nn.Module.__getstate__, nn.Module.__setstate__
+    __getstate__ = nn.Module.__getstate__
+    __setstate__ = nn.Module.__setstate__
     train = nn.Module.train
 
     def forward(self, *inputs: Any, **options: Any) -> Any:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from coterie.scripts.ranks.contract import RankNetwork
 
-GLOO, NCCL, COTERIE = "gloo", "nccl", "coterie"
+GLOO = "gloo"
+NCCL = "nccl"
+COTERIE = "coterie"
 GLOO_AND_NCCL = "cpu:gloo,cuda:nccl"
 
 

@@ -33,13 +33,16 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
 
     def __init__(self, session: Session, store: Any) -> None:
         dist.ProcessGroup.__init__(self, session.rank, session.size)  # type: ignore[call-arg]
-        self._session, self._collectives, self._store = session, session.collectives, store
+        self._session = session
+        self._collectives = session.collectives
+        self._store = store
         self._rank, self._size = session.rank, session.size
         self._name = ""
 
     def allreduce(self, tensors: Tensors | Tensor, opts: Any = None, op: Any = None) -> Work:
         """Reduce a tensor in place on all ranks."""
-        tensor, opts = _only(tensors), opts if op is None else op
+        tensor = _only(tensors)
+        opts = opts if op is None else op
         if not tensor.is_sparse:
             return self.allreduce_coalesced([tensor], opts)
         if Reduction(opts, self._size).name != "SUM":
@@ -53,7 +56,8 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
 
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce several tensors in place on all ranks."""
-        staging, reduction = self._session.stage(), Reduction(opts, self._size)
+        staging = self._session.stage()
+        reduction = Reduction(opts, self._size)
         vectors = [staging.update(each, reduction.dtype_for(each)) for each in tensors]
         call = _describe("all_reduce", tensors, reduction.name)
 
@@ -70,12 +74,11 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
 
     def reduce(self, tensors: Tensors, opts: Any) -> Work:
         """Reduce a tensor in place on the root."""
-        tensor, root = _only(tensors), self._checked(opts.rootRank)
-        staging, reduction, is_root = (
-            self._session.stage(),
-            Reduction(opts, self._size),
-            root == self._rank,
-        )
+        tensor = _only(tensors)
+        root = self._checked(opts.rootRank)
+        staging = self._session.stage()
+        reduction = Reduction(opts, self._size)
+        is_root = root == self._rank
         vector = staging.update(tensor, reduction.dtype_for(tensor))
         call = _describe("reduce", [tensor], reduction.name, f"dst={root}")
 
@@ -90,7 +93,8 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
     def broadcast(self, tensors: Tensors | Tensor, opts: Any = None, root: int = 0) -> Work:
         """Overwrite a tensor with that of the root, which `opts` may also give as a number."""
         root = self._checked(root if opts is None else getattr(opts, "rootRank", opts))
-        staging, tensor = self._session.stage(), _only(tensors)
+        staging = self._session.stage()
+        tensor = _only(tensors)
         vector = staging.read(tensor) if root == self._rank else staging.write(tensor)
         staging.outputs = [tensor]
         call = _describe("broadcast", [vector], f"src={root}")
@@ -101,7 +105,8 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
     def allgather(self, outputs: Any, inputs: Tensors | Tensor, opts: Any = None) -> Work:
         """Gather the tensors of all ranks into a list."""
         if isinstance(inputs, Tensor):
-            outputs, inputs = [outputs], [inputs]
+            outputs = [outputs]
+            inputs = [inputs]
         staging = self._session.stage()
         rows = [
             (staging.read(tensor), [staging.write(each) for each in row])
@@ -132,7 +137,8 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
 
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> Work:
         """Reduce a list of tensors, of which rank j receives number j."""
-        staging, dtype = self._session.stage(), Reduction(opts, self._size).dtype_for
+        staging = self._session.stage()
+        dtype = Reduction(opts, self._size).dtype_for
         rows = [
             (staging.write(output, dtype(output)), [staging.read(t, dtype(t)) for t in row])
             for output, row in zip(outputs, inputs, strict=True)
@@ -147,7 +153,8 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
         self, outputs: Tensors, inputs: Tensors, opts: Any = None
     ) -> Work:
         """Reduce each input, and keep this rank's part in its output."""
-        staging, dtype = self._session.stage(), Reduction(opts, self._size).dtype_for
+        staging = self._session.stage()
+        dtype = Reduction(opts, self._size).dtype_for
         rows = [
             (staging.write(output, dtype(output)), self._split(staging.read(each, dtype(each))))
             for output, each in zip(outputs, inputs, strict=True)
@@ -156,14 +163,16 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
 
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> Work:
         """Gather the tensors of all ranks on the root."""
-        staging, root = self._session.stage(), self._checked(opts.rootRank)
+        staging = self._session.stage()
+        root = self._checked(opts.rootRank)
         incoming = self._by_rank([*map(staging.write, outputs[0])]) if root == self._rank else {}
         outgoing = {root: staging.read(_only(inputs))}
         return self._all_to_all(f"gather(dst={root})", staging, incoming, outgoing, opts)
 
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
         """Send one of the root's tensors to each rank."""
-        staging, root = self._session.stage(), self._checked(opts.rootRank)
+        staging = self._session.stage()
+        root = self._checked(opts.rootRank)
         outgoing = self._by_rank([*map(staging.read, inputs[0])]) if root == self._rank else {}
         incoming = {root: staging.write(_only(outputs))}
         return self._all_to_all(f"scatter(src={root})", staging, incoming, outgoing, opts)
@@ -210,7 +219,8 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
         self, timeout: timedelta | None = None, wait_all_ranks: bool = False
     ) -> None:
         """Wait for all ranks. After the time-out, rank 0 names all that are missing."""
-        session, nothing = self._session, torch.empty(0, dtype=torch.uint8, device="cpu")
+        session = self._session
+        nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
         if self._rank:
             session.send(0, nothing, BARRIER_TAG).wait()
         else:
@@ -239,7 +249,8 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
 
     def end_coalescing(self) -> Work | None:
         """Wait for the batch of operations."""
-        works, self._session.recorded = self._session.recorded or [], None
+        works = self._session.recorded or []
+        self._session.recorded = None
         for work in works:
             work.wait()
         return works[-1] if works else None

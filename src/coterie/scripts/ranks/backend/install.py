@@ -135,7 +135,8 @@ class _GroupFactory:
         return store
 
     def _bind_native_backends(self, store: Any, timeout: timedelta) -> None:
-        network, address = self._network, self._address
+        network = self._network
+        address = self._address
         if not network.is_one_machine:
             store.set(f"address/{network.rank}", address)
         if is_wildcard(address):  # Gloo and NCCL advertise the address on which they listen.

@@ -29,7 +29,8 @@ class Reduction:
     def __init__(self, options: Any, size: int) -> None:
         op = getattr(options, "reduceOp", options)
         self.name: str = "SUM" if op is None else getattr(op, "op", op).name
-        self.combine, self._size = COMBINE[self.name], size
+        self.combine = COMBINE[self.name]
+        self._size = size
         self._factor = float(op.__getstate__()[1]) if self.name == "PREMUL_SUM" else None
 
     def dtype_for(self, tensor: Tensor) -> torch.dtype:
@@ -65,6 +66,7 @@ def sum_sparse(collectives: Collectives, call: str, tensor: Tensor) -> None:
         collectives.all_gather(call, outputs, rows.contiguous().view(-1))
         return gathered
 
-    indices, values = gather(tensor.indices().T).T, gather(tensor.values())
+    indices = gather(tensor.indices().T).T
+    values = gather(tensor.values())
     total = torch.sparse_coo_tensor(indices, values, tensor.shape, check_invariants=True)
     tensor.copy_(total.coalesce())

@@ -36,7 +36,9 @@ class Session:
     def __init__(
         self, links: PeerLinks, store: Any, rank: int, size: int, timeout: timedelta
     ) -> None:
-        self.rank, self.size, self.timeout_s = rank, size, timeout.total_seconds()
+        self.rank = rank
+        self.size = size
+        self.timeout_s = timeout.total_seconds()
         name, contacts = self._meet(links.contact, store, timeout)
         by_name = {f"rank {j}": contact for j, contact in enumerate(contacts)}
         self._peers = PeerGroup(PeerChannel(links, name, by_name, f"rank {rank}"))

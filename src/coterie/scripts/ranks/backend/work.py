@@ -38,7 +38,9 @@ class CoterieWork(PrivateWorkMethods, dist.Work):
         timeout_s: float | None = None,
     ) -> None:
         dist.Work.__init__(self)
-        self._staging, self._fail, self._timeout_s = staging, fail, timeout_s
+        self._staging = staging
+        self._fail = fail
+        self._timeout_s = timeout_s
         self._lock, self._done = threading.Lock(), threading.Event()
         self._sources: list[Any] = []  # the futures to complete
         self._error: Exception | None = None

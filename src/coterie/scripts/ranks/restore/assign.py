@@ -52,8 +52,11 @@ class Assignment:
         start = present.start or State()
         self.lost: list[str] = []  # the paths of values that could not be restored
         self.replaced: set[str] = set()  # the names and keys that now refer to other objects
-        self._present, self._device, self._originals = present, device, start.identities
-        self._nodes, self._changed = start.nodes | saved.nodes, saved.nodes.keys()
+        self._present = present
+        self._device = device
+        self._originals = start.identities
+        self._nodes = start.nodes | saved.nodes
+        self._changed = saved.nodes.keys()
         self._tensors = start.tensors | saved.tensors
         self._examples = {type_name(each): each for each in (*present.values.values(), *_EXAMPLES)}
         self._restored: dict[str, Any] = {}
@@ -164,7 +167,8 @@ class Assignment:
         return value
 
     def _with_values(self, path: str, value: Any, name: str, content: Any) -> Any:
-        saved, first = self._tensors[content["digest"]], self._originals.get(path)
+        saved = self._tensors[content["digest"]]
+        first = self._originals.get(path)
         # Any other tensor may be a view of the data, which must not be overwritten.
         is_kept = path.startswith(TRAINED) or isinstance(value, nn.Parameter)
         is_kept |= content["is_original"] and first is not None and first() is value

@@ -33,7 +33,9 @@ class Attendant:
 
     def __init__(self, link: RankLink, training: Training, delay_s: Callable[[], float]) -> None:
         """`delay_s` returns how long a SIGTERM should wait before it reaches the script."""
-        self._link, self._training, self._delay_s = link, training, delay_s
+        self._link = link
+        self._training = training
+        self._delay_s = delay_s
         self._thread_id = threading.get_ident()
         self._closed = threading.Event()
         self._requested_s = self._called_s = math.inf
@@ -63,7 +65,10 @@ class Attendant:
         self._closed.set()
 
     def _run(self) -> None:
-        num_steps, stepped_s, reported, due_s = 0, time.monotonic(), None, 0.0
+        num_steps = 0
+        stepped_s = time.monotonic()
+        reported = None
+        due_s = 0.0
         while not self._closed.wait(TICK_S):
             now_s = time.monotonic()
             if self.is_handler_due:
@@ -71,7 +76,8 @@ class Attendant:
                 if now_s >= self._requested_s + self._delay_s():
                     self.call_handler()
             if num_steps != self._training.position.num_steps:
-                num_steps, stepped_s = self._training.position.num_steps, now_s
+                num_steps = self._training.position.num_steps
+                stepped_s = now_s
             if now_s >= due_s:
                 place = self._place(now_s) if now_s > stepped_s + IDLE_S else None
                 if place != reported:

@@ -86,7 +86,8 @@ class Capture:
     """
 
     def __init__(self, roots: Mapping[str, Any], start: State | None = None) -> None:
-        self.state, self.start = State(), start
+        self.state = State()
+        self.start = start
         self.values: dict[str, Any] = {}  # by path
         self._paths: dict[object, str] = {}  # by identity
         self._digests: dict[str, str] = {}  # by path
@@ -126,7 +127,8 @@ class Capture:
         except CheckpointError:
             raise
         except Exception:  # An unusual object must not prevent saving all others.
-            kind, content = "opaque", None
+            kind = "opaque"
+            content = None
         self.state.nodes[path] = json.dumps([kind, type_name(value), content])
 
     def _describe(self, path: str, value: Any, limits: SizeLimits) -> tuple[str, Any]:
@@ -261,7 +263,8 @@ def attributes_of(value: Any) -> dict[str, Any] | None:
         if cls is FunctionType:
             return {"__closure__": value.__closure__, **vars(value)}
         return {k: v for k, v in vars(value).items() if k[:2] != "__" and not callable(v)}
-    is_own, attributes = is_own_module(cls.__module__), _own_attributes(value)
+    is_own = is_own_module(cls.__module__)
+    attributes = _own_attributes(value)
     if is_own:
         slots = (name for base in cls.__mro__ for name in vars(base).get("__slots__", ()))
         attributes |= {n: getattr(value, n) for n in slots if n[:2] != "__" and hasattr(value, n)}
@@ -291,7 +294,8 @@ def _sampled_items(container: Any) -> str:
 
 def _fingerprint(value: Any) -> Any:
     """Return something that is likely to change with an object that cannot be stored."""
-    cls, attributes = type(value), _own_attributes(value)
+    cls = type(value)
+    attributes = _own_attributes(value)
     if cls is FunctionType or issubclass(cls, type):
         return value.__qualname__
     if cls is GeneratorType:

@@ -89,7 +89,8 @@ def final_roots(training: Training) -> dict[str, Any]:
 
 def part_for(rank: int, snapshot: StoredSnapshot, may_skip: bool) -> dict[str, Any]:
     """Return what a rank needs to catch up."""
-    record, first = snapshot.records[rank], snapshot.records[0]
+    record = snapshot.records[rank]
+    first = snapshot.records[0]
     positions = [Position(**each["position"]) for each in snapshot.records]
     counts = [[[*passes.values()] for passes in each.num_batches.values()] for each in positions]
     are_alike = all(each == counts[0] for each in counts)
@@ -111,9 +112,13 @@ class CatchUp:
         self.beginning = Beginning(**record.beginning)
         self.state: ScriptState | None = None  # is set when the script requests its first batch
         self.is_skipping = self._has_arrived = self._is_handed_over = False
-        self._training, self._link, self._quiet = training, link, quiet
-        self._position, self._target = Position(**record.position), LoaderPass(**record.source)
-        self._saved, self._end = State(record.nodes, part["tensors"]), part["end"]
+        self._training = training
+        self._link = link
+        self._quiet = quiet
+        self._position = Position(**record.position)
+        self._target = LoaderPass(**record.source)
+        self._saved = State(record.nodes, part["tensors"])
+        self._end = part["end"]
         # The steps that follow the snapshot of a finished run are repeated without any output.
         self.log_ends = {} if self._end else record.log_ends
         self._can_skip: bool = part["can_skip"]
@@ -135,7 +140,8 @@ class CatchUp:
             file: The newest earlier file that it has read.
             written_s: The Unix time of that file. A later checkpoint may be further in its epoch.
         """
-        training, beginning = self._training, self.beginning
+        training = self._training
+        beginning = self.beginning
         has_loaded = training.has_loaded_weights or training.has_loaded_optimizer
         return Start(
             file,
@@ -150,7 +156,9 @@ class CatchUp:
 
         A script that is more than an epoch behind may have been set back on purpose.
         """
-        first, now, saved = self.beginning.indices, loop_indices(False), self.record.outermost_index
+        first = self.beginning.indices
+        now = loop_indices(False)
+        saved = self.record.outermost_index
         (key, start), target = self.beginning.source, self._target
         is_one_loop = (len(first), len(now)) == (1, 1) and target.key == key
         if not (self._can_skip and is_one_loop) or self._position.num_batches.keys() != {key}:
@@ -242,10 +250,12 @@ class CatchUp:
         """Load the final weights once all steps have been repeated, unless they are equal."""
         if not self.is_complete or (end := self._end) is None:
             return
-        self._end, training = None, self._training
+        self._end = None
+        training = self._training
         if end["weights_digest"] not in (None, training.weights_digest()):
             training.model.load_state_dict(end["weights"], strict=False)
-            roots, saved = final_roots(training), State(end["nodes"], end["tensors"])
+            roots = final_roots(training)
+            saved = State(end["nodes"], end["tensors"])
             Assignment(Capture(roots), saved, training.device).restore(TRAINED, roots[TRAINED])
             self._link.warn(OTHER_END_WARNING)
 
@@ -270,7 +280,9 @@ class CatchUp:
             raise Diverged(f"it has changed `{names[0]}` after loading its own checkpoint")
 
     def _arrive(self, source: LoaderPass) -> None:
-        record, target, training = self.record, self._target, self._training
+        record = self.record
+        target = self._target
+        training = self._training
         if self.state is None or loop_indices(source.num_fetched > 0) != record.indices:
             raise Diverged("its loops have other indices than before")
         if self.is_skipping and finished_loops() != record.finished_loops:
@@ -287,8 +299,10 @@ class CatchUp:
             if self._is_handed_over:  # The script's own checkpoint may have them.
                 raise Diverged(f"Coterie cannot restore {', '.join(names)}")
             self._link.warn(LOST_WARNING.format(names=", ".join(names)))
-        source.num_trained, source.first_step = target.num_trained, target.first_step
+        source.num_trained = target.num_trained
+        source.first_step = target.first_step
         training.position = self._position
         training.source = LoaderPass(**record.previous) if record.previous else source
         self._quiet.end_skipping()
-        self.is_skipping, self._has_arrived = False, True
+        self.is_skipping = False
+        self._has_arrived = True

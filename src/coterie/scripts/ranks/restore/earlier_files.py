@@ -38,16 +38,19 @@ class EarlierFiles:
     """The files that earlier attempts may have written, as one rank sees them."""
 
     def __init__(self, settings: SnapshotSettings, kept_folder: Path) -> None:
-        self._settings, self._project = settings, Path.cwd()
+        self._settings = settings
+        self._project = Path.cwd()
         self.kept = KeptFiles(kept_folder, self._project)
         self._known: dict[str, float] = {}  # what ranks wrote, with the time of the last change
         self._own_folders = tuple(f"{each}{os.sep}" for each in (settings.folder, kept_folder))
-        self._pid, self._started_s = os.getpid(), time.time()
+        self._pid = os.getpid()
+        self._started_s = time.time()
         self._reads: dict[str, float] = {}  # with the time of the last change
         self._thread = threading.local()
         self._is_watching = self._is_starting = self._keeps_all = True
         self._is_hiding = settings.is_restoring and settings.restore_from == "coterie"
-        self._patches, self._hiding = ExitStack(), ExitStack()
+        self._patches = ExitStack()
+        self._hiding = ExitStack()
         for path in settings.earlier_files:  # A subprocess such as `rm -r` could delete them.
             with suppress(OSError):
                 self._known[path] = os.path.getmtime(path)
@@ -170,7 +173,8 @@ class EarlierFiles:
     @contextmanager
     def _unwatched(self) -> Iterator[None]:
         """Ignore this thread's accesses. Unlike `unwatched`, this leaves the `WriteWatcher` on."""
-        earlier, self._thread.is_unwatched = getattr(self._thread, "is_unwatched", False), True
+        earlier = getattr(self._thread, "is_unwatched", False)
+        self._thread.is_unwatched = True
         try:
             yield
         finally:

@@ -92,7 +92,8 @@ def following_training(link: RankLink, settings: SnapshotSettings) -> Iterator[N
     Raises:
         CheckpointError: The restarted script does not reach the position of its snapshot.
     """
-    follower, pid = _Follower(link, settings), os.getpid()
+    follower = _Follower(link, settings)
+    pid = os.getpid()
     error: BaseException | None = None
     try:
         with follower.training.observed(follower):
@@ -108,8 +109,11 @@ def following_training(link: RankLink, settings: SnapshotSettings) -> Iterator[N
 
 class _Follower:
     def __init__(self, link: RankLink, settings: SnapshotSettings) -> None:
-        self.training, self.writer = Training(), SnapshotWriter(link, settings.folder)
-        self._link, self._settings, self._limits = link, settings, Limits(settings.until)
+        self.training = Training()
+        self.writer = SnapshotWriter(link, settings.folder)
+        self._link = link
+        self._settings = settings
+        self._limits = Limits(settings.until)
         self._is_first = os.environ.get("RANK", "0") == "0"
         self._world_size = int(os.environ.get("WORLD_SIZE", 1))
         self._peers: Peers | None = None
@@ -253,16 +257,20 @@ class _Follower:
     def _start_saving(self, state: ScriptState, beginning: Beginning, training_s: float) -> None:
         assert self._peers is not None
         self.writer.began_s = beginning.unix_time_s
-        now_s, num_steps = time.monotonic(), self.training.position.num_steps
+        now_s = time.monotonic()
+        num_steps = self.training.position.num_steps
         schedule = Schedule(self._settings.every_s, now_s, num_steps)
         parts = self.training, self._peers, self._link, self.writer
         self._saver = Saver(*parts, state, beginning, schedule, now_s - training_s, num_steps)
 
     def _give_up(self, cause: str) -> None:
-        self._cause, self._saver = self._cause or cause, None
+        self._cause = self._cause or cause
+        self._saver = None
 
     def _between_steps(self, source: LoaderPass) -> None:
-        training, saver, reason = self.training, self._saver, ""
+        training = self.training
+        saver = self._saver
+        reason = ""
         if self._is_stopped:
             raise SystemExit(0)  # The script has caught the first one.
         if self._limits.until:
@@ -304,7 +312,8 @@ class _Follower:
         """Whether a script that runs from its own checkpoint has yet to pass Coterie's."""
         if (record := self._passed_over) is None:
             return False
-        index, saved_index = outermost_index(), record.outermost_index
+        index = outermost_index()
+        saved_index = record.outermost_index
         is_later = index is not None and saved_index is not None and index > saved_index
         return not is_later and self.training.position.num_steps < record.position["num_steps"]
 
@@ -324,7 +333,9 @@ class _Follower:
         raise SystemExit(0)
 
     def _save_end(self) -> None:
-        training, num_steps, end = self.training, self.training.position.num_steps, None
+        training = self.training
+        num_steps = self.training.position.num_steps
+        end = None
         if not self._is_first or not self._is_model_whole or self._cause == SHARDED:
             return
         try:
@@ -343,7 +354,9 @@ class _Follower:
         self._report_at_s = time.monotonic() + PROGRESS_INTERVAL_S
         if not self._is_first:
             return
-        training, position, size = self.training, self.training.position, self._world_size
+        training = self.training
+        position = self.training.position
+        size = self._world_size
         progress = RankProgress(
             num_steps=position.num_steps,
             num_samples=None if position.num_samples is None else position.num_samples * size,
@@ -376,7 +389,8 @@ class _Follower:
         if self._is_first:
             check_weights(weights_of(self.training.model), self._stored_weights)
         starts = [Start(**each) for each in peers.share(vars(self._describe_start(catch_up)))]
-        restore_from, num_passes = self._settings.restore_from, None
+        restore_from = self._settings.restore_from
+        num_passes = None
         with _refusing():
             is_own = has_resumed_itself(starts, restore_from, catch_up.num_steps)
         if is_own and (num_passes := passes_to_leave_out(starts, restore_from)) is None:
@@ -384,7 +398,8 @@ class _Follower:
             return
         assert self._restart is not None
         assert self._quiet is not None
-        files, self._restart = self._restart.files, None
+        files = self._restart.files
+        self._restart = None
         files.close()
         self._quiet.flush()
         peers.share(None)  # The ranks of one machine share their files.
@@ -433,12 +448,15 @@ class _Follower:
     def _end_restoring(self) -> None:
         if self._quiet is not None:
             self._quiet.close()
-        self._quiet, self._catch_up, self._stored_weights = None, None, {}
+        self._quiet = None
+        self._catch_up = None
+        self._stored_weights = {}
         gc.unfreeze()
 
     def _end_while_starting(self, restart: Restart, error: BaseException | None) -> None:
         """Undo what the set-up of a script has done to earlier results, unless it has finished."""
-        files, catch_up = restart.files, self._catch_up
+        files = restart.files
+        catch_up = self._catch_up
         if error is None and not self._is_stopped:
             if catch_up is not None and self._has_loaded_own(catch_up):
                 self._step_aside(catch_up)

@@ -19,7 +19,8 @@ _STATEMENT_ENDS = ("STORE_", "POP_", "FOR_ITER", "RETURN_", "JUMP_BACKWARD")
 
 def script_frames() -> list[FrameType]:
     """Return the running frames of the user's code, beginning with the innermost one."""
-    frames, frame = [], inspect.currentframe()
+    frames = []
+    frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__") != "runpy":
         if is_own_frame(frame):
             frames.append(frame)
@@ -34,7 +35,8 @@ def count_generators(frame: FrameType | None) -> int | None:
     """
     num = 0
     while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        num, frame = num + 1, frame.f_back
+        num = num + 1
+        frame = frame.f_back
     return num if frame and is_own_frame(frame) and next_targets(frame) else None
 
 

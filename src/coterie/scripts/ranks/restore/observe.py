@@ -55,7 +55,10 @@ class Batches:
         source: LoaderPass,
         fetch: Callable[..., Any],
     ) -> None:
-        self.source, self.data_loader, self._iterate, self._fetch = source, loader, iterate, fetch
+        self.source = source
+        self.data_loader = loader
+        self._iterate = iterate
+        self._fetch = fetch
         self.reopen()
 
     def reopen(self) -> None:
@@ -127,7 +130,8 @@ class Training:
         """Return the newest optimizer of each part of the model."""
         living = [optimizer for each in self._optimizers if (optimizer := each()) is not None]
         self._optimizers = [*map(weakref.ref, living)]
-        found, seen = list[Optimizer](), set[int]()
+        found = list[Optimizer]()
+        seen = set[int]()
         for optimizer in filter(self._is_for_model, reversed(living)):
             if seen.isdisjoint(parameters := _parameter_ids(optimizer)):
                 found.insert(0, optimizer)
@@ -250,7 +254,9 @@ class Training:
         source = min(candidates, key=lambda each: each.is_closed, default=None)
         if source is not self.source and source is not None and not source.num_trained:
             self.position.past_epochs = self.num_epochs(is_pass_over=True) or 0.0
-        self.source, self.stepped, self._is_stepping = source, [optimizer], False
+        self.source = source
+        self.stepped = [optimizer]
+        self._is_stepping = False
         self._step_losses, self._losses = self._losses, []
         self.position.count_step(source, len(self._step_losses))
         self._listener.after_step()
@@ -260,7 +266,8 @@ class Training:
 @contextlib.contextmanager
 def patched(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
     """Replace a function or method with `replacement(original, *args)` within the block."""
-    original, is_active = getattr(owner, name), True
+    original = getattr(owner, name)
+    is_active = True
 
     @functools.wraps(original)
     def wrapper(*args: Any, **options: Any) -> Any:

@@ -23,7 +23,9 @@ CANCELLED = "null"
 
 def meet(store: Any, name: str, num_others: int, plan: Any, patience_s: float) -> Any:
     """Return the plan on all ranks, or None on all ranks. Only rank 0 passes a plan."""
-    arrivals, outcome, proposal = f"{name}/arrivals", f"{name}/outcome", CANCELLED
+    arrivals = f"{name}/arrivals"
+    outcome = f"{name}/outcome"
+    proposal = CANCELLED
     if plan is None:
         store.add(arrivals, 1)
         _wait_for(lambda: store.check([outcome]), patience_s)
@@ -34,7 +36,8 @@ def meet(store: Any, name: str, num_others: int, plan: Any, patience_s: float) -
 
 def exchange(name: str, value: Any, patience_s: float) -> dict[int, Any]:
     """Return the JSON values of the ranks that make this call in time, by rank."""
-    store, keys = default_store(), [f"{name}/{rank}" for rank in range(dist.get_world_size())]
+    store = default_store()
+    keys = [f"{name}/{rank}" for rank in range(dist.get_world_size())]
     store.set(keys[dist.get_rank()], json.dumps(value))
     _wait_for(lambda: store.check(keys), patience_s)
     return {at: json.loads(store.get(key)) for at, key in enumerate(keys) if store.check([key])}
@@ -53,7 +56,8 @@ class Peers:
     """The ranks of the default process group. All of them must make the same calls."""
 
     def __init__(self) -> None:
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self.rank = dist.get_rank()
+        self.size = dist.get_world_size()
         self._num_meetings = 0
         self._used_keys: list[str] = []
 
@@ -63,7 +67,8 @@ class Peers:
 
     def meet(self, num_steps: int, plan: Any, patience_s: float) -> Any:
         """Return the plan of rank 0 if all ranks arrive after this step, and otherwise None."""
-        name, store = f"coterie/{self._num_meetings}/{num_steps}", default_store()
+        name = f"coterie/{self._num_meetings}/{num_steps}"
+        store = default_store()
         self._num_meetings += 1
         agreed = meet(store, name, self.size - 1, None if self.rank else plan, patience_s)
         if agreed is not None and not self.rank:

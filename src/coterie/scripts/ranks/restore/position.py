@@ -61,7 +61,8 @@ class Position:
 
     def open_pass(self, loader: DataLoader[Any]) -> LoaderPass:
         """Count and describe a pass that is about to begin."""
-        length, size = _length(loader), loader.batch_size
+        length = _length(loader)
+        size = loader.batch_size
         if size is None and not getattr(loader.batch_sampler, "split_batches", False):
             size = getattr(loader.batch_sampler, "batch_size", None)
         functions = [frame.f_code.co_qualname for frame in script_frames()]

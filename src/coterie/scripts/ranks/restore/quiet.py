@@ -34,7 +34,8 @@ class QuietScript:
     """
 
     def __init__(self, may_protect: Callable[[str], bool] = lambda path: True) -> None:
-        self._pid, self._may_protect = os.getpid(), may_protect
+        self._pid = os.getpid()
+        self._may_protect = may_protect
         self._is_quiet = self._is_skipping = False
         self._files = weakref.WeakKeyDictionary[Any, str]()  # are open for writing
         self._silenced: list[tuple[weakref.ref[Any], int]] = []  # with a copy of the descriptor
@@ -78,7 +79,8 @@ class QuietScript:
         self._flush_output()
         for descriptor in (1, 2):
             self._silence(self._stack.enter_context(_open(descriptor, "wb", closefd=False)))
-        self._is_quiet, self._is_skipping = True, is_skipping
+        self._is_quiet = True
+        self._is_skipping = is_skipping
 
     def protect_files(self) -> None:
         """Protect the script's files from now on, but leave its output alone."""
@@ -164,7 +166,8 @@ class QuietScript:
                 original(path, *args, **options)
 
     def _move(self, original: Any, src: Any, dst: Any, **options: Any) -> None:
-        source, target = self._path(src), self._path(dst)
+        source = self._path(src)
+        target = self._path(dst)
         if self._is_quiet and self._is_protected(target):
             (shutil.rmtree if os.path.isdir(src) else os.remove)(src)
             return

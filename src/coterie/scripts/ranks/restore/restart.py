@@ -31,7 +31,8 @@ class Restart:
         self.is_starting = True
         self.origin = ""  # differs between attempts that have loaded different checkpoints
         self._outdated = {os.path.abspath(each): each for each in settings.outdated_files}
-        self._restore_from, self._training = settings.restore_from, training
+        self._restore_from = settings.restore_from
+        self._training = training
 
     def before_first_step(self, optimizer: Optimizer, is_model_shared: bool) -> None:
         """Let a script train from what it has loaded itself.

@@ -102,7 +102,8 @@ class Saver:
 
     def meet(self, source: LoaderPass, stop_reason: str) -> str:
         """Meet the other ranks, and save if that is due. Return why all of them stop, or ""."""
-        schedule, num_steps = self.schedule, self.training.position.num_steps
+        schedule = self.schedule
+        num_steps = self.training.position.num_steps
         now_s = time.monotonic()
         follows_script = self.training.has_saved and now_s >= schedule.may_save_s
         if self.link.take_save_request() or stop_reason or follows_script:
@@ -119,7 +120,8 @@ class Saver:
         return str(agreed_reason)
 
     def _save(self, source: LoaderPass) -> None:
-        record, changes = None, State()
+        record = None
+        changes = State()
         try:
             if not script_sigterm.was_delivered:  # A resumed script must not find a flag to stop.
                 changes = self.state.changes()

@@ -42,7 +42,8 @@ class ScriptState:
 
     def restore(self, saved: State) -> tuple[list[str], set[str]]:
         """Assign saved changes. Return the names of the lost values and of the replaced ones."""
-        roots, scopes = self._roots(), self._scopes()
+        roots = self._roots()
+        scopes = self._scopes()
         assignment = Assignment(Capture(roots, self._start), saved, self._training.device)
         for scope, values in roots.items():
             restored = assignment.restore(scope, dict(values))
@@ -55,7 +56,8 @@ class ScriptState:
 
     def stray_numbers(self, saved: State) -> list[str]:
         """Name the plain values that have changed since the start, but not in the saved run."""
-        nodes, start = Capture(self._roots(), self._start).changes().nodes, self._start.nodes
+        nodes = Capture(self._roots(), self._start).changes().nodes
+        start = self._start.nodes
         paths = (nodes.keys() & start.keys()) - saved.nodes.keys()
         return sorted({_readable(each) for each in paths if start[each].startswith('["scalar"')})
 

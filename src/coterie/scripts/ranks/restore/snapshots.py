@@ -73,7 +73,8 @@ class StoredSnapshot:
         """Read a snapshot, or raise CheckpointError if the folder holds none."""
         if not (folder / RANKS_FILE).exists():
             raise CheckpointError("The checkpoint has no state of real ranks. Start a new run.")
-        state, end = unpack_state((folder / RANKS_FILE).read_bytes()), None
+        state = unpack_state((folder / RANKS_FILE).read_bytes())
+        end = None
         earlier = weights = load((folder / MODEL_FILE).read_bytes())
         if (folder / END_FILE).exists():
             end = {**unpack_state((folder / END_FILE).read_bytes()), "weights": weights}
@@ -86,7 +87,8 @@ class SnapshotWriter:
     """Hands snapshots to the agent, and keeps the newest one because the agent deletes them."""
 
     def __init__(self, link: RankLink, folder: Path) -> None:
-        self._link, self._folder = link, folder
+        self._link = link
+        self._folder = folder
         self._kept: Path | None = None
         self.began_s = 0.0  # the Unix time at which the run began to train
 
@@ -105,7 +107,8 @@ class SnapshotWriter:
 
     def write(self, model: nn.Module, records: list[Any], tensors: Mapping[str, Tensor]) -> None:
         """Store the states of all ranks."""
-        folder, weights = self._new_folder(), weights_of(model)
+        folder = self._new_folder()
+        weights = weights_of(model)
         in_model = {*map(digest_of, weights.values())}
         rest = {digest: each for digest, each in tensors.items() if digest not in in_model}
         _write(folder, MODEL_FILE, tensor_parts(weights, {}))
@@ -115,7 +118,8 @@ class SnapshotWriter:
 
     def write_end(self, model: nn.Module, num_steps: int, end: Mapping[str, Any] | None) -> None:
         """Store the final weights. Without `end`, training cannot continue from them."""
-        folder, kept = self._new_folder(), self._kept
+        folder = self._new_folder()
+        kept = self._kept
         _write(folder, MODEL_FILE, tensor_parts(weights_of(model), {}))
         if end is not None and kept is not None:
             earlier = EARLIER_MODEL_FILE if (kept / END_FILE).exists() else MODEL_FILE

@@ -45,7 +45,8 @@ class SamplerDraws:
     """Iterates over a loader's batch sampler once per epoch, with the same result on each agent."""
 
     def __init__(self, loader: DataLoader[Any], seed: int) -> None:
-        self._loader, self._seed = loader, seed
+        self._loader = loader
+        self._seed = seed
         outer = loader.batch_sampler
         self._samplers = (outer, getattr(outer, "sampler", None))
         found = (getattr(owner, "generator", None) for owner in (loader, *self._samplers))
@@ -125,8 +126,11 @@ class BatchOrder:
         seed: int = 0,
         report: Callable[[int, int], None] = lambda epoch, digest: None,
     ) -> None:
-        self._samples, self._accumulate, self._seed = samples, accumulate, seed
-        self._report, self._reported_epoch = report, -1
+        self._samples = samples
+        self._accumulate = accumulate
+        self._seed = seed
+        self._report = report
+        self._reported_epoch = -1
         self.has_coupled_samples = False  # whether agents compute on each whole batch together
         self.keeps_plain_batches = False  # see `SharedLoader.keep_plain_batches`
         self.keeps_rows = False  # whether an agent needs the same rows of all batches of a step
@@ -154,7 +158,8 @@ class BatchOrder:
         if isinstance(self._samples, WorkerStream) and not self.is_regular:
             return batcher.batch_size, batcher.batch_size * len(self._samples.batches)
         if self._draws is None or (self.is_regular and hasattr(batcher.sampler, "__len__")):
-            num, size = len(batcher.sampler if self._draws else self._samples), batcher.batch_size
+            num = len(batcher.sampler if self._draws else self._samples)
+            size = batcher.batch_size
             return size, num - num % size if batcher.drop_last else num
         sizes = [len(batch) for batch in self._draws.batches(0)]
         size = max(sizes, default=1)
@@ -250,7 +255,8 @@ class BatchOrder:
         """
         grid = self.batch_size * self._accumulate
         number, start = divmod(positions[0], grid) if positions else (number, 0)
-        batches, size = self._step_batches(epoch, number), self._step_size(number)
+        batches = self._step_batches(epoch, number)
+        size = self._step_size(number)
         num_samples = sum(map(len, batches))
         filler = MicroBatch(batches[0][: None if mirrors else NUM_FILLER], scale=0.0)
         parts = [filler] * (self._accumulate if is_padded else len(batches))
@@ -279,7 +285,8 @@ class BatchOrder:
 
         The batches are interleaved, so that consecutive offsets hold the same rows of each.
         """
-        batches, size = self._step_batches(epoch, step), self._step_size(step)
+        batches = self._step_batches(epoch, step)
+        size = self._step_size(step)
         if len(batches) == 1 and len(batches[0]) == size:
             return batches, [[batches[0][offset] for offset in offsets]]
         if self.keeps_rows and all(len(batch) * len(batches) == size for batch in batches):

@@ -44,8 +44,10 @@ class DrawnSamples(Dataset[Any]):
     """
 
     def __init__(self, function: Callable[..., Any], batch_size: int) -> None:
-        self._function, self._batch_size = function, batch_size
-        self._draw, self._seed = function, torch.initial_seed()
+        self._function = function
+        self._batch_size = batch_size
+        self._draw = function
+        self._seed = torch.initial_seed()
 
     def __len__(self) -> int:
         return NUM_BATCHES * self._batch_size

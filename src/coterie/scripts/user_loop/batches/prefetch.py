@@ -102,7 +102,8 @@ def unpack_samples(packed_samples: PackedSamples) -> list[Any]:
     >>> unpack_samples(pack_samples([(torch.ones(2), "a"), (torch.zeros(1), "b")]))
     [(tensor([1., 1.]), 'a'), (tensor([0.]), 'b')]
     """
-    samples, remaining = packed_samples[0], dict(packed_samples[1])
+    samples = packed_samples[0]
+    remaining = dict(packed_samples[1])
 
     def unpack_leaf(leaf: Any) -> Any:
         if not isinstance(leaf, _TensorSlot):
@@ -128,7 +129,9 @@ class BatchFetcher:
         samples: Any,
         likely_next_batch: Callable[[Sequence[int]], Sequence[int]],
     ) -> None:
-        self._loader, self._samples, self._likely_next_batch = loader, samples, likely_next_batch
+        self._loader = loader
+        self._samples = samples
+        self._likely_next_batch = likely_next_batch
         self._has_workers = loader.num_workers > 0 and not isinstance(samples, Streamed)
         self._workers: DataLoader[Any] | None = None  # not started before they save time
         self._has_slow_samples = False

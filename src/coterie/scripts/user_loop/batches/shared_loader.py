@@ -66,8 +66,11 @@ class SharedLoader(LoaderProxy):
         samples: MapStyle | None = None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self._loader, self._loop, self._start_worker = loader, loop, start_worker
-        self._device, self._warn = torch.device(device), warn
+        self._loader = loader
+        self._loop = loop
+        self._start_worker = start_worker
+        self._device = torch.device(device)
+        self._warn = warn
         self.moves_batches = True  # A script that places its own model also places its batches.
         self._samples: Any = loader.dataset if samples is None else samples
         self._fetcher = BatchFetcher(loader, self._samples, loop.likely_next_batch)
@@ -121,9 +124,11 @@ class SharedLoader(LoaderProxy):
         self, num_skipped: int = 0, may_only_read: bool = False
     ) -> Generator[Any, None, list[Sequence[int]] | None]:
         """Yield the batches of an epoch. If the script only reads, return those it has seen."""
-        loop, seen = self._loop, list[Sequence[int]]()
+        loop = self._loop
+        seen = list[Sequence[int]]()
         self._check_sizes()
-        was_in_epoch, num_calls = loop.is_in_epoch, loop.num_step_calls
+        was_in_epoch = loop.is_in_epoch
+        num_calls = loop.num_step_calls
         num_ignored = loop.num_ignored_steps
         loop.enter_epoch(self._start_worker)
         self._open = iteration = _Iteration(num_calls)
@@ -156,12 +161,14 @@ class SharedLoader(LoaderProxy):
             loop.is_in_epoch = was_in_epoch and loop.num_step_calls == num_calls
 
     def _filler(self) -> Sequence[int]:
-        order, is_whole = self._loop.order, self._loop.needs_whole_filler
+        order = self._loop.order
+        is_whole = self._loop.needs_whole_filler
         return order.filler(is_whole) if order else range(min(NUM_FILLER, len(self._samples)))
 
     def _discard(self, indices: Sequence[int]) -> Generator[Any, None, bool]:
         """Yield a batch that does not count, and return whether the script seems to train."""
-        loop, num_calls = self._loop, self._loop.num_step_calls
+        loop = self._loop
+        num_calls = self._loop.num_step_calls
         self._latest = None, True
         with loop.discarding():
             for _ in range(loop.accumulate):
@@ -175,7 +182,8 @@ class SharedLoader(LoaderProxy):
         """Return the other samples, in about as many batches as the loader has left."""
         if isinstance(self._samples, DrawnSamples):
             raise JobError(UNTRAINED_ERROR)
-        order, num_train = self._loop.order, len(self._samples)
+        order = self._loop.order
+        num_train = len(self._samples)
         if order is not None and order.has_sampler:
             counts = Counter(index for indices in seen for index in indices)
             rests = (_without(batch, counts) for batch in order.latest_batches())
@@ -212,7 +220,8 @@ class SharedLoader(LoaderProxy):
         """
         loop = self._loop
         for number, batch in enumerate(batches):
-            num_ignored, loop.is_reading = loop.num_ignored_steps, True
+            num_ignored = loop.num_ignored_steps
+            loop.is_reading = True
             try:
                 yield self._deliver(batch)
             finally:
@@ -226,7 +235,8 @@ class SharedLoader(LoaderProxy):
             return self._fetch_all(list(order.latest_batches()))
         if self._samples is self._loader.dataset and not isinstance(self._samples, Streamed):
             return self._loader
-        num_train, size = self._loop.num_positions or len(self._samples), self._batch_size
+        num_train = self._loop.num_positions or len(self._samples)
+        size = self._batch_size
         return self._fetch_all(
             [range(at, min(at + size, num_train)) for at in range(0, num_train, size)]
         )
@@ -235,7 +245,8 @@ class SharedLoader(LoaderProxy):
         return (fetch_batch(self._loader, indices, self._samples) for indices in batches)
 
     def _training_batch(self, indices: Sequence[int]) -> Any:
-        data, step = self._fetch(indices), self._loop.newest_step
+        data = self._fetch(indices)
+        step = self._loop.newest_step
         assert step is not None
         number = step.batches.number
         index = None if number is None else number * self._loop.accumulate + step.num_given - 1

@@ -60,8 +60,12 @@ class StepSupply(WorkerRequests):
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         super().__init__()
-        self.model, self.optimizer, self.order, self._warn = model, optimizer, order, warn
-        self.accumulate, self.batch_size = accumulate, batch_size * accumulate
+        self.model = model
+        self.optimizer = optimizer
+        self.order = order
+        self._warn = warn
+        self.accumulate = accumulate
+        self.batch_size = batch_size * accumulate
         has_norm = any(isinstance(part, BatchNorm) for part in model.modules())
         self._min_samples = 2 if has_norm else 1  # one sample has no variance
         self._parameters = [p for _, p in named_parameters(model, optimizer)]
@@ -113,7 +117,8 @@ class StepSupply(WorkerRequests):
 
     def holds_wrong_batch(self, data_epoch: int) -> bool:
         """Return whether the batches that agents have prefetched do not make up this round's."""
-        held, plan = self._prefetch, self.round_plan
+        held = self._prefetch
+        plan = self.round_plan
         if held is None or held.step is None or plan is None:
             return False
         place = held.step.data_epoch, held.step.batches.number
@@ -185,9 +190,11 @@ class StepSupply(WorkerRequests):
 
     def _following_step(self) -> tuple[int, int | None] | None:
         """Return the epoch and number of the next step, or None if the iteration ends first."""
-        request, plan = self._request, self.round_plan
+        request = self._request
+        plan = self.round_plan
         assert isinstance(request, StepRequest)
-        number, epoch = self._step_number(request), request.data_epoch
+        number = self._step_number(request)
+        epoch = request.data_epoch
         if request.followed_by == "end of epoch":
             return None
         if plan is None or number is None:
@@ -204,12 +211,15 @@ class StepSupply(WorkerRequests):
 
         All agents do the same, so their parts make up the whole batch even if shares change.
         """
-        step, plan, ahead = self.open_step, self.round_plan, None
+        step = self.open_step
+        plan = self.round_plan
+        ahead = None
         assert step is not None
         assert isinstance(self._request, StepRequest)
         if following := self._following_step():
             epoch, number = following
-            stop, own = self.num_positions or 0, self._request.positions
+            stop = self.num_positions or 0
+            own = self._request.positions
             behind_own = range(max(own, default=0) + 1, stop)[: len(own)]
             positions = plan.positions(number or 0, stop) if plan else behind_own
             ahead = self._new_step(epoch, positions, number)
@@ -222,7 +232,8 @@ class StepSupply(WorkerRequests):
 
     def _has_passed_over_step(self) -> bool:
         """Return whether the script has trained on a batch that it seemed to prefetch."""
-        prefetch, step = self._prefetch, self.open_step
+        prefetch = self._prefetch
+        step = self.open_step
         if self.reads_ahead or step is None or prefetch is None or prefetch.step is None:
             return False
         return self.tracer.lag == 0 or prefetch.num_backward not in (None, step.num_backward)

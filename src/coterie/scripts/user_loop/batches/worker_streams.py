@@ -51,7 +51,8 @@ class _WorkerSamples:
     """The samples of a loader's batches, in an order that depends only on the epoch."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
-        self._loader, self._epoch = loader, 0
+        self._loader = loader
+        self._epoch = 0
         self._first_state = (loader.generator or torch.Generator()).get_state()
 
     def set_epoch(self, epoch: int) -> None:

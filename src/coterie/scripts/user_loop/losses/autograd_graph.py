@@ -28,7 +28,8 @@ def walk(root: Node, enters: Callable[[Node], object] = lambda node: True) -> It
     >>> [kind(node) for node in walk(loss.grad_fn, is_scaling)]
     ['Div', 'Sum']
     """
-    waiting, seen = [] if root is None else [root], {root, None}
+    waiting = [] if root is None else [root]
+    seen = {root, None}
     while waiting:
         yield (node := waiting.pop())
         for child in operands(node) if enters(node) else ():

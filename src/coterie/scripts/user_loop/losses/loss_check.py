@@ -93,8 +93,11 @@ class LossCheck:
         settings: CheckSettings,
         is_framework: bool,
     ) -> None:
-        self._model, self._calls = uncompiled(model), ModelCalls(model)
-        self._sizes, self._fetch, self.settings = sizes, fetch, settings
+        self._model = uncompiled(model)
+        self._calls = ModelCalls(model)
+        self._sizes = sizes
+        self._fetch = fetch
+        self.settings = settings
         self._is_framework = is_framework
         self._is_declared = settings.reduction in ("mean", "sum")
         shared = () if is_framework else nn.SyncBatchNorm
@@ -160,7 +163,9 @@ class LossCheck:
     def watch(self, batch: Any, items: Sequence[Any]) -> None:
         """Note the batch that the script trains on next, and the samples that it was made of."""
         if not (self.problem or self._is_declared):
-            self._batch, self._items, self._is_unread = batch, items, True
+            self._batch = batch
+            self._items = items
+            self._is_unread = True
             self._calls.watch(batch)
 
     def read(self, loss: Tensor, num_batches: int, is_linked: bool = False) -> Reduction:
@@ -199,7 +204,9 @@ class LossCheck:
     def accept(self) -> None:
         """Finish the watched batch. Call only this if the script has stated its loss's weight."""
         self._calls.stop()
-        self._batch, self._is_unread, self._has_read = None, False, True
+        self._batch = None
+        self._is_unread = False
+        self._has_read = True
         if any(norm.training or norm.running_mean is None for norm in self._norms):
             self.refuse(BATCH_NORM)
 
@@ -211,7 +218,8 @@ class LossCheck:
         if self._is_unread:  # its gradient did not come from `loss.backward()`
             self.refuse(NOT_STANDARD)
             self.accept()
-        self._num_steps, self._has_read = self._num_steps + self._has_read, False
+        self._num_steps = self._num_steps + self._has_read
+        self._has_read = False
         if self._num_steps >= NUM_TRIAL_STEPS:
             self._confirm()
         division = self._division(1 if self.problem == EDITED else num_parts)
@@ -284,7 +292,8 @@ class LossCheck:
 
     def _check_scale(self, standard: StandardLoss, num_batches: int) -> None:
         """Allow only a division by the accumulated batches, and class weights that stay fixed."""
-        divisors, factor = {self._sizes.accumulate, num_batches}, standard.factor
+        divisors = {self._sizes.accumulate, num_batches}
+        factor = standard.factor
         if standard.is_sum:  # the script may have divided by `len(batch)`
             divisors.discard(self._sizes.batch_size)
         if not any(math.isclose(factor * each, 1, rel_tol=1e-6) for each in {1, *divisors}):

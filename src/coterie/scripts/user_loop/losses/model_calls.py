@@ -54,7 +54,8 @@ class ModelCalls:
     """A forward hook for a model and its direct submodules, from `watch` until `stop`."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._model, self._hooks = model, ExitStack()
+        self._model = model
+        self._hooks = ExitStack()
         self._tensors: list[tuple[Tensor, int]] = []
         self._calls: dict[int, tuple[nn.Module, Any, list[Node]]] = {}
 
@@ -70,7 +71,8 @@ class ModelCalls:
     def stop(self) -> None:
         """Remove the hooks, and release the batch."""
         self._hooks.close()
-        self._tensors, self._calls = [], {}
+        self._tensors = []
+        self._calls = {}
 
     def __call__(self, module: nn.Module, args: Any, options: Any, output: Any) -> None:
         if not torch.compiler.is_compiling() and torch.is_grad_enabled():

@@ -61,7 +61,8 @@ class SummedLosses:
     """Scales the summed terms of one script's losses."""
 
     def __init__(self, reduction: Reduction = "auto", sizes: LoaderSizes | None = None) -> None:
-        self._reduction, self._sizes = reduction, sizes or LoaderSizes()
+        self._reduction = reduction
+        self._sizes = sizes or LoaderSizes()
         self._divides_by_count: bool | None = None  # decided by the first loss
 
     def find(self, loss: Tensor, num_samples: int) -> tuple[list[Node], bool]:
@@ -151,7 +152,8 @@ class SummedLosses:
 
 def depends_on_samples(root: Node) -> bool:
     """Return whether a term depends on samples, unlike a penalty on the parameters."""
-    num_parameters, has_products = 0, False
+    num_parameters = 0
+    has_products = False
     num_values = math.prod(_input_shape(root))
     for node in walk(root):
         if kind(node) == "AccumulateGrad":
@@ -179,7 +181,8 @@ def _input_shape(node: Node) -> tuple[int, ...]:
 
 def _reduces_batch(node: Node, num_samples: int) -> bool:
     """Return whether a sum or mean removes the batch axis, which may be flattened or masked."""
-    shape, (child,) = _input_shape(node), children(node)
+    shape = _input_shape(node)
+    (child,) = children(node)
     if kind(child) == "Stack" and len(shape) == 1:
         return shape[0] == num_samples  # the losses of single samples, or a few whole terms
     axes = [axis - 2**64 if axis >= 2**63 else axis for axis in saved_by(node, "dim", ())]

@@ -70,7 +70,8 @@ class ScriptFiles:
 
 
 _files: ContextVar[ScriptFiles] = ContextVar("files")
-_torch_save, _save_file = torch.save, safetensors.torch.save_file
+_torch_save = torch.save
+_save_file = safetensors.torch.save_file
 
 
 @contextmanager

@@ -16,7 +16,8 @@ CHUNK_BYTES = 1 << 16
 MAX_BAR_CHARS = 500
 MAX_QUOTED_CHARS = 2000
 # In an agent's log, the output of exit handlers follows the first line and surrounds the second.
-RETURNED_LINE, ENDED_LINE = "the script has reached its last line", "the script ended"
+RETURNED_LINE = "the script has reached its last line"
+ENDED_LINE = "the script ended"
 
 
 class OutputForwarder:
@@ -32,9 +33,11 @@ class OutputForwarder:
     """
 
     def __init__(self, send: Callable[[ScriptOutput], None], stream: str) -> None:
-        self._send, self._stream = send, stream
+        self._send = send
+        self._stream = stream
         self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
-        self._terminal, self._lock = TerminalLines(), threading.RLock()
+        self._terminal = TerminalLines()
+        self._lock = threading.RLock()
         self._timer: threading.Timer | None = None
         self._bar = ""  # as it was last sent
 

@@ -23,7 +23,8 @@ class TerminalLines:
     """
 
     def __init__(self) -> None:
-        self._rows, self._cursor = [""], 0
+        self._rows = [""]
+        self._cursor = 0
         self._is_at_start = False  # whether the next text replaces the cursor's row
         self._num_redrawn = 0  # rows above the cursor to which nested bars may return
         self._sequence = ""  # the start of an escape sequence
@@ -52,11 +53,13 @@ class TerminalLines:
 
     def close(self) -> list[str]:
         """Return all remaining lines."""
-        lines, self._rows = [*self.settle(), *self.unfinished], [""]
+        lines = [*self.settle(), *self.unfinished]
+        self._rows = [""]
         return lines
 
     def _take(self, num: int) -> list[str]:
-        lines, self._rows = self._rows[:num], self._rows[num:]
+        lines = self._rows[:num]
+        self._rows = self._rows[num:]
         self._cursor -= num
         return lines
 
@@ -64,7 +67,8 @@ class TerminalLines:
         row = text if self._is_at_start else self._rows[self._cursor] + text
         rows = [row[at : at + MAX_LINE_CHARS] for at in range(0, len(row), MAX_LINE_CHARS)]
         self._rows[self._cursor : self._cursor + 1] = rows
-        self._cursor, self._is_at_start = self._cursor + len(rows) - 1, False
+        self._cursor = self._cursor + len(rows) - 1
+        self._is_at_start = False
 
     def _control(self, code: str) -> None:
         self._is_at_start |= code in ("\r", "\n")
@@ -77,5 +81,6 @@ class TerminalLines:
             num_below = len(self._rows) - 1 - self._cursor
             num = max(0, min(int(up[1] or 1), MAX_REDRAWN_ROWS - num_below))
             self._rows[:0] = [""] * (num - self._cursor)  # in place of finished lines
-            self._cursor, self._is_at_start = max(0, self._cursor - num), True
+            self._cursor = max(0, self._cursor - num)
+            self._is_at_start = True
             self._num_redrawn = num_below + num

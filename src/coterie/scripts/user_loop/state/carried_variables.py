@@ -54,7 +54,8 @@ def _is_read_first(
 ) -> bool:
     """Return whether a path from `start` through `offset` and beyond reads before it assigns."""
     index_at = {each.offset: index for index, each in enumerate(instructions)}
-    pending, seen = [(index_at[start], False)], set[tuple[int, bool]]()
+    pending = [(index_at[start], False)]
+    seen = set[tuple[int, bool]]()
     while pending:
         index, has_passed = pending.pop()
         if (index, has_passed) in seen or index == len(instructions):

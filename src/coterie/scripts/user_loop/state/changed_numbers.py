@@ -82,7 +82,8 @@ class ChangedNumbers:
         The keys in `restored` and the contents of `registered` objects count only if the script no
         longer has them, as after a variable was renamed between two runs.
         """
-        expected, self._expected, found = self._expected, None, []
+        expected, self._expected = self._expected, None
+        found = []
         if not expected:
             return []
         addresses = set(map(id, registered))

@@ -38,7 +38,8 @@ class StepCounter:
         """Take the value of the next step, and return whether this still is a counter."""
         if type(value) is not int:
             return False
-        growth, self.value = value - self.value, value
+        growth = value - self.value
+        self.value = value
         if not 0 < growth <= accumulate:
             self.scope = "epoch"
             return is_new_epoch and growth < 0
@@ -51,7 +52,8 @@ class ObservedState:
     """The counters and results of one script."""
 
     def __init__(self, model: nn.Module, accumulate: int) -> None:
-        self._model, self._accumulate = model, accumulate
+        self._model = model
+        self._accumulate = accumulate
         self.counters: dict[Key, StepCounter] = {}
         self._results: dict[Key, Any] = {}
         self.reassigned: set[Key] = set()  # the results that are not changed in place
@@ -95,7 +97,8 @@ class ObservedState:
 
     def results_state(self, registered: Mapping[str, object]) -> list[tuple[Key, bool, Any]]:
         """Return each changed result's key, whether it is a module, and its state."""
-        seen, state = set(map(id, registered.values())), []
+        seen = set(map(id, registered.values()))
+        state = []
         copies = WeightCopies(self._model)
         for key, value in self._results.items():
             is_wanted = _is_number(value) or (id(value) not in seen and copies.matches(value))
@@ -108,7 +111,8 @@ class ObservedState:
         self, variables: ScriptVariables, state: list[tuple[Key, bool, Any]]
     ) -> list[Key]:
         """Restore the results, and return those that this script does not have."""
-        missing, device = [], next(self._model.parameters()).device
+        missing = []
+        device = next(self._model.parameters()).device
         for key, is_module, saved in state:
             variable = variables.get(key)
             own = variable.value if variable else self._results.get(key)

@@ -23,7 +23,8 @@ class ScriptSeeds:
     """The seeds of torch, numpy and `random` in one script."""
 
     def __init__(self, seed: int, agent: str) -> None:
-        self._common_seed, self._own_seed = _derive_seed(seed), _derive_seed(seed, agent)
+        self._common_seed = _derive_seed(seed)
+        self._own_seed = _derive_seed(seed, agent)
         self._unseeded: dict[Any, Callable[[int], object]] = {}  # by module
 
     @contextmanager

@@ -29,7 +29,10 @@ from coterie.training.user_loop import LoopEnded, StepSkipped
 from coterie.transport.control.messages import IndexMiscounted
 
 # The positions at which a script waits. A repeated step is one that a failure has interrupted.
-IN_STEP, IN_REPEATED_STEP, BEFORE_BATCH, ENDED = "step", "repeated-step", "batch", "ended"
+IN_STEP = "step"
+IN_REPEATED_STEP = "repeated-step"
+BEFORE_BATCH = "batch"
+ENDED = "ended"
 NOT_RESTORED_WARNING = (
     "The script's variable `{name}` could not be restored after a failure or a resume, so it may "
     "differ from an uninterrupted run. Count steps with `step += 1` instead of a `for` statement, "
@@ -99,7 +102,9 @@ class LoopState(ScriptState):
         send: Callable[[IndexMiscounted], None],
     ) -> None:
         super().__init__(registered)
-        self._loop, self._warn, self._has_schedulers = loop, warn, has_schedulers
+        self._loop = loop
+        self._warn = warn
+        self._has_schedulers = has_schedulers
         self._send = send
         self._observed = ObservedState(loop.model, loop.accumulate)
         self._numbers = ChangedNumbers()
@@ -151,7 +156,8 @@ class LoopState(ScriptState):
             self._observe(is_batch_done=response is not True)
 
     def _observe(self, is_batch_done: bool) -> None:
-        epoch, settings = self._loop.num_epochs - 1, self._read_settings()
+        epoch = self._loop.num_epochs - 1
+        settings = self._read_settings()
         is_new_epoch = epoch != self._step.get("epoch")
         if self._pending is None and settings != self._settings:
             self._num_edits["between" if is_new_epoch else "within"] += 1
@@ -178,7 +184,8 @@ class LoopState(ScriptState):
         unrestored, self._unrestored_rate = self._unrestored_rate, None
         if unrestored is None or not self._sets_rate_in_epochs:
             return
-        now, before = settings[0].get("lr", 0.0), self._step["settings"][0].get("lr", 0.0)
+        now = settings[0].get("lr", 0.0)
+        before = self._step["settings"][0].get("lr", 0.0)
         if RESTART_RATIO * abs(now - unrestored) < abs(now - before):
             self._warn(RESTARTED_RATE_WARNING.format(now=now, before=before))
 
@@ -217,7 +224,8 @@ class LoopState(ScriptState):
 
     def load_state_dict(self, state: State) -> None:
         """Keep a state until the script has reached its position."""
-        self.has_missed_steps, self._pending = True, None
+        self.has_missed_steps = True
+        self._pending = None
         self._epoch_values |= state.get("epoch_values", {})
         self._num_edits = Counter(state.get("edits", ()))
         self._numbers.load_state_dict(state.get("numbers", {}))
@@ -225,7 +233,8 @@ class LoopState(ScriptState):
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
         has_state = has_counters or sets_rate or state["registered"] or state.get("results")
         if (step := state.get("step")) and (has_state or any(step["agreed"])):
-            self._pending, self._has_reached_step = state, False
+            self._pending = state
+            self._has_reached_step = False
 
     def catch_up(self, is_final: bool) -> None:
         """Lead the script to the position of the pending state, and load the state there."""
@@ -262,7 +271,8 @@ class LoopState(ScriptState):
 
     def _num_steps_to_replay(self, state: State) -> int:
         """Return how far a loop index is behind, since only further steps can advance it."""
-        variables, num = ScriptVariables(self._frame), 0
+        variables = ScriptVariables(self._frame)
+        num = 0
         for key, counter in _counters_of(state).items():
             variable = variables.get(key) if counter.is_loop_index and counter.stride else None
             may_matter = counter.scope != "epoch" or self._sets_rate_in_epochs or self._loop.turns
@@ -272,8 +282,10 @@ class LoopState(ScriptState):
 
     def _load_step(self, state: State) -> None:
         """Load the part of a state that was read during the latest optimizer step."""
-        variables, counters = ScriptVariables(self._frame), _counters_of(state)
-        self._step, self._has_reached_step = state["step"], True
+        variables = ScriptVariables(self._frame)
+        counters = _counters_of(state)
+        self._step = state["step"]
+        self._has_reached_step = True
         is_repeated = state["position"] == IN_REPEATED_STEP
         self._report_numbers(variables, state)
         self.num_agreed[self._step["epoch"] + 1] = self._step["agreed"][not is_repeated]

@@ -72,7 +72,8 @@ class ScriptVariables:
         """Return a variable, which may be unset, or None if its owner does not exist."""
         owner, frame = self.scopes.get(key[0], (None, None))
         for name in key[1:-1]:
-            owner, frame = _entries(owner.get(name)) if owner else None, None
+            owner = _entries(owner.get(name)) if owner else None
+            frame = None
         return None if owner is None else Variable(owner, key[-1], frame)
 
     def search(self) -> Iterator[tuple[Key, Any]]:
@@ -112,7 +113,8 @@ _NAMESPACES = (SimpleNamespace, Namespace)
 
 def is_own_frame(frame: FrameType) -> bool:
     """Return whether a frame runs the user's code rather than that of an installed package."""
-    file, is_main = frame.f_code.co_filename, frame.f_globals.get("__name__") == "__main__"
+    file = frame.f_code.co_filename
+    is_main = frame.f_globals.get("__name__") == "__main__"
     return _is_own_file(file) or (is_main and not file.startswith(f"{_PACKAGE_FOLDER}{os.sep}"))
 
 
@@ -144,7 +146,9 @@ def _loop_targets(code: CodeType) -> frozenset[str]:
 @functools.cache
 def for_loops(code: CodeType) -> dict[range, list[str]]:
     """Return the bytecode offsets of each `for` statement, and the names that it assigns to."""
-    loops, names, is_target = dict[range, list[str]](), list[str](), False
+    loops = dict[range, list[str]]()
+    names = list[str]()
+    is_target = False
     for each in dis.get_instructions(code):
         if is_target and each.opname.startswith("STORE_"):
             given = each.argval if isinstance(each.argval, tuple) else (each.argval,)

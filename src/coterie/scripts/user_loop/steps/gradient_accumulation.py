@@ -50,10 +50,13 @@ class AccumulatingLoader(LoaderProxy):
     def __init__(
         self, loader: Any, num_per_step: int, model: nn.Module, weights: MicroBatchWeights
     ) -> None:
-        self._loader, self._num_per_step = loader, num_per_step
-        self._model, self.weights = model, weights
+        self._loader = loader
+        self._num_per_step = num_per_step
+        self._model = model
+        self.weights = weights
         self.clips: list[Clip] = []  # that the script asked for since the last batch
-        self._num_seen, self._is_last = 0, True
+        self._num_seen = 0
+        self._is_last = True
         self.is_gradient_used = True  # in a step, or cleared
         self.summed_losses = SummedLosses()
         self._has_run_backward = False  # in the last iteration
@@ -77,7 +80,8 @@ class AccumulatingLoader(LoaderProxy):
                 self._begin_all()
             else:
                 self._pace = Pace.AHEAD
-        size, step_size = self._current_size, self._size * self._num_per_step
+        size = self._current_size
+        step_size = self._size * self._num_per_step
         is_ahead = self._pace is Pace.AHEAD and self.weights.stated is None
         has_step_divisor = is_ahead and self.summed_losses.step_divisor(loss, size, step_size)
         with self.summed_losses.scaled(loss, size, 1.0) as is_sum:
@@ -106,12 +110,14 @@ class AccumulatingLoader(LoaderProxy):
             self._stop_queueing()
 
     def _stop_queueing(self) -> None:
-        self._pace, clips = Pace.ONE_BY_ONE, self.clips
+        self._pace = Pace.ONE_BY_ONE
+        clips = self.clips
         self._begin_all()
         self.clips = clips
 
     def __iter__(self) -> Iterator[Any]:
-        end, is_skipping = object(), False
+        end = object()
+        is_skipping = False
         if not self._has_run_backward:  # earlier batches were only read
             self.is_gradient_used = True
             self._waiting.clear()
@@ -193,13 +199,15 @@ class AccumulatingOptimizer(OptimizerProxy):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a step if one is due, and return the closure's value."""
         self._batches.note_step_call(has_closure=closure is not None)
-        is_due, loss = self._batches.is_due, None
+        is_due = self._batches.is_due
+        loss = None
         if is_due:
             self._batches.is_gradient_used = True
             loss = self._step(closure)
         elif closure is not None:
             loss = closure()
-        self._versions_at_step, self._has_stepped = self._current_versions(), is_due
+        self._versions_at_step = self._current_versions()
+        self._has_stepped = is_due
         return loss
 
     def _step(self, closure: Callable[[], Any] | None) -> Any:
@@ -229,7 +237,8 @@ class AccumulatingScheduler:
     """Wraps a scheduler, and skips the steps that its optimizer skips."""
 
     def __init__(self, inner: LRScheduler, batches: AccumulatingLoader) -> None:
-        self._inner, self._batches = inner, batches
+        self._inner = inner
+        self._batches = batches
 
     def step(self, *args: Any) -> None:
         """Step if the optimizer did, or between epochs."""

@@ -60,7 +60,8 @@ class GradientWatch:
 
     def __init__(self, get_parameters: Callable[[], Sequence[Tensor]], may_drop: bool) -> None:
         """With `may_drop`, setting a gradient to None does not count as an edit."""
-        self._get_parameters, self.may_drop = get_parameters, may_drop
+        self._get_parameters = get_parameters
+        self.may_drop = may_drop
         self._marks: _Reading | None = None
         self._clipped: set[int] = set()  # the parameters whose clipping was deferred
         self.has_edits = False
@@ -93,7 +94,8 @@ class GradientWatch:
         if (earlier := self._marks) is None:
             return
         self._marks = self._read()
-        before, now = earlier.marks(self._marks), self._marks.marks()
+        before = earlier.marks(self._marks)
+        now = self._marks.marks()
         if (clipped := self._clipped_sums(now)) and clipped != self._clipped_sums(before):
             raise JobError(EDIT_AFTER_CLIP_ERROR)
         self.has_edits |= not now.items() <= before.items() if self.may_drop else now != before

@@ -93,14 +93,16 @@ class MicroBatchWeights:
     """
 
     def __init__(self, get_gradients: Callable[[], list[Tensor]], num_per_step: int) -> None:
-        self._get_gradients, self._num_per_step = get_gradients, num_per_step
+        self._get_gradients = get_gradients
+        self._num_per_step = num_per_step
         self._weights: list[float] = []  # of the step's batches by now
         self.is_summed = False  # whether the losses are sums, which torch adds up correctly
         self.stated: float | None = None  # their sum, if the script has stated one
 
     def reset(self) -> None:
         """Begin a new step."""
-        self._weights, self.stated = [], None
+        self._weights = []
+        self.stated = None
 
     def begin(self, num_samples: float) -> None:
         """Begin the next micro-batch."""

@@ -141,7 +141,9 @@ class JointStep:
     """Takes the common step once the script has called `step` on all of its optimizers."""
 
     def __init__(self, model: nn.Module, loop: ScriptLoop, num_parts: int) -> None:
-        self._model, self._loop, self._num_parts = model, loop, num_parts
+        self._model = model
+        self._loop = loop
+        self._num_parts = num_parts
         self._gradient_versions: GradientVersions = []
         self._request = loop.request  # on whose batch the optimizers in `stepped` were called
         self.stepped: set[int] = set()
@@ -218,7 +220,9 @@ class OtherOptimizers:
     def __init__(
         self, get_loop: Callable[[], ScriptLoop | None], warn: Callable[[str], None]
     ) -> None:
-        self._get_loop, self._warn, self._thread = get_loop, warn, get_ident()
+        self._get_loop = get_loop
+        self._warn = warn
+        self._thread = get_ident()
         self._num_calls_before = 0
         self._first_batches = weakref.WeakKeyDictionary[Optimizer, int]()
 

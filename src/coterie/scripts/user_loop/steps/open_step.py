@@ -29,8 +29,11 @@ class OpenStep:
     def __init__(
         self, data_epoch: int, batches: StepBatches, model: nn.Module, parameters: Sequence[Tensor]
     ) -> None:
-        self.data_epoch, self.batches, self.parts = data_epoch, batches, batches.parts
-        self._model, self._parameters = model, parameters
+        self.data_epoch = data_epoch
+        self.batches = batches
+        self.parts = batches.parts
+        self._model = model
+        self._parameters = parameters
         self.num_given = self.num_begun = self.num_backward = 0
         self.num_early_calls = 0  # of `optimizer.step`, before all batches were trained
         self.num_turns = 0  # optimizers that have already stepped
@@ -95,7 +98,8 @@ class OpenStep:
             self.is_fetched_first = self.is_all_given and not self.num_backward
             return
         self.close()
-        self.num_begun, self.is_weight_stated = self.num_begun + 1, False
+        self.num_begun = self.num_begun + 1
+        self.is_weight_stated = False
         self.current_weight = self.current.weight
         if not self.current.scale:
             self._mute()
@@ -132,7 +136,9 @@ class OpenStep:
             for at, part in enumerate(self.parts, 1)
         ]
         self._weights.level(max(MIN_WEIGHT, math.fsum(weights) / len(weights)))
-        self.num_begun, self.has_queued, self._versions = self.num_given, False, []
+        self.num_begun = self.num_given
+        self.has_queued = False
+        self._versions = []
         return math.isclose(min(weights), max(weights))
 
     def weigh(self, weight: float) -> None:

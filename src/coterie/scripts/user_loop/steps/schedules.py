@@ -40,7 +40,8 @@ def find_schedulers(
     True
     """
     gc.collect()  # drops those that the script has replaced, and sorts all others by age
-    own_ids, known_ids = set(map(id, optimizers)), set(map(id, known))
+    own_ids = set(map(id, optimizers))
+    known_ids = set(map(id, known))
     found = [
         each
         for each in gc.get_objects()
@@ -77,10 +78,15 @@ class SharedScheduler:
         steps_per_epoch: int = 1,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self.inner, self._loop, self._warn = inner, loop, warn
-        self._agree, self._steps_per_epoch = agree, steps_per_epoch
+        self.inner = inner
+        self._loop = loop
+        self._warn = warn
+        self._agree = agree
+        self._steps_per_epoch = steps_per_epoch
         self._step_inner = partial(type(inner).step, inner)
-        self._every, self._num_steps, self._num_epochs = "", 0, 0
+        self._every = ""
+        self._num_steps = 0
+        self._num_epochs = 0
         self._takes_value = isinstance(inner, ReduceLROnPlateau)
         self._start: float | None = None  # of a position that the script states after each step
 
@@ -152,7 +158,8 @@ class SharedScheduler:
 
     def take_over(self) -> None:
         """Redirect the `step` method of an unprepared scheduler to this object."""
-        kind, step_by_script = type(self.inner), self.step_by_script
+        kind = type(self.inner)
+        step_by_script = self.step_by_script
 
         def step(_: LRScheduler, *args: Any, **kwargs: Any) -> None:
             step_by_script(*args[:1], *list(kwargs.values())[:1])

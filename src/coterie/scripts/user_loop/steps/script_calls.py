@@ -73,7 +73,8 @@ PASSING_ON = {
 _note_loss: ContextVar[Callable[[Tensor, bool], None]] = ContextVar("note_loss")
 AroundBackward = Callable[[Tensor], AbstractContextManager[object]]
 _around_backward: ContextVar[AroundBackward] = ContextVar("around_backward")
-_backward, _scale = Tensor.backward, torch.amp.GradScaler.scale
+_backward = Tensor.backward
+_scale = torch.amp.GradScaler.scale
 
 
 class SeenLoss:

@@ -19,7 +19,8 @@ class StepCollectives:
     """Sums tensors over the agents of a step. All of them must make the same calls."""
 
     def __init__(self, member: GroupMember, execute: Callable[[Any], Any]) -> None:
-        self.member, self._execute = member, execute
+        self.member = member
+        self._execute = execute
         self._aborted_version = 0  # of the last group in which a sum failed
 
     @property

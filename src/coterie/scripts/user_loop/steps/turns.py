@@ -38,7 +38,8 @@ class Turns(JointStep):
 
     def __init__(self, loop: ScriptLoop, several: Several, sum_over_agents: SumOverAgents) -> None:
         super().__init__(loop.model, loop, len(several.parts))
-        self._several, self._sum = several, sum_over_agents
+        self._several = several
+        self._sum = sum_over_agents
         self._is_active: bool | None = True if isinstance(loop.model, Models) else None
         self._taken: set[int] = set()  # turns on the current batch
         self._closing: Optimizer | None = None

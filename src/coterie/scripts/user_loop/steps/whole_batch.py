@@ -80,7 +80,8 @@ def as_gathered(whole: Tensor) -> Tensor:
 
 def batch_norm(layer: nn.SyncBatchNorm, inputs: Tensor, part: BatchPart) -> Tensor:
     """Normalise by the statistics of the whole batch, and update the layer's running statistics."""
-    dims, shape = [0, *range(2, inputs.ndim)], (-1, *[1] * (inputs.ndim - 2))
+    dims = [0, *range(2, inputs.ndim)]
+    shape = (-1, *[1] * (inputs.ndim - 2))
     values = inputs.to(torch.promote_types(inputs.dtype, torch.float32))
     # Double precision keeps the variance accurate when the mean is large.
     var_C, mean_C = (each.cpu().double() for each in torch.var_mean(values, dims, correction=0))

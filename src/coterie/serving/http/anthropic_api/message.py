@@ -42,7 +42,8 @@ class MessageWriter(BlockWriter):
     ) -> None:
         (choice,) = chat_choices(parameters.chat(), model, identity.seed)
         super().__init__(choice, identity, parameters.stream)
-        self._parameters, self._model_name = parameters, model.name
+        self._parameters = parameters
+        self._model_name = model.name
         self._eager = [t.get("name") for t in parameters.tools if t.get("eager_input_streaming")]
         self._num_sent_blocks = 0
 
@@ -120,7 +121,8 @@ class MessageWriter(BlockWriter):
         return {"input_tokens": len(choice.request.prompt), "output_tokens": len(choice.outputs)}
 
     def _ending(self) -> Json:
-        choice, sequence = self.choice, None
+        choice = self.choice
+        sequence = None
         if choice.finish_reason == "length":
             is_at_limit = len(choice.outputs) == choice.request.max_tokens
             reason = "max_tokens" if is_at_limit else "model_context_window_exceeded"

@@ -77,7 +77,8 @@ class CountParameters(SamplingParameters):
         for index, message in enumerate(self.messages):
             for each in _messages(message, f"messages[{index}]"):
                 _append(messages, each)
-        rules, options = self._rules(), self.chat_template_kwargs
+        rules = self._rules()
+        options = self.chat_template_kwargs
         return Chat(messages, rules, self.decoding(), self._effort(), options)
 
     def decoding(self) -> Decoding:

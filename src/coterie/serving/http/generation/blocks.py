@@ -88,5 +88,6 @@ class BlockWriter(Writer):
 
     def _close(self, is_complete: bool) -> Iterator[Json]:
         if self._is_open:
-            self._is_open, self.blocks[-1].is_complete = False, is_complete
+            self._is_open = False
+            self.blocks[-1].is_complete = is_complete
             yield from self.finish(self.blocks[-1])

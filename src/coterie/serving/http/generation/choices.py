@@ -74,7 +74,8 @@ class Choice:
 def chat_choices(chat: Chat, model: LanguageModel, seed: int) -> list[Choice]:
     """Return the choices of the response to a chat, or raise `InvalidRequest`."""
     chat = _with_usable_tools(chat, model)
-    rules, options = chat.rules, model.template_options(chat.effort, chat.template_options)
+    rules = chat.rules
+    options = model.template_options(chat.effort, chat.template_options)
     request = _decoded(_render(chat, model, options), chat.decoding, model)
     request = model.constrained(request, rules, model.markup(request, options))
     reader = partial(
@@ -104,7 +105,8 @@ def count_tokens(chat: Chat, model: LanguageModel) -> int:
 
 def check_size(prompt: Any, model: LanguageModel) -> None:
     """Refuse a huge prompt without tokenizing it, which would take a second for each megabyte."""
-    num_bytes, context_tokens = len(orjson.dumps(prompt)), model.engine.limits.context_tokens
+    num_bytes = len(orjson.dumps(prompt))
+    context_tokens = model.engine.limits.context_tokens
     if num_bytes > max(MIN_REFUSED_BYTES, context_tokens * MAX_BYTES_PER_TOKEN):
         raise ContextExceeded(
             f"The prompt has {num_bytes:,} bytes, which is too long for the model's context of "

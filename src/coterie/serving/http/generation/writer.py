@@ -48,7 +48,9 @@ class Writer(ABC):
     last_bytes = b""  # of a stream
 
     def __init__(self, choices: Sequence[Choice], identity: Identity, is_streamed: bool) -> None:
-        self.choices, self.identity, self.is_streamed = choices, identity, is_streamed
+        self.choices = choices
+        self.identity = identity
+        self.is_streamed = is_streamed
 
     @abstractmethod
     def opening(self) -> Iterable[Json]:

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 class ChatCompletionWriter(CompletionWriter):
     """The response to a request for a chat completion."""
 
-    id_prefix, whole_object, chunk_object = "chatcmpl", "chat.completion", "chat.completion.chunk"
+    id_prefix = "chatcmpl"
+    whole_object = "chat.completion"
+    chunk_object = "chat.completion.chunk"
 
     def __init__(
         self, parameters: ChatParameters, model: LanguageModel, identity: Identity

@@ -35,7 +35,8 @@ class CompletionWriter(Writer):
         choices: Sequence[Choice],
     ) -> None:
         super().__init__(choices, identity, parameters.stream)
-        self.model, self._parameters = model, parameters
+        self.model = model
+        self._parameters = parameters
         self.logprobs: list[list[Json]] = [[] for _ in choices]
 
     @abstractmethod

@@ -27,7 +27,8 @@ def embedding_model(model: ServedModel) -> ServedModel | None:
 
 async def embed(parameters: EmbeddingParameters, model: ServedModel, predict: Predict) -> Response:
     """Return the embeddings of a request's texts."""
-    texts, size = parameters.texts(), model.outputs[0].shape[-1]
+    texts = parameters.texts()
+    size = model.outputs[0].shape[-1]
     if parameters.encoding_format not in ("float", "base64"):
         raise unsupported("encoding_format", parameters.encoding_format, 'Use "float" or "base64".')
     if parameters.dimensions not in (None, size):
@@ -50,7 +51,8 @@ async def embed(parameters: EmbeddingParameters, model: ServedModel, predict: Pr
 
 def _count_tokens(texts: Sequence[str], model: Any) -> int:
     """Count the tokens of all texts, and refuse a text that the model would truncate."""
-    limit, total = model.preprocessing.max_tokens, 0
+    limit = model.preprocessing.max_tokens
+    total = 0
     for index, text in enumerate(texts):
         is_huge = limit is not None and len(text) > limit * MAX_BYTES_PER_TOKEN
         num_tokens = limit + 1 if is_huge else model.preprocessing.count_tokens(text)

@@ -31,7 +31,8 @@ class ResponsesWriter(BlockWriter):
     ) -> None:
         (choice,) = chat_choices(parameters.chat(), model, identity.seed)
         super().__init__(choice, identity, parameters.stream)
-        self._parameters, self._model_name = parameters, model.name
+        self._parameters = parameters
+        self._model_name = model.name
         self._called_fields = parameters.called_fields()
         self._sequence_numbers = itertools.count()
 
@@ -67,7 +68,8 @@ class ResponsesWriter(BlockWriter):
 
     def whole(self) -> Json:
         is_cut_off = self.choice.finish_reason == "length"
-        num_input, num_output = len(self.choice.request.prompt), len(self.choice.outputs)
+        num_input = len(self.choice.request.prompt)
+        num_output = len(self.choice.outputs)
         return self._head() | {
             "status": "incomplete" if is_cut_off else "completed",
             "incomplete_details": {"reason": "max_output_tokens"} if is_cut_off else None,
@@ -83,7 +85,8 @@ class ResponsesWriter(BlockWriter):
         }
 
     def _head(self) -> Json:
-        given, sampling = self._parameters, self.choice.request.sampling
+        given = self._parameters
+        sampling = self.choice.request.sampling
         echoed = {"instructions", "max_output_tokens", "metadata", "reasoning"}
         return {
             "id": f"resp_{self.identity.id}",

@@ -139,7 +139,8 @@ def _functions(tool: object, name: str, namespace: str = "") -> Iterator[Json]:
 
 def _full_name(function: Json) -> str:
     """Return the name that the model sees, because chat templates know no namespaces."""
-    namespace, name = function.get("namespace"), str(function["name"])
+    namespace = function.get("namespace")
+    name = str(function["name"])
     return f"{str(namespace).removesuffix('__')}__{name}" if namespace else name
 
 

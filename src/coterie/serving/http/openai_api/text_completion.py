@@ -30,14 +30,17 @@ GAP_ENDINGS = ("<|endoftext|>", "<|fim_pad|>", "<|file_sep|>", "<|file_separator
 class TextCompletionWriter(CompletionWriter):
     """The response to a request for a text completion."""
 
-    id_prefix, whole_object, chunk_object = "cmpl", "text_completion", "text_completion"
+    id_prefix = "cmpl"
+    whole_object = "text_completion"
+    chunk_object = "text_completion"
 
     def __init__(
         self, parameters: CompletionParameters, model: LanguageModel, identity: Identity
     ) -> None:
         parameters.check()
         # The engine always generates a token, which is dropped if the request only scores.
-        self._only_scores, self._echoes = parameters.max_tokens == 0, parameters.echo
+        self._only_scores = parameters.max_tokens == 0
+        self._echoes = parameters.echo
         max_tokens = parameters.max_tokens or model.max_tokens or DEFAULT_MAX_TOKENS
         decoding = parameters.decoding(1 if self._only_scores else max_tokens, parameters.logprobs)
         prompts = parameters.prompts()
@@ -86,7 +89,8 @@ class TextCompletionWriter(CompletionWriter):
 
     def _echo(self, index: int) -> tuple[str, list[Json]]:
         """Return the text of a prompt and the entries of its tokens."""
-        choice, text = self.choices[index], self._prompts[index]
+        choice = self.choices[index]
+        text = self._prompts[index]
         if not isinstance(text, str):
             text = str(self.model.tokenizer.decode(text, clean_up_tokenization_spaces=False))
         if choice.request.logprobs is None:
@@ -94,7 +98,9 @@ class TextCompletionWriter(CompletionWriter):
         first = self.describe(Sampled(choice.request.prompt[0])) | {"logprob": None}
         entries = [first, *map(self.describe, choice.outputs[0].prompt_logprobs)]
         assert len(entries) == len(choice.request.prompt), "the engine scores every later token"
-        data, position_bytes, offset = text.encode(), 0, 0
+        data = text.encode()
+        position_bytes = 0
+        offset = 0
         for entry in entries:
             entry["text_offset"], token = offset, bytes(entry["bytes"])
             # A tokenizer may add a token or a space that the text does not have.

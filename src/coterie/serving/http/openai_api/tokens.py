@@ -10,7 +10,8 @@ if TYPE_CHECKING:
     from coterie.serving.models.language_model import LanguageModel
 
 # A harness tokenizes whole documents, and only then divides them into windows of the context.
-MAX_CHARACTERS, MAX_TOKENS = 1 << 22, 1 << 20
+MAX_CHARACTERS = 1 << 22
+MAX_TOKENS = 1 << 20
 
 
 class TokenizeParameters(Parameters):
@@ -39,7 +40,8 @@ def tokenize(parameters: TokenizeParameters, model: LanguageModel) -> Json:
 
 def detokenize(parameters: DetokenizeParameters, model: LanguageModel) -> Json:
     """Return the text of token ids, including their special tokens."""
-    tokens, size = parameters.tokens, model.engine.limits.vocabulary_size
+    tokens = parameters.tokens
+    size = model.engine.limits.vocabulary_size
     if len(tokens) > MAX_TOKENS or not all(0 <= token < size for token in tokens):
         raise invalid(f"Send at most {MAX_TOKENS:,} `tokens`, from 0 to {size - 1}.", "tokens")
     return {"prompt": model.tokenizer.decode(tokens, clean_up_tokenization_spaces=False)}

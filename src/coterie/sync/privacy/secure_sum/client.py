@@ -48,7 +48,8 @@ class SumClient:
 
     def _run(self, values_N: Integers) -> Generator[bytes, bytes, None]:
         self._start((yield b""))
-        keys, me = self._keys, self._number
+        keys = self._keys
+        me = self._number
         own_keys = keys.public_key(self._seal_seed) + keys.public_key(self._pair_seed)
 
         request = yield own_keys + keys.commit(self._own_seed)
@@ -89,7 +90,8 @@ class SumClient:
         return rows
 
     def _deal(self, agreed: dict[int, bytes]) -> bytes:
-        keys, size = self._keys, self._size
+        keys = self._keys
+        size = self._size
         own = deal_shares(self._own_seed, threshold(size), size)
         pair = deal_shares(self._pair_seed, threshold(size), size)
         rows = {}

@@ -56,7 +56,8 @@ class SessionKeys:
     def add_mask(self, values_N: Integers, secret: bytes, sign: int) -> None:
         """Add a secret's AES-CTR key stream in place, or subtract it if `sign` is negative."""
         cipher = Cipher(algorithms.AES(self._derive(secret, "mask")), modes.CTR(bytes(16)))
-        stream, zeros = cipher.encryptor(), bytes(8 * _CHUNK_WORDS)
+        stream = cipher.encryptor()
+        zeros = bytes(8 * _CHUNK_WORDS)
         apply = np.add if sign > 0 else np.subtract
         for start in range(0, len(values_N), _CHUNK_WORDS):
             part = values_N[start : start + _CHUNK_WORDS]

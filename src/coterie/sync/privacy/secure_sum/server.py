@@ -64,10 +64,12 @@ class SumServer:
     def __init__(self, names: Sequence[str], length: int, quorum: int = 0) -> None:
         self._names = dict(enumerate(names, start=1))
         self._numbers = {name: number for number, name in self._names.items()}
-        self._threshold, self._quorum = threshold(len(names)), quorum
+        self._threshold = threshold(len(names))
+        self._quorum = quorum
         self._keys = SessionKeys(secrets.token_bytes(SESSION_BYTES))
         self._phase = 0
-        self._asked, self._answered = set(self._names), set[int]()
+        self._asked = set(self._names)
+        self._answered = set[int]()
         self._announced: dict[int, _Announced] = {}
         self._dealt: dict[int, dict[int, _Dealt]] = {}  # by dealer, then by holder
         self._survivors: set[int] = set()
@@ -108,7 +110,8 @@ class SumServer:
 
     def unmask(self) -> Integers:
         """Return the survivors' sum modulo 2^64 after the last phase, or raise RoundAbandoned."""
-        keys, sum_N = self._keys, self._masked_N.copy()
+        keys = self._keys
+        sum_N = self._masked_N.copy()
         for dealer in sorted(self._dealt):
             seed = self._recover_seed(dealer)
             if dealer in self._survivors:
@@ -151,7 +154,8 @@ class SumServer:
 
     def _recover_seed(self, dealer: int) -> bytes:
         """Recover the seed of a survivor's private mask, or of a dropout's pairwise masks."""
-        name, announced = self._names[dealer], self._announced[dealer]
+        name = self._names[dealer]
+        announced = self._announced[dealer]
         shares = {n: rows[dealer] for n, rows in self._revealed.items() if self._holds(n, dealer)}
         if len(shares) < self._threshold:
             # A few holders may lie, so blame the dealer only if more complain than may drop out.
@@ -174,6 +178,7 @@ class SumServer:
 
     def _holds(self, holder: int, dealer: int) -> bool:
         """Return whether a client has revealed the share that the dealer committed to."""
-        share, dealt = self._revealed[holder].get(dealer), self._dealt[dealer][holder]
+        share = self._revealed[holder].get(dealer)
+        dealt = self._dealt[dealer][holder]
         expected = dealt.own_hash if dealer in self._survivors else dealt.pair_hash
         return share is not None and self._keys.commit(share) == expected

@@ -28,7 +28,9 @@ class ProtocolError(CoterieError):
 
     def __init__(self, field: str, expected: str, found: str) -> None:
         super().__init__(f"secure aggregation, {field}: expected {expected}, found {found}")
-        self.field, self.expected, self.found = field, expected, found
+        self.field = field
+        self.expected = expected
+        self.found = found
 
 
 def threshold(num_clients: int) -> int:

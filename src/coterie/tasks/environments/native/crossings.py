@@ -73,7 +73,8 @@ class Crossings(ArrayNative):
             for d in (1, -1)
         )
         self._phases_L = np.tile([0, 0, 1, 1], len(places))
-        self._mean_demand, self._max_steps = cars_per_hour * STEP_S / 3600, max_steps
+        self._mean_demand = cars_per_hour * STEP_S / 3600
+        self._max_steps = max_steps
         self.waiting_VL = np.zeros((num, len(lanes)), dtype=np.intp)
         self.driving_VDL = np.zeros((num, DRIVING_STEPS, len(lanes)), dtype=np.intp)
         self.demand_VL = np.zeros((num, len(lanes)))

@@ -70,12 +70,14 @@ class Grids(ArrayNative):
 
     def reset(self, which: Indices) -> NDArray[Any]:
         """Start new episodes, and return their first observations."""
-        self.states_V[which], self.num_steps_V[which] = self._draw_starts(len(which)), 0
+        self.states_V[which] = self._draw_starts(len(which))
+        self.num_steps_V[which] = 0
         return self._observe(which)
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
         """Make one move in each selected environment."""
-        moves, states_K = self.moves, self.states_V[which]
+        moves = self.moves
+        states_K = self.states_V[which]
         is_reached_KO = moves.chances_SAO[states_K, actions] > self.random.random((len(which), 1))
         at = (states_K, actions, is_reached_KO.argmax(1))
         self.states_V[which] = moves.next_SAO[at]
@@ -89,9 +91,12 @@ class Grids(ArrayNative):
 
         This evaluates a Q-table several times faster than `step`.
         """
-        moves, chosen = self.moves, (np.arange(len(choices_S)), choices_S)
-        chances_SO, next_SO = moves.chances_SAO[chosen], moves.next_SAO[chosen]
-        num_steps, is_random = min(max_steps, moves.max_steps), next_SO.shape[1] > 1
+        moves = self.moves
+        chosen = (np.arange(len(choices_S)), choices_S)
+        chances_SO = moves.chances_SAO[chosen]
+        next_SO = moves.next_SAO[chosen]
+        num_steps = min(max_steps, moves.max_steps)
+        is_random = next_SO.shape[1] > 1
         states_TV, outcomes_TV = np.zeros((2, num_steps, self.num), dtype=np.intp)
         states_V = self._draw_starts(self.num)
         for step, draws_V1 in enumerate(self.random.random((num_steps, self.num, 1))):

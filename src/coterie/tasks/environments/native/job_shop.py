@@ -71,7 +71,8 @@ class JobShop(ArrayNative):
         is_open_KJ = self.num_done_VJ[which] < self._lengths_J
         jobs_K = np.where(is_open_KJ, distances_KJ, num_jobs).argmin(1)
         operation = (jobs_K, self.num_done_VJ[which, jobs_K])
-        job, machine = (which, jobs_K), (which, self._machines_JO[operation])
+        job = (which, jobs_K)
+        machine = (which, self._machines_JO[operation])
         makespans_K = self.job_ends_VJ[which].max(1)
         starts_K = np.maximum(self.job_ends_VJ[job], self.machine_ends_VM[machine])
         ends_K = starts_K + self._durations_JO[operation]
@@ -84,7 +85,8 @@ class JobShop(ArrayNative):
     def _observe(self, which: Indices) -> NDArray[np.float32]:
         """Return whether each job is open, its next duration and start, and its remaining work."""
         operations = (np.arange(len(self._lengths_J)), self.num_done_VJ[which])
-        is_open_KJ, ends_KJ = self.num_done_VJ[which] < self._lengths_J, self.job_ends_VJ[which]
+        is_open_KJ = self.num_done_VJ[which] < self._lengths_J
+        ends_KJ = self.job_ends_VJ[which]
         free_KJ = self.machine_ends_VM[which[:, None], self._machines_JO[operations]]
         starts_KJ = np.maximum(ends_KJ, free_KJ) - ends_KJ.max(1, keepdims=True)
         longest = self._durations_JO.max() or 1.0
