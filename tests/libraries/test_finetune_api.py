@@ -101,6 +101,7 @@ def test_texts_conversations_transforms_and_empty_cells():
         (["a"], {"lora": True}, "`lora` is True"),
         (["a"], {"full": "no"}, "`full` is 'no'"),
         (["a"], {"epoch": 1}, "Did you mean 'epochs'"),
+        (["a"], {"columns": {"promt": "a"}}, "`columns` is .*'prompt'"),
         (["a"], {"overrides": {"seed": object()}}, "`overrides`"),
     ],
 )

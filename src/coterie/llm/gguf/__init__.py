@@ -2,4 +2,6 @@
 
 The mapping of transformers is not used, because it expands the weights, and because it ignores
 what it does not know, such as Llama 3's RoPE factors. Here every tensor and setting must be used.
+
+A file is converted once into the cache, so splits, replicas and exports need no second loader.
 """

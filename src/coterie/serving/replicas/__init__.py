@@ -1,1 +1,4 @@
-"""Serves one address with several replica processes, on this machine and on others."""
+"""Serves one address with several replica processes, on this machine and on others.
+
+Replicas connect outwards to the front server, so they work behind firewalls.
+"""
