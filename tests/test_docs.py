@@ -14,24 +14,20 @@ import re
 import runpy
 import shlex
 import sys
-from pathlib import Path
 
 import pytest
 import typer
 import yaml
 from torch import nn
-from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
 from coterie.config.cluster import load_cluster
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import load_job
+from tests.support.manual import BLOCK, DOCS, EXAMPLES, ROOT, SOURCES, blocks, invoke, save_files
 
-ROOT = Path(__file__).resolve().parents[1]
-DOCS, SOURCES, EXAMPLES = ROOT / "docs", ROOT / "src" / "coterie", ROOT / "examples"
 PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
-BLOCK = re.compile(r"^```(\S*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "pip", "python", "sbatch"}
 OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "ollama", "ssh", "systemctl"}
 MINIMAL_JOB = {
@@ -48,21 +44,8 @@ def pages_with(language):
     return pytest.mark.parametrize("page", pages, ids=lambda page: str(page.relative_to(ROOT)))
 
 
-def blocks(page, language):
-    return [text for name, text in BLOCK.findall(page.read_text()) if name == language]
-
-
 def without_blocks(page):
     return BLOCK.sub("", page.read_text())
-
-
-def invoke(command):
-    """Run a `coterie` command line in this process, and return what it prints."""
-    result = CliRunner().invoke(
-        app, shlex.split(command, comments=True)[1:], env={"COLUMNS": "120"}
-    )
-    assert result.exit_code == 0, result.output[-2000:]
-    return result.stdout
 
 
 @pytest.fixture
@@ -228,12 +211,6 @@ def test_every_tutorial_is_followed_to_its_end():
     tests = (ROOT / "tests" / "libraries" / "test_tutorials.py").read_text()
     followed = re.findall(r"^def test_(\w+)\(reader\b", tests, flags=re.MULTILINE)
     assert set(followed) == {page.stem.replace("-", "_") for page in DOCS.glob("tutorials/*.md")}
-
-
-def save_files(page):
-    for _, text in BLOCK.findall(page.read_text()):
-        if name := re.match(r"# (\w+\.\w+)\n", text):
-            Path(name[1]).write_text(text)
 
 
 def follow(page, start, options=""):

@@ -24,10 +24,10 @@ from coterie.planner.placement.offloading import expected_s, offload
 from coterie.planner.placement.tasks import DeviceRequest, assign_devices, device_sets
 from coterie.types import Layout
 from coterie.world import Device, Layer, Link, World
-from tests.planner.partition import test_pipeline_split as of_layers
-from tests.planner.partition import test_shares_optimal as of_shares
-from tests.planner.placement import test_offloading as of_requests
-from tests.planner.placement import test_tasks as of_tasks
+from tests.support.oracles import offloading as of_requests
+from tests.support.oracles import pipeline_split as of_layers
+from tests.support.oracles import shares as of_shares
+from tests.support.oracles import tasks as of_tasks
 
 NUM_SHARES, NUM_SPLITS, NUM_ASSIGNMENTS, NUM_CLUSTERS = 1_000, 200, 200, 300
 NUM_TIMED = 7

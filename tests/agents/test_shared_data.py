@@ -25,7 +25,7 @@ from coterie.transport.control.channel import Inbox
 from tests.support.coordinator_harness import CoordinatorHarness
 from tests.support.fetch_channel import FetchChannel
 from tests.support.shared_data import build, moved
-from tests.tasks.test_sharing import job_of, task_of
+from tests.support.shared_datasets import job_of, task_of
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import functools
 import graphlib
 import os
 import re
@@ -17,14 +16,11 @@ from typing import Any
 import pytest
 
 from coterie.former_modules import MODULES as FORMER_MODULES
-
-ROOT = Path(__file__).resolve().parents[2]
-SRC = ROOT / "src"
+from tests.support.source_tree import MODULES, ROOT, SRC, dotted, imports, nodes, tree
 
 MAX_FUNCTION_LINES = 80
 MAX_ARGUMENTS = 7
 
-MODULES = sorted((SRC / "coterie").rglob("*.py"))
 UNPICKLERS = {"pickle", "cPickle", "_pickle", "cloudpickle", "dill", "marshal", "shelve", "joblib"}
 RUNS_TEXT = {"eval", "exec"}
 TORCH_FREE = [
@@ -48,36 +44,8 @@ def where(path: Path) -> str:
     return path.relative_to(SRC).as_posix()
 
 
-def dotted(path: Path) -> str:
-    parts = path.relative_to(SRC).with_suffix("").parts
-    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
-
-
-@functools.cache
-def tree(path: Path) -> ast.Module:
-    return ast.parse(path.read_text(encoding="utf-8"), str(path))
-
-
-@functools.cache
-def nodes(root: ast.AST) -> list[ast.AST]:
-    return list(ast.walk(root))
-
-
 def functions(node: ast.AST) -> Iterator[Function]:
     return (n for n in nodes(node) if isinstance(n, Function))
-
-
-def imports(node: ast.AST) -> Iterator[str]:
-    """All names that an import could load; `from a import b` gives both `a` and `a.b`."""
-    for child in nodes(node):
-        if isinstance(child, ast.Import):
-            yield from (alias.name for alias in child.names)
-        elif isinstance(child, ast.ImportFrom):
-            assert child.level == 0, (
-                f"line {child.lineno}: write the whole name of what is imported"
-            )
-            yield child.module or ""
-            yield from (f"{child.module}.{alias.name}" for alias in child.names)
 
 
 def attributes(node: ast.AST) -> Iterator[str]:
@@ -294,6 +262,19 @@ def test_former_modules_are_not_imported(path: Path) -> None:
     former = {f"coterie.{name}" for name in FORMER_MODULES}
     modules = {node.module for node in nodes(tree(path)) if isinstance(node, ast.ImportFrom)}
     assert modules & former == set()
+
+
+def test_no_test_module_is_imported() -> None:
+    """Helpers that several files use belong in tests/support."""
+    paths = [path for folder in ("tests", "benchmarks") for path in (ROOT / folder).rglob("*.py")]
+    names = {".".join(path.relative_to(ROOT).with_suffix("").parts) for path in paths}
+    test_modules = {name for name in names if name.rpartition(".")[2].startswith("test_")}
+    found = {
+        str(path.relative_to(ROOT)): test_modules.intersection(imports(tree(path)))
+        for path in paths
+        if re.search(r"(?<!def )\btest_", path.read_text("utf-8"))  # Parsing all files is slow.
+    }
+    assert {path: imported for path, imported in found.items() if imported} == {}
 
 
 def test_only_the_loader_opens_pretrained_models() -> None:

@@ -7,7 +7,7 @@ import ast
 
 import pytest
 
-from tests.architecture.test_architecture import MODULES, dotted, imports, nodes, tree
+from tests.support.source_tree import MODULES, dotted, imports, nodes, tree
 
 # A name with a dot is a module's function. Other names are modules or attributes.
 SIGNS = {

@@ -3,7 +3,7 @@
 import ast
 import re
 
-from tests.architecture.test_architecture import ROOT, SRC, tree
+from tests.support.source_tree import ROOT, SRC, tree
 
 PAGE = ROOT / "docs" / "concepts" / "architecture.md"
 

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.capacity.serving_plan import best_serving_split
 from coterie.world import Layer
-from tests.capacity.test_serving_plan import CHAIN, SECONDS, cluster
+from tests.support.serving_plans import CHAIN, SECONDS, cluster
 
 
 def test_waiting_and_transfers_add_up():

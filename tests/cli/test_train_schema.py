@@ -8,7 +8,7 @@ import pytest
 
 from coterie.serving.http.response import Refusal
 from coterie.serving.loading.open import open_model
-from tests.cli.test_train_table import coterie, respond
+from tests.support.commands import coterie, respond
 from tests.support.orders import write_orders
 
 

@@ -20,26 +20,16 @@ from coterie.errors import JobError
 from coterie.monitor.summary_table import summary_rows
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.response import Refusal
-from coterie.serving.http.tf_serving import read_predict
 from coterie.serving.inputs.input_forms import read_files
 from coterie.serving.loading.open import open_model
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.datasets.columns import row_order_checksum
 from tests.support.asgi import answer_of
+from tests.support.commands import coterie, respond
 from tests.support.http_server import serving
 from tests.support.served_run import make_run
 
 NEW = [{"job": "Nurse", "age": None, "id": 7}, {"job": "clerk", "age": "50", "id": 8}]
-
-
-def coterie(command, exit_code=0):
-    result = CliRunner().invoke(app, command.split(), catch_exceptions=False)
-    assert result.exit_code == exit_code, result.output
-    return result
-
-
-def respond(model, **body):
-    return model.predict(read_predict(json.dumps(body).encode(), model).inputs)["output"]
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,7 @@
 """Scripts receive each other's values, and never wait for a value that may not come."""
 
 from coterie.transport.control.messages import Block, SharedValue
-from tests.coordinator.test_user_scripts import SCRIPT_JOB
+from tests.support.coordinator_harness import SCRIPT_JOB
 
 
 def test_values_are_collected_from_the_members_that_can_send_them(harness):

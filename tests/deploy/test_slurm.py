@@ -2,37 +2,21 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import time
-from contextlib import contextmanager, suppress
 
 import psutil
 import pytest
 
 from coterie.runs.log.event_log import read
 from tests.support.deployments import FEDERATION, JOB, run_deploy
+from tests.support.schedulers import submitted
 
-SRUN = """#!/bin/bash
-while [[ $1 == --* ]]; do shift; done
-set -m
-for node in a b; do SLURMD_NODENAME=$node SLURM_LOCALID=0 "$@" & groups+=(-$!); done
-trap 'kill -KILL -- "${groups[@]}"' TERM
-wait
-"""
-SCONTROL = '#!/bin/bash\necho "$*" >> "$0.log"\necho "JobState=${JOB_STATE:-RUNNING}"\n'
 ONE_TASK_SRUN = """#!/bin/bash
 echo "$*" > "$0.log"
 while [[ $1 == --* ]]; do shift; done
 export SLURMD_NODENAME=a SLURM_LOCALID=0
 exec "$@"
-"""
-# Stands in for `coterie up` and `coterie join`, which take a moment to save after SIGTERM.
-PYTHON = """#!/bin/bash
-declare -A codes=([up]=130 [join]=143)
-trap 'sleep 0.1; touch "$0.$3.saved"; exit "${codes[$3]}"' TERM
-echo "$PPID" > "$0.$3.new" && mv "$0.$3.new" "$0.$3.parent"
-while :; do sleep 0.05; done
 """
 
 
@@ -62,28 +46,6 @@ def test_it_does_not_start_outside_slurm(tmp_path):
 def test_shellcheck_finds_nothing(tmp_path):
     write(tmp_path)
     subprocess.run(["shellcheck", tmp_path / "train.sbatch"], check=True)
-
-
-@contextmanager
-def submitted(script, tools, srun=SRUN):
-    for name, text in {"srun": srun, "scontrol": SCONTROL, "stand-in": PYTHON}.items():
-        (tools / name).write_text(text)
-        (tools / name).chmod(0o755)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = {"COTERIE_HOST": "127.0.0.1", "COTERIE_PORT": str(free.getsockname()[1])}
-    slurm = {
-        "SLURM_JOB_ID": "7",
-        "SLURM_CPUS_PER_TASK": "1",
-        "PATH": f"{tools}:{os.environ['PATH']}",
-    }
-    with subprocess.Popen(
-        ["bash", script], env=os.environ | slurm | address, process_group=0
-    ) as job:
-        try:
-            yield job
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(job.pid, signal.SIGTERM)
 
 
 @pytest.mark.parametrize(

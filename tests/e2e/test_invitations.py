@@ -7,10 +7,9 @@ import pytest
 import yaml
 
 from tests.conftest import JOB, TASK
-from tests.support.private_network import SOURCES, private_network
+from tests.support.private_network import CODE, SOURCES, private_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
-CODE = r"coterie join ([0-9]+-[a-z]+-[a-z]+)"
 SCRIPT = """
 import coterie, shop, torch
 

@@ -4,8 +4,7 @@ import pytest
 import torch
 
 from coterie.runs.log.event_log import read
-from tests.e2e.test_invitations import CODE
-from tests.support.private_network import private_network
+from tests.support.private_network import CODE, private_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 

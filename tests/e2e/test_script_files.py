@@ -8,8 +8,7 @@ import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
 
-from tests.e2e.test_invitations import CODE
-from tests.support.private_network import private_network
+from tests.support.private_network import CODE, private_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 

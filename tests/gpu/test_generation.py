@@ -7,26 +7,21 @@ import pytest
 import tiny_llama
 import torch
 
+from coterie.cli.models.serve_options import ServeOptions
 from coterie.llm.generation import device_attention
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 from coterie.serving.loading.open import open_model
 from coterie.serving.models.model import served_models
+from coterie.stages.pool import in_process_agent
 from coterie.stages.worker import StageContext
-from tests.libraries import test_constraints as constraints
-from tests.libraries import test_several_adapters as adapters
-from tests.libraries import test_split_generation as split
-from tests.libraries.test_generation import GREEDY, run_together, tiny, with_lora, words
-from tests.libraries.test_generation_paths import (
-    EXPERTS,
-    JAMBA,
-    LOCAL,
-    family,
-    random_tokens,
-    respond,
-)
-from tests.libraries.test_split_generation import _small  # noqa: F401
+from tests.libraries.random_responses import byte_level_tokenizer, is_valid
 from tests.libraries.vision_models import VISION_MODELS, picture, save_vision_model
+from tests.support.llm import adapters, constraints
+from tests.support.llm import split_generation as split
+from tests.support.llm.generation import GREEDY, run_together, tiny, with_lora, words
+from tests.support.llm.generation_paths import EXPERTS, JAMBA, LOCAL, family, random_tokens, respond
+from tests.support.llm.split_generation import _small as _small
 
 LONG = pytest.mark.long
 
@@ -124,11 +119,11 @@ def test_a_prompt_is_scored_as_on_the_cpu(gpu, kind):
 
 
 def test_a_constrained_response_is_the_same_alone_together_and_after_a_replay(gpu):
-    tokenizer = constraints.byte_level_tokenizer()
+    tokenizer = byte_level_tokenizer()
     engine = Engine(constraints.padded_model(tokenizer).cuda(), tokenizer)
     together = run_together(engine, requests := constraints.requests_for(tokenizer))
     for request, outputs in zip(requests, together, strict=True):
-        assert constraints.is_valid("".join(each.text for each in outputs), constraints.PERSON)
+        assert is_valid("".join(each.text for each in outputs), constraints.PERSON)
         tokens = tuple(each.token for each in outputs)
         for num in (0, 9):
             (rest,) = tokens_of(run_together(engine, [replace(request, generated=tokens[:num])]))
@@ -147,7 +142,7 @@ def test_each_adapter_responds_as_on_the_cpu(gpu, tmp_path, monkeypatch, kind):
     ]
     responses = []
     for device in ("cuda", "cpu"):
-        options = adapters.ServeOptions(device=device)
+        options = ServeOptions(device=device)
         engine = served_models(options.open_models(folders, root))[-1].engine
         assert next(engine.module.parameters()).device.type == device
         assert engine.shares_passes == (kind == "llama")
@@ -198,7 +193,7 @@ def test_a_response_to_an_image_is_that_of_the_cpu(gpu, tmp_path, name):
 def test_a_split_model_samples_as_a_whole_one_after_losing_its_last_stage(
     gpu, tmp_path, monkeypatch, kind
 ):
-    create = split.in_process_agent
+    create = in_process_agent
     monkeypatch.setattr(
         split, "in_process_agent", lambda *given: create(*given, StageContext(device="cuda"))
     )

@@ -17,7 +17,7 @@ from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.parameter_vector import ParameterVector
 from coterie.training.serialization import copy_to_cpu
 from coterie.types import Batch
-from tests.agents.profiling import test_layer_costs as layer_costs
+from tests.support import layer_costs
 
 INPUTS = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 PAIRS = TensorDataset(INPUTS, torch.arange(24) % 3)

@@ -8,9 +8,10 @@ import torch
 from coterie.llm.models.model import adapter_weights, initialize_adapter
 from coterie.stages.worker import StageContext
 from coterie.training.sharded_state import trained_tensors
-from tests.libraries import test_post_training as plain
-from tests.libraries.test_post_training import peft
 from tests.stages import threads as agents
+from tests.support.llm import post_training as plain
+from tests.support.llm.chats import write
+from tests.support.llm.post_training import peft
 
 threads = plain.threads
 
@@ -32,8 +33,8 @@ def root(tmp_path_factory):
     (folder / "rewards.py").write_text(plain.REWARDS)
     prompts = ({"prompt": f"{n}?", "limit": 130} for n in range(7))
     pairs = ({"prompt": f"{n}?", "chosen": "ab" * (1 + n), "rejected": f"a{n}"} for n in range(7))
-    plain.write(folder, *prompts, name="prompts.jsonl")
-    plain.write(folder, *pairs, name="pairs.jsonl")
+    write(folder, *prompts, name="prompts.jsonl")
+    write(folder, *pairs, name="pairs.jsonl")
     return folder
 
 

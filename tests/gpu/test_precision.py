@@ -21,8 +21,9 @@ from coterie.stages.worker import StageContext
 from coterie.training import learner, loss_scale
 from coterie.training.job_setup import setup_from_job
 from coterie.training.sharded_state import trained_tensors
-from tests.libraries import test_split_generation as generation
 from tests.stages import threads
+from tests.support.llm import split_generation as generation
+from tests.support.llm.generation import tiny, words
 
 AMPERE, TURING = 8, 7
 CARDS = [(AMPERE, torch.bfloat16), (TURING, torch.float16)]
@@ -136,13 +137,13 @@ def test_a_model_that_overflows_float16_stops_with_a_remedy_that_works(gpu, root
     gpu.configure(major=TURING)
     with pytest.raises((NonFiniteError, JobError), match="COTERIE_PRECISION"):
         gradient(root, "cuda", model="large")
-    words = ["chat", str(root / "large"), "w5", "--max-tokens", "2"]
-    failed = CliRunner().invoke(app, words)
+    command = ["chat", str(root / "large"), "w5", "--max-tokens", "2"]
+    failed = CliRunner().invoke(app, command)
     assert failed.exit_code
     assert "COTERIE_PRECISION" in failed.output
     monkeypatch.setenv("COTERIE_PRECISION", "bfloat16")
     assert gradient(root, "cuda", model="large").isfinite().all()
-    assert CliRunner().invoke(app, words).exit_code == 0
+    assert CliRunner().invoke(app, command).exit_code == 0
 
 
 @pytest.mark.parametrize(("major", "dtype"), CARDS)
@@ -153,8 +154,8 @@ def test_a_pretrained_model_has_the_same_precision_whole_and_split(
     model = coterie.load(generation.saved(tmp_path))
     assert (model.dtype, model.device.type) == (dtype, "cuda")
     greedy = generation.REQUESTS[-1:]
-    expected = generation.generate(Engine(generation.tiny("llama"), generation.words()), greedy)
-    whole = generation.generate(Engine(model, generation.words()), greedy)
+    expected = generation.generate(Engine(tiny("llama"), words()), greedy)
+    whole = generation.generate(Engine(model, words()), greedy)
     monkeypatch.setattr(StageContext, "device", property(lambda _: "cuda", lambda *_: None))
     cluster, dtypes = generation.Cluster(tmp_path, "ab"), set()
     hook = torch.nn.modules.module.register_module_forward_hook(
@@ -176,13 +177,13 @@ def test_the_gpu_that_holds_a_model_once_can_chat_with_its_run_and_evaluate_it(g
     size_mib = tiny_llama.save_llama(tmp_path / "base", **sizes)
     tiny_llama.save_examples(tmp_path / "data.jsonl", 12, 1)
     run = str(train(tmp_path, steps=1).folder)
-    for words in (
+    for command in (
         ["chat", run, "w5", "--max-tokens", "2"],
         ["evaluate", run, str(tmp_path / "data.jsonl")],
     ):
         gc.collect()
         with gpu.count() as counts:
-            result = CliRunner().invoke(app, words)
+            result = CliRunner().invoke(app, command)
         assert result.exit_code == 0, result.output
         assert 1 < counts.peak_bytes / 2**20 / size_mib < 1.5
     gpu.configure(mib=int(size_mib / 2))

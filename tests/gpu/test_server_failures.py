@@ -12,8 +12,7 @@ import yaml
 from safetensors.torch import save_file
 
 from coterie.serving.loading.open import open_model
-from tests.serving.http.test_failures import wait_until
-from tests.support.http_server import serving
+from tests.support.http_server import serving, wait_until
 
 NETS = """
 import torch

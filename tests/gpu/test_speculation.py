@@ -4,9 +4,9 @@ import pytest
 
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.speculation.draft_model import DraftModel
-from tests.libraries import test_speculation as speculation
-from tests.libraries.test_generation import run_together, tiny, words
-from tests.libraries.test_speculation import _free_drafts  # noqa: F401
+from tests.support.llm import speculation
+from tests.support.llm.generation import run_together, tiny, words
+from tests.support.llm.speculation import _free_drafts as _free_drafts
 
 
 @pytest.mark.parametrize("kind", ["gemma3_text", pytest.param("bloom", marks=pytest.mark.long)])

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from coterie.config.job import Job, Script, parse_job
+from coterie.config.job import Script, parse_job
 from coterie.federation.connection import FederationConnection
 from coterie.launch.federate import launch_federation
 from coterie.runs.folder.requests import send_request
 from coterie.serving.loading.source import Source
 from coterie.transport.control.key_files import guest_key_file
 from coterie.transport.control.keys import JoinKey
-from tests.support.canaries import BACKUP, Project, Visit
+from tests.support.canaries import Visit
+from tests.support.canary_runs import TRAINING, check, open_job
+from tests.support.canary_runs import project as project
 
-TRAINING = {"optimizer": "torch.optim:SGD", "batch": 8, "until": {"epochs": 1}}
 OWN = {"model": "net:model", "train": "net:data", "test": "net:data"}
 TEXTS = {**OWN, "train": "net:texts"}
 TABLE = {"kind": "table", "train": "rows.csv", "label": "y", "classes": ["a", "b"]}
@@ -33,28 +33,6 @@ OPTIONS = [
     *("nothing", "ship share backup"),
     *(pytest.param(each, marks=pytest.mark.long) for each in ("ship", "share", "backup")),
 ]
-
-
-@pytest.fixture
-def project(tmp_path, monkeypatch):
-    yield Project(tmp_path, monkeypatch)
-    sys.modules.pop("net", None)
-
-
-def open_job(keys: dict[str, object], options: str) -> Job:
-    agents = {"local": 0, "remote": 2, "ship": "ship" in options}
-    more = {"share_data": "share" in options or None, "agents": agents, "root": str(Path.cwd())}
-    backup = {"backup_on": BACKUP} if "backup" in options else {}
-    return parse_job({"name": "shop", "listen": "127.0.0.1:0", **keys, **more, **backup})
-
-
-def check(visit: Visit, expected: dict[str, bool]) -> None:
-    """Check which marks have arrived, and that the summary has announced them."""
-    assert visit.canaries == {mark for mark, is_expected in expected.items() if is_expected}
-    phrases = {"code": "net.py", "model": "model base", "data file": "the whole of"}
-    for mark, phrase in phrases.items():
-        assert (phrase in visit.summary) == (mark in visit.canaries)
-    assert "the samples" in visit.summary or "samples" not in visit.canaries
 
 
 @pytest.mark.parametrize("options", OPTIONS)

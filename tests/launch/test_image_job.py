@@ -13,44 +13,21 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from typer.testing import CliRunner
 
 import coterie
 from coterie.agents.welcome import describe_work
-from coterie.cli import app
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import parse_job
 from coterie.errors import JobError
 from coterie.launch.jobs.image_job import image_job
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.images import images_task, prepare_image
-
-COLOURS = {"no": (200, 0, 0), "007": (0, 0, 200)}  # YAML would read neither name as a text
+from tests.support.image_jobs import run, task_keys, write_images
 
 
 @pytest.fixture(autouse=True)
 def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def write_images(folder, classes=COLOURS, num=5, size=(8, 6), mode="RGB"):
-    rng = np.random.default_rng([*folder.encode()])
-    for name in classes:
-        Path(folder, name).mkdir(parents=True, exist_ok=True)
-        for number in range(num):
-            pixels = rng.integers(50, size=(*size[::-1], 3)) + COLOURS.get(name, 0)
-            image = Image.fromarray(pixels.astype(np.uint8)).convert(mode)
-            image.save(Path(folder, name, f"{number}.png"))
-
-
-def task_keys(folder="photos", model=""):
-    return image_job(Path(folder), model, Path())[0]["task"]
-
-
-def run(*words, exit_code=0):
-    done = CliRunner().invoke(app, words)
-    assert done.exit_code == exit_code, done.output
-    return done
 
 
 def test_a_run_predicts_what_it_was_evaluated_on_without_its_data():

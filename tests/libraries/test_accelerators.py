@@ -9,8 +9,9 @@ import pytest
 from coterie.llm.models import weight_reader
 from coterie.llm.quantization.frozen import freeze
 from coterie.stages.worker import StageContext
-from tests.libraries import test_split_generation as generation
-from tests.libraries import test_split_training as training
+from tests.support.llm import split_generation as generation
+from tests.support.llm import split_training as training
+from tests.support.llm.generation import tiny
 from tests.support.stand_in_gpu import extend_to_new_threads, stand_in_gpu
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
@@ -44,4 +45,4 @@ def test_generation_in_stages(tmp_path):
     greedy = generation.REQUESTS[-1:]  # A GPU draws other random numbers than the CPU.
     with on_mps(), cluster.running(num_stages=2):
         found = generation.generate(cluster.engine, greedy)
-    generation.check(found, generation.tiny("llama"), greedy)
+    generation.check(found, tiny("llama"), greedy)

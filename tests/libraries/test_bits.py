@@ -26,31 +26,15 @@ from coterie.llm.quantization.frozen import FrozenWeight, Transposed
 from coterie.llm.quantization.integer_matrix import IntegerMatrix
 from coterie.llm.quantization.integer_rounding import round_matrix
 from coterie.machine.mapped_files import release_mapped_pages
-from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.load_engine import load_engine
 from coterie.serving.loading.source import Source
 from coterie.serving.models.model import served_models
 from coterie.serving.stages.generation_weights import GenerationWeights, base_source
 from tests.libraries import families
-from tests.libraries.test_several_adapters import (
-    TEMPLATE,
-    TEXT,
-    save_adapter,
-    save_run,
-    save_tokenizer,
-)
-from tests.libraries.test_shards import TOKENS, built, saved
-from tests.libraries.test_split_families import whole_model
-
-WIDE = {"hidden_size": 64, "intermediate_size": 96, "vocab_size": 96, "head_dim": 32}
-EXPERTS = {"num_local_experts": 32, "num_experts_per_tok": 2, "num_key_value_heads": 1}
-FAMILIES = {
-    "llama": WIDE | {"intermediate_size": 40},  # No block size divides 40.
-    "gpt2": WIDE,
-    "qwen3_moe": WIDE | {"num_experts": 3, "moe_intermediate_size": 32},
-    "gpt_oss": WIDE | EXPERTS | {"num_local_experts": 3},
-    "phimoe": WIDE | EXPERTS,  # Its router is a linear layer.
-}
+from tests.support.llm.adapters import TEMPLATE, TEXT, save_adapter, save_run, save_tokenizer
+from tests.support.llm.bits import FAMILIES, WIDE, load, logits
+from tests.support.llm.shards import TOKENS, built, saved
+from tests.support.llm.split_families import whole_model
 
 
 @pytest.fixture(autouse=True)
@@ -73,15 +57,6 @@ def base(tmp_path):
     saved("llama", tmp_path / "base", **WIDE, num_hidden_layers=1)
     save_tokenizer(tmp_path / "base", TEMPLATE, "<end>")
     return tmp_path / "base"
-
-
-def load(folder, bits=4):
-    return load_trained(Source.find(folder), device="cpu", bits=bits).module
-
-
-@torch.no_grad()
-def logits(model):
-    return model(TOKENS[None]).logits
 
 
 def integers(weight):

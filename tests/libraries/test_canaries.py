@@ -8,9 +8,10 @@ from itertools import product
 import pytest
 
 from coterie.serving.loading.source import Source
-from tests.launch.test_canaries import TRAINING, check, open_job, project  # noqa: F401
-from tests.libraries.test_chat_examples import byte_tokenizer
-from tests.libraries.test_received_models import save_model
+from tests.support.canary_runs import TRAINING, check, open_job
+from tests.support.canary_runs import project as project
+from tests.support.llm.chats import byte_tokenizer
+from tests.support.llm.hub_cache import save_model
 
 TASK = {"kind": "language_model", "model": "base", "train": "chats.jsonl", "lora": 2}
 KINDS = {
@@ -22,7 +23,7 @@ REWARDS = "# CANARY<rewards>\ndef length(completions, **_):\n    return [*map(le
 
 
 @pytest.fixture
-def shop(project):  # noqa: F811
+def shop(project):
     save_model(project.root / "base")
     (project.root / "base/model.safetensors").unlink(missing_ok=True)
     byte_tokenizer("{% for m in messages %}{{ m.content }}</s>{% endfor %}").save_pretrained("base")

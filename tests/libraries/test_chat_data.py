@@ -18,7 +18,7 @@ from coterie.data.pretrained import model_cache
 from coterie.errors import JobError
 from coterie.llm.training_data import chat_examples, long_text, token_cache
 from coterie.llm.training_data.chat_examples import load_examples, tokenize_file
-from tests.libraries.test_chat_examples import (
+from tests.support.llm.chats import (
     CALL,
     CHATML,
     WITH_TOOLS,
@@ -28,8 +28,8 @@ from tests.libraries.test_chat_examples import (
     transformers,
     write,
 )
-from tests.libraries.test_finetune import base_model as base_model
-from tests.libraries.test_finetune import finetune
+from tests.support.llm.finetuning import base_model as base_model
+from tests.support.llm.finetuning import finetune
 
 
 @pytest.fixture

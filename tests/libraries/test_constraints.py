@@ -11,14 +11,13 @@ import pytest
 from tokenizers import pre_tokenizers
 
 from coterie.llm.constraints import schema as schemas
-from coterie.llm.constraints.constrain import constrained
 from coterie.llm.constraints.rules import OutputRules
 from coterie.llm.constraints.string_formats import FORMATS
 from coterie.llm.generation.engine import Engine
-from coterie.llm.generation.request import Constraint, InvalidRequest, Request, Sampling
+from coterie.llm.generation.request import Constraint, InvalidRequest, Sampling
 from coterie.llm.generation.sampling import sample_output
 from coterie.llm.responses.cursor import TAG
-from coterie.llm.responses.markup import NAME, ArgumentTags, CallFormat, Markup, Thought
+from coterie.llm.responses.markup import Markup
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.body import BodyReader
@@ -33,53 +32,27 @@ from tests.libraries.random_responses import (
     sentencepiece_tokenizer,
     tool,
 )
-from tests.libraries.test_generation import tiny
-from tests.libraries.test_split_generation import Cluster, _small, generate, in_turn  # noqa: F401
 from tests.libraries.vision_models import VISION_MODELS, picture, save_vision_model
 from tests.support.asgi import ask
 from tests.support.failing_replicas import failing_replicas
+from tests.support.llm.constraints import (
+    FINAL,
+    MARKUPS,
+    PERSON,
+    closed,
+    constrain,
+    padded_model,
+    requests_for,
+)
+from tests.support.llm.split_generation import Cluster, generate, in_turn
+from tests.support.llm.split_generation import _small as _small
 
 pytest.importorskip("llguidance")
 
 TOOL_TEMPLATE = Path(__file__).parents[2] / "examples" / "20_fine_tuning" / "tool_template.jinja"
-THOUGHT = Thought("<think>\n", "\n</think>\n\n")
-OBJECT = ('<call>\n{"name": "', '", "arguments": ', "}\n</call>", '}\n</call>\n<call>\n{"name": "')
-PARAMETER = ArgumentTags("<parameter=", ">\n", ">\n", "\n</parameter>\n")
-KEY_VALUE = ArgumentTags("<key>", "</key><value>", "</key><value>", "</value>")
-CHANNEL = Thought("<|channel|>analysis<|message|>", "<|end|><|start|>assistant")
-FINAL = "<|channel|>final<|message|>"
-MARKUPS = {
-    "json": Markup(THOUGHT, CallFormat("json", *OBJECT)),
-    "unmarked": Markup(None, CallFormat("json", '{"name": "', '", "parameters": ', "}")),
-    "python": Markup(None, CallFormat("python", "<|call|>[", "", "]<|done|>", ", ")),
-    "bare": Markup(THOUGHT, CallFormat("bare", "<c>call:", "", "</c>", "</c><c>call:", '<|"|>')),
-    "xml": Markup(
-        THOUGHT,
-        CallFormat("tags", "<call>\n<function=", ">\n", "</function>\n</call>", tags=PARAMETER),
-        thought_state="open",
-    ),
-    "keys": Markup(None, CallFormat("tags", "<c>", "", "</c>", "</c><c>", tags=KEY_VALUE)),
-    "channels": Markup(
-        CHANNEL,
-        CallFormat("json", " to=functions.", "<|channel|>commentary json<|message|>", ""),
-        FINAL,
-        FINAL,
-    ),
-    "recipients": Markup(
-        Thought(" to=self<|message|>", CHANNEL.closing),
-        CallFormat("tags", " to=", f'<|message|><run name="{NAME}">', "</run>", tags=PARAMETER),
-        " to=user<|message|>",
-    ),
-}
 TOOLS = [tool("get", Everything.model_json_schema()), tool("get_all")]
 
 
-def closed(**properties):
-    required = {"required": [*properties], "additionalProperties": False}
-    return {"type": "object", "properties": properties, **required}
-
-
-PERSON = closed(name={"type": "string", "maxLength": 6}, age={"enum": [1, 22]})
 CITY = [tool("go", closed(city={"enum": ["Rome"]}))]
 
 
@@ -259,11 +232,6 @@ def tokenizer():
     return byte_level_tokenizer()
 
 
-def constrain(tokenizer, rules, markup=MARKUPS["json"], **fields):
-    request = Request((1, 2), **fields)
-    return constrained(request, rules, markup, tokenizer, {tokenizer.eos_token_id})
-
-
 @pytest.mark.parametrize("reason", REFUSED)
 def test_what_cannot_be_enforced_is_refused(tokenizer, reason):
     with pytest.raises(InvalidRequest, match=re.escape(reason)) as caught:
@@ -289,17 +257,6 @@ def test_impossible_combinations_are_refused(tokenizer):
     with pytest.raises(InvalidRequest, match="ignore_eos"):
         constrain(tokenizer, OutputRules(PERSON), ignore_eos=True)
     assert not constrain(tokenizer, OutputRules(tools=CITY), Markup()).constraint
-
-
-def padded_model(tokenizer):
-    sizes = {"vocab_size": len(tokenizer) + 50, "max_position_embeddings": 1024}
-    return tiny(**sizes, eos_token_id=tokenizer.eos_token_id)
-
-
-def requests_for(tokenizer):
-    request = constrain(tokenizer, OutputRules(PERSON), Markup(), logprobs=2)
-    samplings = [Sampling(seed=0), Sampling(seed=1, top_k=3, top_p=0.5), Sampling(temperature=0)]
-    return [replace(request, sampling=each) for each in samplings]
 
 
 def texts_of(outputs):

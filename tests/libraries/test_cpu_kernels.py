@@ -21,10 +21,10 @@ from coterie.llm.quantization.integer_rounding import round_matrix
 from coterie.machine import mapped_files
 from coterie.stages.generation.shard_runner import choose_shard_runner
 from tests.libraries import families
-from tests.libraries.test_bits import FAMILIES, WIDE, load, logits
-from tests.libraries.test_generation import run_together, words
-from tests.libraries.test_generation_paths import random_tokens, respond
-from tests.libraries.test_shards import TOKENS, built, saved
+from tests.support.llm.bits import FAMILIES, WIDE, load, logits
+from tests.support.llm.generation import run_together, words
+from tests.support.llm.generation_paths import random_tokens, respond
+from tests.support.llm.shards import TOKENS, built, saved
 
 GROUPED = WIDE | {"num_attention_heads": 4, "num_key_value_heads": 2, "num_hidden_layers": 2}
 LONG = {"max_position_embeddings": 256}

@@ -7,12 +7,13 @@ import torch
 import torch.nn.functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
-from tests.libraries import test_shared_losses as shared
+from tests.support import framework_threads as shared
 from tests.support.gradient_edits import EDITS, clip
 from tests.support.losses import make_model, make_samples
 from tests.support.shared_losses import NUM_SAMPLES, assert_exact, weights_of
 
-pytestmark, separate_threads = shared.pytestmark, shared.separate_threads
+pytestmark = pytest.mark.filterwarnings("ignore")
+separate_threads = shared.separate_threads
 SAMPLES = TensorDataset(*make_samples(NUM_SAMPLES))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import runpy
-import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -14,14 +13,13 @@ import pytest
 
 from coterie.llm.post_training.user_process import UserProcess
 from coterie.runs.log.audit import audit
-from tests.libraries.test_chat_examples import byte_tokenizer
 from tests.libraries.tiny_models import SIZES, transformers
-from tests.test_docs import blocks, invoke
+from tests.support.examples import EXAMPLES, PATIENCE_S, output
+from tests.support.llm.chats import byte_tokenizer
+from tests.support.manual import blocks, invoke
 
 pytestmark = pytest.mark.processes
 
-PATIENCE_S = 600.0
-EXAMPLES = Path(__file__).parents[2] / "examples"
 TASKS = {
     "10_transformers": "transformers",
     "12_keras": "keras",
@@ -101,13 +99,6 @@ for epoch in me.epochs(4):
         optimizer.zero_grad()
     me.print("loss", loss.item())
 """
-
-
-def output(process: subprocess.Popen[str]) -> str:
-    """What a command prints that ends well; heavy imports take their time."""
-    out, err = process.communicate(timeout=PATIENCE_S)
-    assert process.returncode == 0, err
-    return out
 
 
 @pytest.mark.parametrize(

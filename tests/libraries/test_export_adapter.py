@@ -5,13 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from coterie.cli import app
 from coterie.config.language_model import LoraSpec
 from coterie.llm.training.lora_targets import with_adapter
-from tests.libraries.test_chat_examples import byte_tokenizer, transformers
-from tests.libraries.test_language_model import tiny
+from tests.support.llm.chats import byte_tokenizer, transformers
+from tests.support.llm.exports import export
+from tests.support.llm.language_task import tiny
 
 
 @pytest.fixture(autouse=True)
@@ -23,10 +22,6 @@ def folders(tmp_path, monkeypatch):
     base = transformers.AutoModelForCausalLM.from_pretrained("base")
     with_adapter(base, LoraSpec(rank=2)).save_pretrained("adapter")
     byte_tokenizer().save_pretrained("adapter")
-
-
-def export(*arguments: str):
-    return CliRunner().invoke(app, ["export", *arguments, "--to", "huggingface"])
 
 
 def test_a_merged_adapter_folder_stops_at_the_end_of_its_turn():

@@ -22,10 +22,10 @@ from coterie.runs.checkpoints import checkpoint
 from coterie.training.sharded_state import ShardedState
 from tests.libraries.families import save_family, transformers
 from tests.libraries.quantized_checkpoints import dequantized, named_class, save_quantized
-from tests.libraries.test_export_adapter import export
-from tests.libraries.test_language_model import peft
-from tests.libraries.test_received_models import COMMIT
-from tests.libraries.test_received_models import empty_machine as empty_machine
+from tests.support.llm.exports import export
+from tests.support.llm.hub_cache import COMMIT
+from tests.support.llm.hub_cache import empty_machine as empty_machine
+from tests.support.llm.language_task import peft
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:.*_pattern keys")
 

@@ -18,8 +18,8 @@ from coterie.errors import JobError
 from coterie.serving.exports.export_folder import export_folder
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.source import Source
-from tests.libraries.test_serving import save
 from tests.libraries.tiny_models import ADAMW, bert, gpt2, pad, texts, transformers
+from tests.support.llm.encoders import save
 
 peft = pytest.importorskip("peft", reason="make test-libraries installs it")
 TOKENS = torch.tensor([[5, 6, 7]])

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
-import yaml
 from safetensors.torch import load_file
 from typer.testing import CliRunner
 
@@ -17,38 +15,19 @@ from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.launch.split.split_choice import is_split
-from coterie.llm.models.model import adapter_weights, load_base
-from coterie.llm.training.lora_targets import with_adapter
 from coterie.model_split import Shard
-from coterie.runs.checkpoints import checkpoint
 from coterie.serving.loading import language_run
 from coterie.serving.loading.load import say_once
 from coterie.shards.causal_lm import ShardOptions, build_shard
-from coterie.training.sharded_state import ShardedState
-from tests.libraries.test_export_adapter import export
-from tests.libraries.test_language_model import TOKENS, peft, root, spec, tiny, transformers
+from tests.libraries.tiny_models import transformers
+from tests.support.llm.exports import RUN, export, write_run
+from tests.support.llm.language_task import TOKENS, peft, spec
+from tests.support.llm.language_task import root as root
 
 __all__ = ["root"]
 pytestmark = pytest.mark.usefixtures("root")
 
-RUN = Path("runs/split")
 load = transformers.AutoModelForCausalLM.from_pretrained
-
-
-def write_run(architecture: str, lora: Any, bits: int | None = None) -> torch.Tensor:
-    """Write a run with randomly changed weights in three shards, and return its logits."""
-    tiny(architecture).bfloat16().save_pretrained("base")
-    task = spec(lora=lora, bits=bits).as_stored()
-    model = with_adapter(load_base(task, "."), task.lora) if lora else load_base(task, ".")
-    RUN.mkdir(parents=True)
-    job = {"name": "split", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"steps": 1}}
-    (RUN / "job.yaml").write_text(yaml.safe_dump({**job, "task": task.model_dump()}))
-    (RUN / "events.jsonl").touch()
-    state = ShardedState.create(RUN)
-    for number, (name, weight) in enumerate(adapter_weights(model).items()):
-        state.add_weight(number % 3, name, weight.data.add_(0.1 * torch.randn_like(weight)))
-    checkpoint.save(RUN, 1, state.files(), {})
-    return model.eval()(TOKENS).logits
 
 
 @pytest.mark.parametrize("lora", [2, None])

@@ -11,8 +11,8 @@ import torch
 
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
-from tests.libraries.test_examples import EXAMPLES, PATIENCE_S, output
-from tests.libraries.test_serving import WORDS, save, transformers
+from tests.support.examples import EXAMPLES, PATIENCE_S, output
+from tests.support.llm.encoders import WORDS, save, transformers
 
 peft = pytest.importorskip("peft", reason="make test-libraries installs it")
 pytestmark = pytest.mark.processes

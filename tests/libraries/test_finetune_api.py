@@ -18,8 +18,9 @@ from coterie.cli.training.finetune import FinetuneOptions
 from coterie.launch.result import RunResult
 from coterie.llm.training_data.chat_files import saved_records
 from coterie.llm.training_data.chats import read_chats
-from tests.libraries.test_finetune import base_model as base_model
-from tests.libraries.test_finetune import finetune, transformers
+from tests.support.llm.chats import transformers
+from tests.support.llm.finetuning import base_model as base_model
+from tests.support.llm.finetuning import finetune
 
 datasets, pandas = map(pytest.importorskip, ("datasets", "pandas"))
 pytestmark = pytest.mark.filterwarnings("ignore:.*responses were cut off")

@@ -1,10 +1,10 @@
 """`finetune` reads a dataset from a local stand-in for the Hub."""
 
 from coterie.config.job import load_job
-from tests.libraries.test_finetune import base_model as base_model
-from tests.libraries.test_finetune import finetune
-from tests.libraries.test_hub_datasets import NAME, OLD
-from tests.libraries.test_hub_datasets import hub as hub
+from tests.support.llm.finetuning import base_model as base_model
+from tests.support.llm.finetuning import finetune
+from tests.support.llm.hub_datasets import NAME, OLD
+from tests.support.llm.hub_datasets import hub as hub
 
 
 def test_the_job_pins_the_dataset_and_uses_its_validation_split():

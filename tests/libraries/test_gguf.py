@@ -42,7 +42,7 @@ from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
 from coterie.shards.causal_lm import ShardOptions, build_shard
 from tests.libraries.gguf_families import ARCHIVE, FAMILIES, PROMPT, file_name
-from tests.libraries.test_shard_weights import hub as hub
+from tests.support.llm.hub_weights import hub as hub
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*cut off")
 TYPES, KEY = gguf.GGMLQuantizationType, tokenizer.KEY

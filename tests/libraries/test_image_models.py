@@ -12,8 +12,8 @@ import coterie
 from coterie.errors import JobError
 from coterie.tasks.image_models import pretrained_classifier
 from coterie.tasks.optimizers import fine_tuning_adamw
-from tests.launch.test_image_job import run, task_keys, write_images
 from tests.libraries.tiny_models import llama, transformers
+from tests.support.image_jobs import run, task_keys, write_images
 
 
 @pytest.fixture

@@ -16,7 +16,6 @@ from typer.testing import CliRunner
 import coterie
 from coterie.cli import app
 from coterie.config.job import Job, load_job
-from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained import base_model
 from coterie.errors import CoterieError, JobError
 from coterie.launch.start.choose_trainer import launch
@@ -30,34 +29,18 @@ from coterie.serving.loading.source import Source
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.libraries import tiny_models
-from tests.libraries.tiny_models import IGNORED, NUM_TOKENS, SGD, SIZES, transformers
+from tests.libraries.tiny_models import IGNORED, NUM_TOKENS, SGD, transformers
+from tests.support.llm.language_task import (
+    ARCHITECTURES,
+    TOKENS,
+    peft,
+    spec,
+    tiny,
+)
+from tests.support.llm.language_task import root as root
 from tests.support.shared_data import assert_same_training
 
-peft = pytest.importorskip("peft", reason="make test-libraries installs it")
-tokenizers = pytest.importorskip("tokenizers")
-
-WORDS = ["<end>", "?", "User:", "Assistant:", *(f"w{n}" for n in range(NUM_TOKENS - 4))]
-TOKENS = torch.tensor([[5, 6, 7]])
-HEADS = {"num_key_value_heads": 1, "head_dim": 8, "initializer_range": 0.3}
-ARCHITECTURES: dict[str, dict[str, Any]] = {
-    "llama": HEADS,
-    "mistral": {**HEADS, "sliding_window": 3},
-    "gemma3_text": {**HEADS, "sliding_window": 3, "final_logit_softcapping": 0.5},
-    "qwen3_moe": {**HEADS, "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 8},
-    "gpt2": {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0},
-    "lfm2": {**HEADS, "layer_types": ["conv", "full_attention"]},
-    "bloom": {},
-}
 UNPACKED = ("lfm2", "bloom")  # One has convolutions over tokens, the other its own attention.
-
-
-def tiny(architecture: str) -> Any:
-    torch.manual_seed(0)
-    special = {"bos_token_id": 0, "eos_token_id": 0, "pad_token_id": 0}
-    config = transformers.AutoConfig.for_model(
-        architecture, **SIZES, **special, **ARCHITECTURES[architecture]
-    )
-    return transformers.AutoModelForCausalLM.from_config(config)
 
 
 def examples() -> list[Any]:
@@ -101,30 +84,6 @@ def test_generation_in_the_same_process_does_not_change_the_loss() -> None:
     enable_packing(model)
     whole_model_runner(tiny("llama"), Limits(16, 16))  # Both register an attention function.
     assert loss.mean_loss(model, rows) == pytest.approx(expected, rel=1e-5)
-
-
-@pytest.fixture
-def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A bfloat16 base model without a chat template, and conversations of unequal length."""
-    core = tokenizers.Tokenizer(
-        tokenizers.models.WordLevel({word: n for n, word in enumerate(WORDS)}, "?")
-    )
-    core.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
-    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=core, eos_token="<end>")
-    tokenizer.save_pretrained(tmp_path / "base")
-    tiny("llama").bfloat16().save_pretrained(tmp_path / "base")
-    records = (
-        {"question": f"w{n}", "answer": " ".join(WORDS[4 + n % 5 : 5 + n % 5 + n % 7])}
-        for n in range(25)
-    )
-    (tmp_path / "chats.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in records))
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("COTERIE_PRECISION", "float32")
-    return tmp_path
-
-
-def spec(**keys: Any) -> LanguageModelSpec:
-    return LanguageModelSpec(**{"model": "base", "train": "chats.jsonl", **keys})
 
 
 def train(root: Path, steps: int = 3, resume: Path | None = None, **keys: Any) -> Path:

@@ -7,7 +7,7 @@ import torch
 
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE
-from tests.scripts.user_loop.test_script import (
+from tests.support.ordered_scripts import (
     MEMBERSHIP,
     STOP,
     Orders,

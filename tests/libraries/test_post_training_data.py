@@ -18,10 +18,10 @@ from coterie.llm.post_training.episodes import Dialogue, Episode
 from coterie.llm.post_training.pairs import load_pairs
 from coterie.llm.post_training.prompts import Prompt, load_prompts
 from coterie.llm.post_training.user_code import UserCode
-from tests.libraries import test_responses as responses
-from tests.libraries.test_chat_examples import CHATML, byte_tokenizer, trained, write
-from tests.libraries.test_post_training import save_model
-from tests.libraries.test_responses import ASK, CALL, FORMATS, TOOLS
+from tests.support.llm import responses
+from tests.support.llm.chats import CHATML, byte_tokenizer, trained, write
+from tests.support.llm.post_training import save_model
+from tests.support.llm.responses import ASK, CALL, FORMATS, TOOLS
 
 PAIR = {"prompt": "Q", "chosen": "Good", "rejected": "Bad"}
 NUMBER = {"rewards": ["number"]}

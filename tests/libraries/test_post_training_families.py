@@ -18,12 +18,12 @@ from coterie.shards.objective import ObjectiveShard
 from coterie.shards.split_size import split_size
 from coterie.shards.traits import traits_of
 from coterie.training.sharded_state import trained_tensors
-from tests.libraries import test_post_training as plain
 from tests.libraries.families import FAMILIES, VOCABULARY_SIZE, save_family, save_random
-from tests.libraries.test_chat_examples import transformers
-from tests.libraries.test_post_training import GRPO, peft
-from tests.libraries.test_split_families import in_ci, whole_model
-from tests.llm.post_training.test_token_tree import random_samples
+from tests.support.llm import post_training as plain
+from tests.support.llm.chats import transformers
+from tests.support.llm.post_training import GRPO, peft
+from tests.support.llm.split_families import in_ci, whole_model
+from tests.support.llm.token_trees import random_samples
 
 root, threads = plain.root, plain.threads
 

@@ -26,6 +26,7 @@ from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import pool
 from tests.libraries.tiny_models import bert, gpt2, transformers
 from tests.support.asgi import ask
+from tests.support.llm.encoders import list_modules, write
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "film"]
 
@@ -39,20 +40,6 @@ def save(folder, module):
 
 def objects(*values):
     return np.array(values, dtype=object)
-
-
-def write(path, value):
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(json.dumps(value))
-
-
-def list_modules(folder, *kinds):
-    modules = [
-        {"path": f"{n}_{kind}" if n else "", "type": f"sentence_transformers.models.{kind}"}
-        for n, kind in enumerate(("Transformer", "Pooling", *kinds))
-    ]
-    write(folder / "modules.json", modules)
-    write(folder / "1_Pooling/config.json", {"pooling_mode_mean_tokens": True})
 
 
 @pytest.mark.long

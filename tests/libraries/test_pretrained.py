@@ -30,14 +30,14 @@ from coterie.serving.loading.source import Source
 from coterie.serving.stages import generation_service
 from coterie.stages.training.language_model import SplitLanguageModel
 from coterie.tasks.image_models import build_image_model
-from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
-from tests.libraries.test_export_split import write_run
-from tests.libraries.test_language_model import peft, tiny
-from tests.libraries.test_preprocessing import list_modules
-from tests.libraries.test_received_models import SIZES, joined
-from tests.libraries.test_received_models import empty_machine as empty_machine
-from tests.libraries.test_split_training import job_of
 from tests.libraries.tiny_models import bert
+from tests.support.llm.chats import byte_tokenizer, transformers, write
+from tests.support.llm.encoders import list_modules
+from tests.support.llm.exports import write_run
+from tests.support.llm.hub_cache import SIZES, joined
+from tests.support.llm.hub_cache import empty_machine as empty_machine
+from tests.support.llm.language_task import peft, tiny
+from tests.support.llm.split_training import job_of
 
 TOKENS = torch.tensor([[3, 1, 4, 5]])
 PROMPT = "7?"

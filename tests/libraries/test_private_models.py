@@ -24,15 +24,10 @@ from coterie.errors import CoterieError, JobError
 from coterie.llm.models.model import load_base
 from coterie.transport.fetch.files import FileInfo, describe
 from coterie.transport.fetch.messages import MODEL_BLOCKS, MODEL_LISTING, ModelListing
-from tests.libraries.test_chat_examples import transformers
-from tests.libraries.test_received_models import (
-    COMMIT,
-    empty_machine,  # noqa: F401
-    joined,
-    save_in_hub_cache,
-    save_model,
-)
 from tests.support.fetch_channel import FetchChannel
+from tests.support.llm.chats import transformers
+from tests.support.llm.hub_cache import COMMIT, joined, save_in_hub_cache, save_model
+from tests.support.llm.hub_cache import empty_machine as empty_machine
 
 REMEDY = "--allow private-models"
 

@@ -9,9 +9,10 @@ from coterie.llm.generation import engine as engine_module
 from coterie.llm.generation import scheduler, whole_model
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request
-from tests.libraries.test_generation import GREEDY, run_together, tiny, transformers, words
-from tests.libraries.test_generation_paths import random_tokens
-from tests.libraries.test_split_generation import Cluster, _small, generate, saved  # noqa: F401
+from tests.support.llm.generation import GREEDY, run_together, tiny, transformers, words
+from tests.support.llm.generation_paths import random_tokens
+from tests.support.llm.split_generation import Cluster, generate, saved
+from tests.support.llm.split_generation import _small as _small
 
 peft = pytest.importorskip("peft")
 

@@ -7,28 +7,24 @@ import shlex
 import shutil
 import signal
 import threading
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 import torch
 
 from coterie.agents.files import models
-from coterie.agents.files.run_files import RunFiles
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
-from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.data.pretrained import weights_hub
 from coterie.data.pretrained.base_model import pinned
 from coterie.llm.models.model import load_base, load_base_tokenizer
 from coterie.tasks.image_models import build_image_model
-from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
-from tests.support.fetch_channel import FetchChannel, use_cache
+from tests.support.llm.chats import byte_tokenizer, transformers, write
+from tests.support.llm.hub_cache import COMMIT, SIZES, joined, save_in_hub_cache, save_model
+from tests.support.llm.hub_cache import empty_machine as empty_machine
 from tests.support.private_network import private_network
 
-COMMIT = "a" * 40
 CODE = r"coterie join ([0-9]+-[a-z-]+)"
-SIZES = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
 SCRIPT = """
 import torch, transformers
 
@@ -41,35 +37,6 @@ args = transformers.TrainingArguments(
 )
 transformers.Trainer(model, args, train_dataset=rows).train()
 """
-
-
-def save_model(folder: Path):
-    (tokenizer := byte_tokenizer(None)).save_pretrained(folder)
-    config = transformers.LlamaConfig(**SIZES, vocab_size=len(tokenizer), num_hidden_layers=2)
-    (model := transformers.LlamaForCausalLM(config)).save_pretrained(folder, max_shard_size="20KB")
-    return model
-
-
-def save_in_hub_cache(hub: Path):
-    (hub / "models--org--base/refs").mkdir(parents=True)
-    (hub / "models--org--base/refs/main").write_text(COMMIT)
-    return save_model(hub / "models--org--base/snapshots" / COMMIT)
-
-
-@pytest.fixture(autouse=True)
-def empty_machine(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    use_cache(tmp_path / "cache", monkeypatch)
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-
-
-@contextmanager
-def joined(name: str):
-    with FetchChannel() as channel:
-        ModelProvider(channel.broker, ModelOffer(Path("first").absolute(), names=[name]))
-        with RunFiles(channel.endpoint, channel.keys.join_key, "ann", Path(), Path()):
-            yield
 
 
 def test_a_folder_on_the_first_machine_is_loaded_by_tasks_and_by_own_code():

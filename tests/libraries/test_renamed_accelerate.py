@@ -7,7 +7,7 @@ import pytest
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import DataWarning, SendState, StateChunk
-from tests.scripts.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+from tests.support.ordered_scripts import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 
 pytest.importorskip("accelerate", reason="make test-libraries installs it")
 

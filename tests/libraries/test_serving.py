@@ -12,16 +12,7 @@ from coterie.serving.choose_batching import generator_batching
 from coterie.serving.exports.export import export_model
 from coterie.serving.loading.open import open_model
 from coterie.serving.outputs.predictions import predict_all
-
-transformers = pytest.importorskip("transformers")
-WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "film"]
-
-
-def save(folder, module):
-    (folder / "vocab.txt").write_text("\n".join(WORDS))
-    tokenizer = transformers.BertTokenizer(str(folder / "vocab.txt"))
-    module.save_pretrained(folder)
-    tokenizer.save_pretrained(folder)
+from tests.support.llm.encoders import WORDS, save, transformers
 
 
 def texts(*found):

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -17,39 +15,12 @@ from coterie.data.pretrained.weights import ModelSource, cached_tensors, open_we
 from coterie.errors import CheckpointError, JobError
 from coterie.stages import weights as service
 from coterie.stages.pool import in_process_agent
-from tests.libraries.test_language_model import tiny
+from tests.support.llm.hub_weights import COMMIT, constants
+from tests.support.llm.hub_weights import hub as hub
+from tests.support.llm.language_task import tiny
 
-constants = pytest.importorskip("huggingface_hub.constants")
-
-COMMIT = "c" * 40
 NAMES = [f"model.layers.{number}.mlp.up_proj.weight" for number in range(2)]
 TENSOR_BYTES = 16 * 16 * 4
-
-
-class HubHandler(BaseHTTPRequestHandler):
-    """Serves the folder `base` as the model org/base."""
-
-    def do_GET(self):
-        hub, path = self.server, Path("base", self.path.rpartition("/")[2])
-        data, status = (path.read_bytes(), 200) if path.is_file() else (b"", 404)
-        headers = {"X-Repo-Commit": COMMIT, "ETag": path.name, "X-Error-Code": "EntryNotFound"}
-        if (span := self.headers.get("Range", "").removeprefix("bytes=")) and hub.has_ranges:
-            first, last = map(int, span.split("-"))
-            headers["Content-Range"] = f"bytes {span}/{len(data)}"
-            data, status = data[first : last + 1], 206
-        self.send_response(status)
-        for key, value in {**headers, "Content-Length": len(data)}.items():
-            self.send_header(key, value)
-        self.end_headers()
-        if self.command == "GET":
-            hub.sent_bytes += len(data)
-            hub.num_broken -= 1
-            self.wfile.write(data[:-1] if hub.num_broken >= 0 else data)
-
-    do_HEAD = do_GET
-
-    def log_message(self, *args):
-        """Keep the output clean."""
 
 
 @pytest.fixture(autouse=True)
@@ -60,22 +31,6 @@ def model(tmp_path, monkeypatch):
     model = tiny("llama")
     model.save_pretrained("base", max_shard_size="8KB")
     return model
-
-
-@pytest.fixture
-def hub(monkeypatch):
-    with ThreadingHTTPServer(("127.0.0.1", 0), HubHandler) as server:
-        server.sent_bytes, server.num_broken, server.has_ranges = 0, 0, True
-        endpoint = f"http://127.0.0.1:{server.server_port}"
-        template = endpoint + "/{repo_id}/resolve/{revision}/{filename}"
-        monkeypatch.setattr(constants, "ENDPOINT", endpoint)
-        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
-        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-        monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
-        monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        yield server
-        server.shutdown()
 
 
 def provide(source: ModelSource, names: list[str]) -> int:

@@ -10,7 +10,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from coterie.config.language_model import LanguageModelSpec, LoraSpec
+from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError
 from coterie.llm.models.model import adapter_weights, initialize_adapter, with_adapter
@@ -23,50 +23,18 @@ from coterie.shards import causal_lm
 from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
 from coterie.shards.check import check_architecture
 from coterie.shards.traits import traits_of
-from tests.libraries.tiny_models import SIZES, transformers
+from tests.libraries.tiny_models import transformers
+from tests.support.llm.shards import FAMILIES, SPLIT, TOKENS, built, saved
 
-GROUPED = {"num_key_value_heads": 1, "head_dim": 8}
-WINDOWS = ["sliding_attention", "full_attention", "sliding_attention"]
-FAMILIES = {
-    "llama": {**GROUPED, "tie_word_embeddings": True},
-    "qwen2": GROUPED,
-    "mistral": {**GROUPED, "sliding_window": 3},
-    "gemma3_text": {
-        **GROUPED, "sliding_window": 3, "layer_types": WINDOWS, "final_logit_softcapping": 2.0,
-    },
-    "gpt2": {"bos_token_id": 0, "eos_token_id": 0},
-    "qwen3_moe": {
-        **GROUPED, "num_experts": 12, "num_experts_per_tok": 2, "moe_intermediate_size": 12,
-    },
-}  # fmt: skip
-SPLIT = (Shard(0, 1, False), Shard(1, 3, False), Shard(3, 3, True))
 WHOLE = (Shard(0, 3, True),)
 LORA = LoraSpec(rank=2)
 LENGTHS = [5, 7]
-TOKENS = torch.arange(3, 15)
 LABELS = TOKENS.flip(0)
 POSITIONS = torch.cat([torch.arange(length) for length in LENGTHS])
 
 
 def in_ci(*families):
     return [f if f in families else pytest.param(f, marks=pytest.mark.long) for f in FAMILIES]
-
-
-def saved(family, folder, **changes):
-    """Save a model in bfloat16, and return its source and the float32 model that it loads as."""
-    torch.manual_seed(0)
-    sizes = {**SIZES, "num_hidden_layers": 3, **FAMILIES.get(family, {}), **changes}
-    auto = transformers.AutoModelForCausalLM
-    model = auto.from_config(transformers.AutoConfig.for_model(family, **sizes))
-    for parameter in model.parameters():
-        parameter.detach().add_(torch.randn_like(parameter), alpha=0.1)
-    model.bfloat16().save_pretrained(folder)
-    source = ModelSource.of(LanguageModelSpec(model=str(folder), train="unused"), folder)
-    return source, auto.from_pretrained(folder, dtype=torch.float32)
-
-
-def built(source, split=SPLIT, **options):
-    return [build_shard(source, s, open_weights(source), ShardOptions(**options)) for s in split]
 
 
 def trained(shards):

@@ -6,7 +6,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from coterie.scripts.adapters.install import watch_imports
+from tests.support.framework_threads import RATE, accelerate, arguments, lightning, transformers
+from tests.support.framework_threads import separate_threads as separate_threads
 from tests.support.losses import LOSSES, make_model, make_samples, with_labels
 from tests.support.shared_losses import (
     NUM_SAMPLES,
@@ -17,21 +18,7 @@ from tests.support.shared_losses import (
     weights_of,
 )
 
-accelerate = pytest.importorskip("accelerate", reason="make test-libraries installs it")
-lightning, transformers = pytest.importorskip("lightning"), pytest.importorskip("transformers")
 pytestmark = pytest.mark.filterwarnings("ignore")
-RATE = 0.02
-
-
-@pytest.fixture(autouse=True)
-def separate_threads(monkeypatch, tmp_path):
-    """Give each agent's thread the state that the libraries keep for a process."""
-    state = accelerate.state
-    for kind in (state.GradientState, state.AcceleratorState, state.PartialState):
-        monkeypatch.setattr(kind, "_shared_state", state.ThreadLocalSharedDict())
-    monkeypatch.setattr(lightning.pytorch.utilities.rank_zero_only, "rank", 0)
-    monkeypatch.chdir(tmp_path)
-    watch_imports()
 
 
 def with_accelerate(loss, samples, accumulate, me):
@@ -62,23 +49,6 @@ def with_lightning(loss, samples, accumulate, me):
     )
     trainer.fit(module, DataLoader(samples, STEP_SIZE // accumulate))
     return weights_of(module)
-
-
-def arguments(accumulate):
-    return transformers.TrainingArguments(
-        per_device_train_batch_size=STEP_SIZE // accumulate,
-        gradient_accumulation_steps=accumulate,
-        num_train_epochs=1,
-        optim="sgd",
-        learning_rate=RATE,
-        lr_scheduler_type="constant",
-        max_grad_norm=0,
-        remove_unused_columns=False,
-        save_strategy="no",
-        report_to="none",
-        disable_tqdm=True,
-        use_cpu=True,
-    )
 
 
 def with_trainer(loss, samples, accumulate, me):

@@ -2,7 +2,6 @@
 
 import copy
 import json
-import random
 from dataclasses import replace
 from urllib.request import Request as HttpRequest
 from urllib.request import urlopen
@@ -19,75 +18,26 @@ from coterie.llm.generation.request import Draft, Request, Sampling
 from coterie.llm.generation.speculation.draft_model import DraftModel
 from coterie.llm.generation.speculation.speculator import Speculator
 from coterie.serving.http.app import ServingApp
-from tests.libraries import test_constraints as constraints
-from tests.libraries import test_several_adapters as adapters
-from tests.libraries.test_generation import GREEDY, run_together, tiny, words
-from tests.libraries.test_generation_paths import EXPERTS, JAMBA, family, random_tokens
-from tests.libraries.test_split_generation import (  # noqa: F401
-    Cluster,
-    _small,
-    generate,
-    in_turn,
-    saved,
-)
+from tests.libraries.random_responses import byte_level_tokenizer
 from tests.support.http_server import serving
+from tests.support.llm import adapters, constraints
+from tests.support.llm.generation import run_together, tiny, words
+from tests.support.llm.generation_paths import EXPERTS, JAMBA, family
+from tests.support.llm.speculation import (
+    PENALTIES,
+    PLAIN,
+    REPEATING,
+    REQUESTS,
+    check_conversations,
+    check_same,
+    draft_from,
+)
+from tests.support.llm.speculation import _free_drafts as _free_drafts
+from tests.support.llm.split_generation import Cluster, generate, in_turn, saved
+from tests.support.llm.split_generation import _small as _small
 
 LONG = pytest.mark.long
-PLAIN = EngineOptions(speculates=False)
-PENALTIES = Sampling(seed=1, top_p=0.9, repetition_penalty=1.3, frequency_penalty=0.2)
 SHORT = {"max_position_embeddings": 150}
-REQUESTS = [
-    Request(random_tokens(70, 0), PENALTIES, logprobs=2, ignore_eos=True),  # fills the context
-    Request(random_tokens(100, 1), GREEDY, 41, logprobs=0, prompt_logprobs=0, ignore_eos=True),
-    Request(random_tokens(3, 2), Sampling(seed=2), 60, logprobs=0, ignore_eos=True),
-]
-REPEATING = Request((5,), Sampling(0, logit_bias=((5, 100),)), 100, logprobs=0)
-
-
-def draft_from(monkeypatch, requests, responses, wrong=range(32)):
-    """Draft the expected responses in random lengths, with a mistake in every sixth token."""
-    chance = random.Random(0)
-    texts = {
-        request: [*request.prompt, *(output.token for output in outputs), *[1] * 40]
-        for request, outputs in zip(requests, responses, strict=True)
-    }
-
-    def draft(response, room):
-        rest = texts[response.request][len(response.sequence.tokens) :][:32]
-        tokens = tuple(each if chance.randrange(6) else chance.choice(wrong) for each in rest)
-        size = min(room, chance.randrange(10))
-        return Draft(tokens[:size], following=tokens[size:])
-
-    def propose(self, rooms, costs, max_drafted, open_responses):
-        return {key: draft(open_responses[key], room) for key, room in rooms.items()}
-
-    monkeypatch.setattr(Speculator, "_propose", propose)
-
-
-def check_same(found, expected):
-    """Compare responses, and return how many tokens were accepted and drafted."""
-    found, expected = ([o for outputs in each for o in outputs] for each in (found, expected))
-    for name in ("token", "text", "finish_reason", "stop"):
-        assert [getattr(o, name) for o in found] == [getattr(o, name) for o in expected]
-    for one, other in zip(found, expected, strict=True):
-        assert one.logprob == pytest.approx(other.logprob, abs=1e-3)
-        assert dict(one.top_logprobs) == pytest.approx(dict(other.top_logprobs), abs=1e-3)
-    return sum(o.was_drafted for o in found), sum(o.num_drafted_tokens for o in found)
-
-
-def check_conversations(monkeypatch, model, can_rewind=True):
-    plain, engine = Engine(copy.deepcopy(model), words(), PLAIN), Engine(model, words())
-    requests = [replace(REQUESTS[0], max_tokens=80), *REQUESTS[1:]]
-    draft_from(monkeypatch, requests, expected := run_together(plain, requests))
-    num_accepted, num_drafted = check_same(run_together(engine, requests), expected)
-    assert 0 < num_accepted < num_drafted if can_rewind else not num_drafted
-    turns = [
-        Request((*request.prompt, *(o.token for o in outputs), 3, 4), GREEDY, 1, logprobs=0)
-        for request, outputs in zip(requests, expected, strict=True)
-    ]
-    draft_from(monkeypatch, turns, expected := run_together(plain, turns))
-    check_same(found := run_together(engine, turns), expected)
-    assert [o.num_cached_tokens for (o,) in found] == [o.num_cached_tokens for (o,) in expected]
 
 
 @pytest.mark.parametrize(
@@ -139,7 +89,7 @@ def test_a_rejected_token_that_is_not_finite_does_no_harm(monkeypatch):
 
 
 def test_a_grammar_holds_in_whole_and_split_models(monkeypatch, tmp_path):
-    tokenizer = constraints.byte_level_tokenizer()
+    tokenizer = byte_level_tokenizer()
     requests, model = constraints.requests_for(tokenizer), constraints.padded_model(tokenizer)
     for each in (model, tokenizer):
         each.save_pretrained(tmp_path)
@@ -192,15 +142,6 @@ def test_the_text_of_another_request_is_never_drafted():
         assert not any(output.num_drafted_tokens for output in outputs)
 
 
-@pytest.fixture
-def _free_drafts(monkeypatch):
-    policy = "coterie.llm.generation.speculation.policy"
-    monkeypatch.setattr(f"{policy}.PassCosts.draft_step", 0.0)
-    monkeypatch.setattr(
-        f"{policy}.Acceptance.rate", property(lambda self: 0.7 * (self.prior == 0.7))
-    )
-
-
 @pytest.mark.usefixtures("_free_drafts")
 @pytest.mark.parametrize("kind", ["gemma3_text", pytest.param("bloom", marks=LONG)])
 def test_a_draft_model_draws_the_same_random_numbers_and_recovers_from_rejections(
@@ -233,7 +174,7 @@ def test_generate_takes_a_draft_model_and_refuses_an_unfit_one(tmp_path):
     model, other = saved(tmp_path / "model"), saved(tmp_path / "other")
     expected = coterie.generate(model, "w2", max_tokens=20, speculation=False)
     assert coterie.generate(model, "w2", max_tokens=20, draft=other) == expected
-    constraints.byte_level_tokenizer().save_pretrained(other)
+    byte_level_tokenizer().save_pretrained(other)
     for options, problem in [
         ({"draft": other}, "another vocabulary"),
         ({"draft": other, "stages": 2}, "another vocabulary"),

@@ -24,15 +24,12 @@ from coterie.shards.flow import trace_flow
 from coterie.shards.split_size import split_size
 from coterie.shards.traits import traits_of
 from coterie.stages.training.codecs import LOSSY_CODECS, decode, encode
-from tests.libraries.families import FAMILIES, save_family, save_full_size_config, transformers
+from tests.libraries.families import save_family, save_full_size_config, transformers
+from tests.support.llm.split_families import in_ci, whole_model
 
 pytest.importorskip("peft")
 LORA = LoraSpec(rank=2)
 TOKENS, POSITIONS = torch.arange(246, 258), torch.arange(12)
-
-
-def in_ci(*names):
-    return [n if n in names else pytest.param(n, marks=pytest.mark.long) for n in FAMILIES]
 
 
 def tiny(name, folder, dtype=torch.float32):
@@ -41,11 +38,6 @@ def tiny(name, folder, dtype=torch.float32):
 
 def full_size(name, folder):
     return ModelSource.named(save_full_size_config(name, folder))
-
-
-def whole_model(name, folder):
-    model_class = getattr(transformers, FAMILIES[name].architecture)
-    return model_class.from_pretrained(folder, dtype=torch.float32, experts_implementation="eager")
 
 
 def three_shards(source, **options):

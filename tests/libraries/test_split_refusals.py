@@ -7,8 +7,8 @@ from coterie.errors import JobError
 from coterie.serving.loading.source import Source
 from coterie.serving.stages.generation_service import GenerationService
 from coterie.serving.stages.outline import Outline
-from tests.libraries.test_split_generation import saved
 from tests.libraries.tiny_models import bert, transformers
+from tests.support.llm.split_generation import saved
 from tests.support.refusals import refusal
 
 peft = pytest.importorskip("peft")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import signal
 from dataclasses import replace
@@ -15,92 +14,35 @@ from typer.testing import CliRunner
 
 from coterie.agents.whole_model import check_memory_limit
 from coterie.cli import app
-from coterie.config.job import dump_job, parse_job
+from coterie.config.job import dump_job
 from coterie.errors import CoterieError
 from coterie.launch.result import RunResult
 from coterie.launch.split.split_choice import is_split
 from coterie.launch.start import choose_trainer
-from coterie.launch.start.choose_trainer import launch
 from coterie.machine.child_process import EXIT_INTERRUPTED
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.model_split import max_in_flight
-from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
 from coterie.shards.causal_lm import CausalShard
 from coterie.stages.training import compression
-from coterie.training.sharded_state import trained_tensors
-from tests.deploy import test_split_models as deployed
-from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
-from tests.stages.threads import SLOW, coordinate_here, use_threads
+from tests.stages.threads import SLOW, coordinate_here
+from tests.support import schedulers as deployed
 from tests.support.deployments import run_deploy
+from tests.support.llm.chats import byte_tokenizer, transformers
+from tests.support.llm.split_training import (
+    ONE_CYCLE,
+    SCHEDULERS,
+    assert_same_run,
+    events_of,
+    job_of,
+    train,
+)
+from tests.support.llm.split_training import root as root
+from tests.support.llm.split_training import threads as threads
 from tests.support.refusals import refusal
 
-SCHEDULERS = "torch.optim.lr_scheduler"
-ADAMW = {"call": "torch.optim:AdamW", "with": {"lr": 0.01, "eps": 1e-4}}
-ONE_CYCLE = {
-    "call": f"{SCHEDULERS}:OneCycleLR",
-    "with": {"max_lr": 0.01, "total_steps": 9},
-    "every": "step",
-}
 LORA = {"lora": {"rank": 2, "dropout": 0.2, "modules": ["q_proj", "down_proj"]}}
-
-
-@pytest.fixture(scope="module")
-def root(tmp_path_factory):
-    """A model with tied embeddings, and 11 training examples of different lengths."""
-    folder, tokenizer = tmp_path_factory.mktemp("split"), byte_tokenizer(None)
-    tokenizer.save_pretrained(folder / "base")
-    torch.manual_seed(0)
-    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2}
-    config = transformers.LlamaConfig(
-        **sizes, vocab_size=len(tokenizer), num_hidden_layers=3, tie_word_embeddings=True
-    )
-    transformers.LlamaForCausalLM(config).save_pretrained(folder / "base")
-    write(folder, *({"question": f"{n}?", "answer": "ab" * (1 + n)} for n in range(12)))
-    return folder
-
-
-def job_of(root, task=None, **keys):
-    spec = {"model": "base", "train": "chats.jsonl", "lora": None, "max_grad_norm": 0.5}
-    values = {
-        "name": "run",
-        "task": {"kind": "language_model", "precision": "float32", **spec, **(task or {})},
-        "optimizer": ADAMW,
-        "scheduler": ONE_CYCLE,
-        "batch": 6,
-        "until": {"epochs": 2},
-        "agents": (task or {}).get("stages", 1),
-        "root": str(root),
-    }
-    return parse_job(values | keys)
-
-
-def train(root, task=None, resume=None, show=lambda event: None, **keys):
-    return launch(job_of(root, task, **keys), root / "runs", resume, show)
-
-
-def events_of(result, kind):
-    return [e for e in StoredEvents(result.folder / "events.jsonl") if e["kind"] == kind]
-
-
-def assert_same_run(found, expected):
-    assert found.exit_code == 0, found.summary
-    for step in ("best", expected.summary["steps"]):
-        weights, wanted = (trained_tensors(run.folder, step) for run in (found, expected))
-        assert wanted.index.keys() - weights.index.keys() <= {"lm_head.weight"}
-        for name in weights.index:
-            torch.testing.assert_close(weights.read(name), wanted.read(name), atol=2e-6, rtol=1e-5)
-    assert found.summary["metrics"] == pytest.approx(expected.summary["metrics"], rel=1e-5)
-    audited = audit(StoredEvents(found.folder / "events.jsonl"))
-    assert (audited.epochs, audited.is_exact) == ((0, 1), True)
-
-
-@pytest.fixture
-def threads(monkeypatch):
-    gc.freeze()  # Each shard that is loaded collects garbage, which would take most of the time.
-    yield use_threads(monkeypatch)
-    gc.unfreeze()
 
 
 @pytest.fixture(scope="module")

@@ -16,9 +16,9 @@ from coterie.llm.training_data import chat_examples
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
 from coterie.serving.stages.generation_service import GenerationService
-from tests.libraries.test_chat_examples import transformers, write
-from tests.libraries.test_finetune import finetune
-from tests.libraries.test_prompts import ASK, DATED, PARTS, THINKS, make_tokenizer, says
+from tests.support.llm.chats import transformers, write
+from tests.support.llm.finetuning import finetune
+from tests.support.llm.prompts import ASK, DATED, PARTS, THINKS, make_tokenizer, says
 
 OFF, ON = "<think>\n\n</think>", "<think>\n"
 QUICK = ("--steps=1", "--agents=1")

@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.launch.test_image_job import write_images
 from tests.libraries.tiny_models import SIZES, transformers
+from tests.support.image_jobs import write_images
+from tests.support.manual import DOCS, blocks
 from tests.support.private_network import private_network
 from tests.support.tutorial_reader import CODE, Reader, finish
-from tests.test_docs import DOCS, blocks
 
 tokenizers = pytest.importorskip("tokenizers")
 pytestmark = pytest.mark.processes

@@ -35,8 +35,8 @@ from coterie.stages.worker import StageContext, StageWorker
 from coterie.transport.fetch import download, files
 from coterie.transport.fetch.endpoint import FetchError, ProviderUnavailable
 from coterie.transport.fetch.messages import MODEL_LISTING, WEIGHT_BLOCKS
-from tests.libraries.test_split_generation import save_run, saved
 from tests.support.fetch_channel import FetchChannel, use_cache
+from tests.support.llm.split_generation import save_run, saved
 from tests.support.served_run import NETS, make_run
 
 BLOCK_BYTES, WINDOW_BYTES = 256, 8192

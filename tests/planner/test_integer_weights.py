@@ -6,7 +6,7 @@ import pytest
 
 from coterie.planner.split.memory import fits_whole
 from coterie.planner.split.plan import plan_split
-from tests.planner.test_split import BLOCK, CHAT, MODEL, machines
+from tests.support.split_plans import BLOCK, CHAT, MODEL, machines
 
 
 def test_fewer_bits_fit_into_less_memory():

@@ -7,7 +7,7 @@ import pytest
 
 from coterie.planner.split.plan import Search, plan_split
 from coterie.planner.split.rebalance import Evidence, Period, calibrated, rebalance
-from tests.planner.test_split import LORA, MODEL, SHARING, machines
+from tests.support.split_plans import LORA, MODEL, SHARING, machines
 
 ROOMY = machines(16, 16, 16)
 PLAN = plan_split(MODEL, LORA, ROOMY, 3)

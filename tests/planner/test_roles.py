@@ -9,7 +9,7 @@ from coterie.planner.split.deal_prompts import OpenPrompt, Outlook, Worker
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.planner.split.role_reasons import describe_roles, explain_roles
 from coterie.planner.split.roles import OnlineWork, plan_roles
-from tests.planner.test_split import MODEL, machines
+from tests.support.split_plans import MODEL, machines
 
 SMALL = replace(MODEL, blocks=MODEL.blocks[:2])
 GRPO = OnlineWork(SMALL, Training(700, 64, 32), 4, 8, 40, 16, max_lag=4)

@@ -6,22 +6,11 @@ import numpy as np
 import pytest
 
 from coterie.errors import JobError
-from coterie.model_split import DirectLink, Generation, ModelSize, PartSize, StageMachine, Training
+from coterie.model_split import DirectLink, PartSize
 from coterie.planner.split.memory import fits_whole
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.planner.split.stage_costs import best_shards
-
-BLOCK = PartSize(67_000_000, 67_000_000, 16_800_000, 377_000, 50_000, 4096)
-MODEL = ModelSize((BLOCK,) * 24, PartSize(*[100_000_000] * 3), 2048, 49152, 16)
-LORA, CHAT = Training(1536, 128, 12), Generation(1024)
-
-
-def machines(*memory_gb, speeds=(), **link):
-    pairs = enumerate(itertools.zip_longest(memory_gb, speeds, fillvalue=1))
-    return [
-        StageMachine(f"m{n}", int(gb * 1e9), 400_000_000, speed * 5e10, speed * 1e10, **link)
-        for n, (gb, speed) in pairs
-    ]
+from tests.support.split_plans import BLOCK, CHAT, LORA, MODEL, SHARING, machines
 
 
 def shape(plan):
@@ -175,9 +164,6 @@ def test_a_serving_plan_counts_the_padding_of_packed_matrices():
 
     lost_bytes = (cache_tokens(1024) - cache_tokens(768)) * 24 * 4 * BLOCK.cache_values
     assert lost_bytes == pytest.approx(2 * MODEL.params / 3, rel=0.01)
-
-
-SHARING = replace(MODEL, cut_values=tuple((cut, 2048) for cut in (*range(6), 20, 24)))
 
 
 @pytest.mark.parametrize("work", [LORA, CHAT])

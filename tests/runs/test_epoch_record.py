@@ -7,8 +7,8 @@ import coterie
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
-from tests.stages.test_own_model import POINTS, train
 from tests.stages.threads import use_threads
+from tests.support.own_model_runs import POINTS, train
 
 TASK = {**POINTS, "metrics": {"accuracy": "tests.support.federations:accuracy"}}
 KEYS = {"batch": 3, "until": {"epochs": 3}}  # An epoch has 10 samples and 4 steps.

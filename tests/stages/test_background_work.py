@@ -20,9 +20,8 @@ from coterie.stages.training.calls import RemoteStage
 from coterie.stages.training.own_model import SplitOwnModel
 from coterie.stages.training.step_times import StepTimes
 from coterie.training.sharded_state import ShardedState, trained_tensors
-from tests.stages.test_joined_stages import events_of
-from tests.stages.test_own_model import POINTS, train
 from tests.stages.threads import use_threads
+from tests.support.own_model_runs import POINTS, events_of, train
 
 SPLIT, NUM_STEPS = {**POINTS, "blocks": ".", "stages": 2}, 7
 DECAY = {"call": "torch.optim.lr_scheduler:ExponentialLR", "with": {"gamma": 0.8}, "every": "step"}

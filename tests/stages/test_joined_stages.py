@@ -8,19 +8,14 @@ import pytest
 
 from coterie.coordinator.state import back_off
 from coterie.launch.start.choose_trainer import launch
-from coterie.runs.log.event_log import StoredEvents
 from coterie.stages import pool
 from tests.stages.network import Network
-from tests.stages.test_own_model import POINTS, TAGGER, assert_same, job_of, train
 from tests.stages.threads import use_threads
+from tests.support.own_model_runs import POINTS, TAGGER, assert_same, events_of, job_of, train
 
 SPLIT = {**TAGGER, "blocks": "encoder.layers", "stages": 3}
 UNTIL = {"steps": 4}
 FULL_DISK = b'["Only 0 MB are free."]'
-
-
-def events_of(result, kind):
-    return [e for e in StoredEvents(result.folder / "events.jsonl") if e["kind"] == kind]
 
 
 @pytest.fixture(scope="module")

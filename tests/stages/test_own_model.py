@@ -11,50 +11,13 @@ import torch
 from torch import nn
 
 import coterie
-from coterie.config.job import parse_job
 from coterie.errors import JobError
 from coterie.launch.start.choose_trainer import launch
 from coterie.model_split import Shard
 from coterie.shards.own_model import ModelOnDisk
 from coterie.stages.training.own_model import SplitOwnModel
 from tests.stages.threads import use_threads
-
-TAGGER = {
-    "model": "own_models:Tagger",
-    "train": "own_models:tagged",
-    "test": "own_models:tagged",
-    "metrics": {"confidence": "own_models:confidence"},
-}
-POINTS = {
-    "model": "own_models:perceptron",
-    "train": "own_models:points",
-    "test": "own_models:points",
-}
-
-
-def job_of(task, **keys):
-    values = {
-        "name": "run",
-        "task": task,
-        "optimizer": {"call": "torch.optim:SGD", "with": {"lr": 0.1, "momentum": 0.9}},
-        "batch": 5,
-        "seed": 3,
-        "until": {"epochs": 2},
-        "agents": task.get("stages", 1),
-        "root": str(Path(__file__).parent),
-    }
-    return parse_job(values | keys)
-
-
-def train(folder, task, resume=None, **keys):
-    result = launch(job_of(task, **keys), folder, resume, lambda event: None)
-    assert result.exit_code == 0, result.summary
-    return result
-
-
-def assert_same(found, expected):
-    torch.testing.assert_close(*(coterie.load(r.folder).state_dict() for r in (found, expected)))
-    assert found.summary["metrics"] == pytest.approx(expected.summary["metrics"], rel=1e-4)
+from tests.support.own_model_runs import POINTS, TAGGER, assert_same, job_of, train
 
 
 @pytest.mark.parametrize(("task", "blocks"), [(TAGGER, "encoder.layers"), (POINTS, ".")])

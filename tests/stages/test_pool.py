@@ -18,7 +18,7 @@ from coterie.stages.reports import AgentReport, describe_machine
 from coterie.stages.wire import FORWARDED, Message
 from coterie.stages.worker import command
 from coterie.transport.data.calls import CallAnswerer, CallLost
-from tests.serving.replicas.test_invitation import join
+from tests.support.joined_servers import join
 
 
 class Recorder:

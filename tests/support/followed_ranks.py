@@ -24,6 +24,26 @@ from coterie.scripts.write_watcher import WriteWatcher
 from tests.support.forks import PATIENCE_S, await_exit, fork
 from tests.support.unchanged_runs import SCRIPTS
 
+START = """
+import itertools, os, torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+dist.init_process_group("gloo", os.environ["TEST_STORE"])
+rank = dist.get_rank()
+torch.manual_seed(0)
+data, net = torch.randn(48, 3), torch.nn.Linear(3, 1)
+model = torch.nn.parallel.DistributedDataParallel(net)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+loader = DataLoader(data, 4, sampler=DistributedSampler(data))
+def train(batch, weight=1):
+    optimizer.zero_grad()
+    (model(batch).square().mean() * (1 + weight / 20)).backward()
+    optimizer.step()
+"""
+END = """
+torch.save(net.state_dict(), f"result-{rank}.pt")
+dist.barrier()
+"""
+
 
 class RecordingLink:
     def __init__(self, folder, stops):
@@ -147,3 +167,8 @@ def assert_same_files(folder, expected):
         assert (folder / path.name).read_text() == path.read_text()
     for path in expected.glob("*.pt"):
         torch.testing.assert_close(torch.load(folder / path.name), torch.load(path), rtol=0, atol=0)
+
+
+def write_script(folder, loop):
+    (folder / "script.py").write_text(START + loop + END)
+    return folder / "script.py"

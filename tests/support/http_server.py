@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import http.client
 import threading
+import time
 from contextlib import contextmanager
+
+import pytest
 
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.endpoint import Endpoint
@@ -47,3 +50,11 @@ def status(port, path):
     client = http.client.HTTPConnection("127.0.0.1", port)
     client.request("GET", path)
     return client.getresponse().status
+
+
+def wait_until(is_true):
+    for _ in range(60_000):
+        if is_true():
+            return
+        time.sleep(0.001)
+    pytest.fail("it never happened")

@@ -149,7 +149,7 @@ class GenerationStages(Pool):
     def _save(self):
         import torch
 
-        from tests.libraries.test_split_generation import save_run
+        from tests.support.llm.split_generation import save_run
 
         model = save_run(self.desk.folder, 2, self.step)
         logits = model(input_ids=torch.tensor([[3, 4]])).logits[0, -1]

@@ -31,6 +31,7 @@ SOURCES = Path(__file__).parents[2] / "src"
 UNSHARE = ("unshare", "--net", "--mount", "--uts")
 KEPT_VARIABLES = ("PATH", "LANG", "OMP_NUM_THREADS", "PYTHONPYCACHEPREFIX")
 TIMEOUT_S = 600.0
+CODE = r"coterie join ([0-9]+-[a-z]+-[a-z]+)"
 
 
 @dataclass(frozen=True)

@@ -149,3 +149,18 @@ def run_agents(train, orders, files=None, kind=ThreadAgent, **settings):
             raise agent.error
         assert not agent.is_alive()
     return agents
+
+
+def late_start(train, at, *before):
+    rest = [group(2, "ab"), *steps(2, at, 16, {"a": 5, "b": 3}), offer(2, 4), STOP]
+    return run_agents(
+        train, {"a": [group(1, "a"), *steps(1, 0, at, {"a": 8}), *before, *rest], "b": rest}
+    )
+
+
+def failure(train, at):
+    """Let the first agent fail in a step, and a new one join before that step is repeated."""
+    start = [group(1, "ab"), *steps(1, 0, at + 1, {"a": 5, "b": 3})]
+    rest = [group(3, "bc"), *steps(3, at, 16, {"b": 6, "c": 2})[at % 4 == 0 :], offer(3, 4), STOP]
+    survivor = [*start, group(2, "b", at_once=True), *rest]
+    return run_agents(train, {"a": start[:-1], "b": survivor, "c": rest})[1:]

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.manual import blocks, save_files
 from tests.support.private_network import Command, Host
-from tests.test_docs import blocks, save_files
 
 CODE = r"(?<=coterie join )\d+-[a-z]+-[a-z]+"
 

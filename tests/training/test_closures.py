@@ -7,7 +7,7 @@ import torch
 
 from coterie.errors import JobError
 from coterie.training.learner import LearnerSetup, ModelLearner
-from tests.engines.simulation.test_timed_rounds import counting
+from tests.support.timed_rounds import counting
 
 
 class Ignoring(torch.optim.SGD):

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from itertools import count
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.utils.data import TensorDataset
 
 from coterie.agents.profiling import layer_costs
 from coterie.agents.profiling.layer_costs import MAX_LAYERS, layer_names, measure_layers
@@ -19,16 +16,7 @@ from coterie.tasks.supervised import Supervised
 from coterie.tasks.unsupervised.clusters import KMeans
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.agents.conftest import run_on_virtual_clock
-
-ROWS = torch.randn(40, 8)
-PAIRS = TensorDataset(ROWS, torch.zeros(40, dtype=torch.long))
-
-
-def body() -> nn.Module:
-    return nn.Sequential(
-        nn.Sequential(nn.Linear(8, 16), nn.ReLU(inplace=True), nn.Dropout(0.5)),
-        nn.Linear(16, 4),
-    )
+from tests.support.layer_costs import PAIRS, ROWS, body, learner, measured
 
 
 class Branches(nn.Module):
@@ -43,23 +31,9 @@ class Branches(nn.Module):
         return out
 
 
-def learner(
-    build: Callable[[], nn.Module], optimizer: Any = torch.optim.SGD, device: str = "cpu"
-) -> ModelLearner:
-    task = Supervised("t", build, PAIRS, PAIRS)
-    setup = LearnerSetup(task, lambda parameters: optimizer(parameters, lr=0.1), device=device)
-    return ModelLearner(setup)
-
-
 @pytest.fixture(autouse=True)
 def _small_models_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(layer_costs, "MIN_MODEL_BYTES", 0)
-
-
-def measured(mine: ModelLearner, seconds: Callable[[int], float] = lambda at: 1.0) -> Any:
-    """On a virtual clock, by the number of the computation."""
-    num = count()
-    return run_on_virtual_clock(measure_layers(mine, [0, 1, 2, 3]), lambda _: seconds(next(num)))
 
 
 def test_each_layer_is_reported_with_its_bytes() -> None:

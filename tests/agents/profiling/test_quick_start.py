@@ -15,8 +15,8 @@ from coterie.config.job import parse_job
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.transport.control.messages import ProbeSteps
 from tests.agents.conftest import run_on_virtual_clock
-from tests.agents.profiling.test_speed import learner
 from tests.conftest import JOB
+from tests.support.profiled_learner import learner
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import TensorDataset
 
 from coterie.agents.profiling.speed import (
     MAX_STEPS,
@@ -17,14 +16,9 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control.messages import ProbeSteps, StepProfile
 from tests.agents.conftest import run_on_virtual_clock
+from tests.support.profiled_learner import PAIRS, learner
 
-PAIRS = TensorDataset(torch.randn(40, 8), torch.zeros(40, dtype=torch.long))
 A_S, C_S = 0.5, 0.25  # seconds of a step, and of each of its samples
-
-
-def learner() -> ModelLearner:
-    task = Supervised("t", lambda: nn.Sequential(nn.Linear(8, 4), nn.ReLU()), PAIRS, PAIRS)
-    return ModelLearner(LearnerSetup(task, lambda parameters: torch.optim.Adam(parameters)))
 
 
 def probe(mine: ModelLearner, sizes: tuple[int, ...], seconds: float) -> StepProfile:

@@ -11,7 +11,8 @@ from safetensors.torch import load
 from coterie.leases import count_positions
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log.audit import audit
-from tests.engines.simulation.test_timed_rounds import (
+from tests.support.simulate import simulate
+from tests.support.timed_rounds import (
     TIMED,
     Counter,
     competing,
@@ -20,7 +21,6 @@ from tests.engines.simulation.test_timed_rounds import (
     timed_job,
     world,
 )
-from tests.support.simulate import simulate
 
 WITH_SERVER = (
     *("parameter-server", "parameter-server(2)"),

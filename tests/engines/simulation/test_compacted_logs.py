@@ -12,7 +12,7 @@ from coterie.coordinator.rounds import schedule
 from coterie.engines.simulation.faults import Fault
 from coterie.runs.log import compaction
 from coterie.runs.log.audit import audit
-from tests.engines.simulation.test_simulation import job, play
+from tests.support.simulated_jobs import job, play
 
 FAULTS = [Fault("b", 3.0, 1.0), Fault("", 6.0, 0.5, kind="coordinator"), Fault("a", 9.0)]
 

@@ -21,7 +21,7 @@ from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control.messages import SERVER
 from coterie.world import World
 from tests.engines.conftest import Played, job, setup, world
-from tests.engines.simulation.test_virtual_time import Losing, deaths, ends, faults, sound
+from tests.support.simulated_faults import Losing, deaths, ends, faults, sound
 
 Play = Callable[..., Any]
 

@@ -14,9 +14,9 @@ from coterie.coordinator.coordinator import restore_run
 from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
 from coterie.tasks.supervised import Supervised
-from tests.engines.simulation.test_simulation import INPUTS, TARGETS, job, setup, world
-from tests.engines.simulation.test_timed_rounds import of_kind
 from tests.support.simulate import simulate
+from tests.support.simulated_jobs import INPUTS, TARGETS, job, setup, world
+from tests.support.timed_rounds import of_kind
 
 TEST_INPUTS = torch.randn(2_500, 4, generator=torch.Generator().manual_seed(3))
 

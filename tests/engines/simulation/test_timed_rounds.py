@@ -25,51 +25,18 @@ from coterie.tasks.hooks import TrainingHooks
 from coterie.tasks.reinforcement import DQN, PPO
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
-from coterie.world import Device, Link, World
-from tests.engines.simulation.test_simulation import job
 from tests.support.refusals import refusal
 from tests.support.simulate import simulate
-
-NUM_TRAIN, BATCH = 475, 12
-TIMED = "chain(Timed(5), Reduce(), Outer(1.0))"
-
-
-class Counter(nn.Module):
-    """Has one parameter for each sample, which SGD raises by 1 when it trains on that sample."""
-
-    def __init__(self):
-        super().__init__()
-        self.counts = nn.Parameter(torch.zeros(NUM_TRAIN))
-
-    def forward(self, indices):
-        return self.counts[indices]
-
-
-def counting(**options):
-    pairs = TensorDataset(torch.arange(NUM_TRAIN), torch.arange(NUM_TRAIN))
-    task = Supervised("count", Counter, pairs, pairs, lambda counts, _: -counts.sum())
-    return LearnerSetup(task, partial(torch.optim.SGD, lr=1.0), **options)
-
-
-def world(names="abc", latency_s=0.005):
-    devices = tuple(Device(name, 0.002, 0.02) for name in names)
-    links = tuple(Link(a, b, latency_s, 1e9) for a in names for b in names if a < b)
-    return World(devices, links, BATCH, NUM_TRAIN)
-
-
-def timed_job(**given):
-    agents = {"use_all": True}
-    defaults = {"strategy": TIMED, "batch": BATCH, "until": {"epochs": 3}, "agents": agents}
-    return job(**defaults | given)
-
-
-def competing(seed, until_s=15.0, name="a"):
-    """Halve an agent's speed at random moments."""
-    rng, faults, now_s = random.Random(seed), [], 2.0
-    while now_s < until_s:
-        now_s += rng.uniform(0.3, 2.0)
-        faults.append(Fault(name, now_s, kind="slow", factor=0.5 if len(faults) % 2 else 2.0))
-    return faults
+from tests.support.timed_rounds import (
+    NUM_TRAIN,
+    TIMED,
+    Counter,
+    competing,
+    counting,
+    of_kind,
+    timed_job,
+    world,
+)
 
 
 def random_faults(seed):
@@ -80,10 +47,6 @@ def random_faults(seed):
         faults.append(Fault(name, rng.uniform(2.5, 14), rng.choice([0.3, 1.0, 6.0]), kind))
     near_s = faults[-1].at_s + rng.uniform(-0.3, 0.3)
     return [*faults, Fault("", rng.choice([near_s, rng.uniform(3, 14)]), 0.4, "coordinator")]
-
-
-def of_kind(result, kind):
-    return [event for event in result.events if event["kind"] == kind]
 
 
 def final_workers(result):

@@ -5,8 +5,8 @@ import pytest
 from coterie.errors import JobError
 from coterie.llm.post_training.built_in_rewards import expected_number
 from coterie.llm.post_training.prompt_forms import parse_questions, prompt_headers
-from tests.llm.post_training import test_pair_forms as pairs
-from tests.llm.post_training.test_pair_forms import LONG, ONE, SYSTEM, reply, save, sharegpt
+from tests.support.llm import preference_pairs as pairs
+from tests.support.llm.preference_pairs import LONG, ONE, SYSTEM, reply, save, sharegpt
 
 FORMS = {
     "GSM8K": ({"question": "Q", "answer": "6 + 6 = <<6+6=12>>12\n#### 12"}, ONE),

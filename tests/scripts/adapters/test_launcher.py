@@ -5,9 +5,9 @@ import os
 import pytest
 
 from coterie.scripts.adapters.script_sources import may_call_join
-from tests.scripts.adapters.test_unsupported import PLAIN
-from tests.scripts.user_loop.test_script import (
+from tests.support.ordered_scripts import (
     MEMBERSHIP,
+    PLAIN,
     STOP,
     Orders,
     Relaunched,

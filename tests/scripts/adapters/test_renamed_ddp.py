@@ -6,7 +6,7 @@ import pytest
 
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.transport.control.messages import DataWarning
-from tests.scripts.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+from tests.support.ordered_scripts import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 
 HEAD = """import json, pathlib, types, torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler

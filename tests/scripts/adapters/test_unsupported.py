@@ -5,14 +5,9 @@ import sys
 
 import pytest
 
-from tests.scripts.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+from tests.support.ordered_scripts import MEMBERSHIP, PLAIN, STOP, Orders, block, offer_epoch, run
 from tests.support.refusals import refusal
 
-PLAIN = """import torch, torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler
-model, data = torch.nn.Linear(1, 1), torch.ones(12, 1)
-optimizer = torch.optim.SGD(model.parameters())
-"""
 DDP = "dist.init_process_group('nccl'); model = torch.nn.parallel.DistributedDataParallel(model)\n"
 SHARED_DDP = {"launcher": "torchrun", "script_mode": "shared-batches"}
 LEFT_OVER = """for i, x in enumerate(DataLoader(data, 2, sampler=DistributedSampler(data))):

@@ -13,7 +13,7 @@ from coterie.errors import JobError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.losses import loss_check
 from coterie.scripts.user_loop.losses.model_calls import ModelCalls
-from tests.scripts.user_loop import test_plain_loops as loops
+from tests.support import plain_loops as loops
 from tests.support.losses import LOSSES, make_model, make_samples, with_labels
 from tests.support.shared_losses import (
     NUM_SAMPLES,

@@ -14,29 +14,13 @@ from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.tasks.datasets.passes import seeded_rng
 from coterie.transport.control import messages
+from tests.support.plain_loops import X, fetch_first, initialised, seeded, training, weights_of
 from tests.support.script_threads import STOP, group, offer, run_agents, steps
 
 BOTH, SWAPPED, ONLY_A = {"a": 6, "b": 2}, {"a": 3, "b": 5}, {"a": 8}
 
 
-def seeded(seed=0):
-    return torch.Generator().manual_seed(seed)
-
-
-X = torch.randn(32, 3, generator=seeded(), dtype=torch.float64)
-
-
-def initialised(model):
-    for parameter in model.double().parameters():
-        nn.init.normal_(parameter, std=0.5, generator=seeded(1))
-    return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
-
-
 ESTIMATED = {"exact": False, "loss_reduction": "auto"}
-
-
-def weights_of(*models):
-    return torch.cat([p.detach().flatten() for model in models for p in model.parameters()])
 
 
 def blocks(version, first, stop, shares, size=32):
@@ -81,28 +65,6 @@ def assert_as_plain(train, orders, **settings):
     return agents
 
 
-def training(loop, make_loader=None, accumulate=1, is_framework=False, **options):
-    def train(me):
-        model, optimizer = initialised(nn.Linear(3, 1))
-        loader = make_loader() if make_loader else DataLoader(X, 8 // accumulate)
-        if me:
-            model, optimizer, loader = me.prepare(
-                model, optimizer, loader, accumulate=accumulate, **options
-            )
-        if me and is_framework:
-            loader.keep_plain_batches()
-
-        def step():
-            nn.utils.clip_grad_norm_(model.parameters(), 2.0)
-            optimizer.step()
-            optimizer.zero_grad()
-
-        loop(lambda x: (model(x) - 1).square().flatten(), step, loader, accumulate)
-        return weights_of(model)
-
-    return train
-
-
 def one_by_one(losses, step, loader, num):
     for epoch in range(2):
         if hasattr(loader.sampler, "set_epoch"):
@@ -143,17 +105,6 @@ def test_a_newcomer_continues_the_order_of_a_stateful_sampler():
 def test_a_framework_accumulates_a_short_last_step_as_it_does_alone(size):
     train = training(one_by_one, lambda: DataLoader(X[:size], 2), 4, is_framework=True)
     assert_as_plain(train, changing_shares(size))
-
-
-def fetch_first(losses, step, loader, num, counts=False):
-    for _ in range(2):
-        iterator = iter(loader)
-        while batches := list(islice(iterator, num)):
-            num_targets = sum((x[:, 0] < 1).sum() * 3 for x in batches)
-            for x in batches:
-                masked = losses(x) * (x[:, 0] < 1)
-                (masked.sum() / num_targets if counts else masked.mean() / num).backward()
-            step()
 
 
 def before_backward(losses, step, loader, num):

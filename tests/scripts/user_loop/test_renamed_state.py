@@ -6,8 +6,7 @@ import pytest
 
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.transport.control.messages import SendState
-from tests.scripts.user_loop.test_script_state import failure, late_start
-from tests.support.script_threads import STOP, group, offer, run_agents, steps
+from tests.support.script_threads import STOP, failure, group, late_start, offer, run_agents, steps
 
 SCRIPT = """
 import math, time, types

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import json
 import textwrap
-from collections import deque
-from collections.abc import Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 import pytest
@@ -15,24 +12,28 @@ import torch
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 
-from coterie.agents.runtime import effects
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
 from coterie.config.user_code import write_sources
 from coterie.errors import JobError, TrainingError
-from coterie.launch.start.choose_trainer import script_job
 from coterie.machine.cpu_quota import CpuGrant
 from coterie.runs.checkpoints.best_weights import BEST_FILE, known_value
 from coterie.scripts.user_loop import loop
 from coterie.scripts.user_loop.api import SingleAgent
-from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus
-from coterie.scripts.user_loop.script import run_script
 from coterie.scripts.user_loop.tracked_script import open_run
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, ScriptEndedEarly
+from tests.support.ordered_scripts import (
+    MEMBERSHIP,
+    STOP,
+    Orders,
+    block,
+    offer_epoch,
+    run,
+)
 
 HEAD = """
 import sys
@@ -58,88 +59,6 @@ for number in me.epochs(int(sys.argv[1])):
 me.print("stopped" if me.should_stop else "done")
 """
 SCHEDULE = "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)\n"
-
-
-class Relaunched(BaseException):
-    """Stands for the replacement of the agent's process."""
-
-
-class Orders:
-    """The only member of its group: what it sends, and its next orders."""
-
-    def __init__(self, *orders: Any) -> None:
-        self.orders, self.sent, self.lost_reason = deque(orders), list[Any](), ""
-        self.shared: dict[str, str] = {}
-
-    def send(self, message: Any) -> None:
-        self.sent.append(message)
-
-    def relaunch(self, message: Any) -> None:
-        raise Relaunched(message)
-
-    def execute(self, effect: Any) -> Any:
-        match effect:
-            case effects.ReceiveMessage():
-                return self.orders.popleft()
-            case effects.Compute(run, _) | effects.AwaitUserLoop(run):
-                return run()
-            case effects.Now():
-                return 0.0
-            case effects.SendMessage(message):
-                return self.send(message)
-            case effects.ShareValue(key, value):
-                self.shared[key] = value
-                return value.replace("1", "2")  # another agent's
-            case effects.SendInBackground(make):
-                return self.sent.extend(make())
-            case effects.AllGather(vector_N):
-                return [vector_N]
-            case effects.AllReduce(vector_N):
-                return vector_N
-        return None
-
-    def kinds(self) -> list[str]:
-        """The kinds of messages that were sent, and printed lines."""
-        return [m.text if isinstance(m, messages.ScriptOutput) else m.kind for m in self.sent]
-
-
-def block(first: int, data_epoch: int = 0) -> messages.Block:
-    return messages.Block(
-        term=1,
-        first_round=first,
-        data_epoch=data_epoch,
-        spans=((0, 8),),
-        shares={"agent-0": 4},
-        every=1,
-        strategy="chain(Reduce())",
-    )
-
-
-MEMBERSHIP = messages.Membership(version=1, members=("agent-0",))
-STOP = messages.Stop(reason="enough")
-
-
-def offer_epoch(data_epoch: int) -> messages.OfferEpoch:
-    return messages.OfferEpoch(group_version=1, data_epoch=data_epoch)
-
-
-def run(
-    folder: Path,
-    text: str,
-    orders: Orders,
-    *args: str,
-    files: Mapping[str, bytes] = MappingProxyType({}),
-    name: str = "agent-0",
-    num_agents: int = 1,
-    **keys: str,
-) -> str:
-    path = folder / "train.py"
-    path.write_text(text)
-    launcher = keys.pop("launcher", "unknown")
-    job = script_job(path, args, {"agents": num_agents, **keys}).with_launcher(launcher)
-    hello = messages.Hello(name=name, pid=1, cores=1.0, memory_bytes=1, device="cpu", endpoint="")
-    connection = orders.execute, orders.send, lambda: orders.lost_reason
-    return run_script(ScriptContext(hello, job, files, *connection, relaunch=orders.relaunch))
 
 
 @pytest.fixture(autouse=True)

@@ -16,7 +16,7 @@ from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
 from coterie.transport.control.messages import IndexMiscounted, SendState
-from tests.support.script_threads import STOP, group, offer, run_agents, steps
+from tests.support.script_threads import STOP, failure, group, late_start, offer, run_agents, steps
 
 INPUTS = torch.randn(32, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
@@ -106,21 +106,6 @@ def counted_by_range(me, num_epochs=4):
 
 REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled]
 SCRIPTS = [*REWINDABLE, enumerated, counted_by_range]
-
-
-def late_start(train, at, *before):
-    rest = [group(2, "ab"), *steps(2, at, 16, {"a": 5, "b": 3}), offer(2, 4), STOP]
-    return run_agents(
-        train, {"a": [group(1, "a"), *steps(1, 0, at, {"a": 8}), *before, *rest], "b": rest}
-    )
-
-
-def failure(train, at):
-    """Let the first agent fail in a step, and a new one join before that step is repeated."""
-    start = [group(1, "ab"), *steps(1, 0, at + 1, {"a": 5, "b": 3})]
-    rest = [group(3, "bc"), *steps(3, at, 16, {"b": 6, "c": 2})[at % 4 == 0 :], offer(3, 4), STOP]
-    survivor = [*start, group(2, "b", at_once=True), *rest]
-    return run_agents(train, {"a": start[:-1], "b": survivor, "c": rest})[1:]
 
 
 def assert_as_alone(train, agents):

@@ -7,7 +7,6 @@ import http.client
 import json
 import socket
 import threading
-import time
 
 import numpy as np
 import pytest
@@ -20,7 +19,7 @@ from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.http.open_inference import highest_classes
 from coterie.serving.http.server import serving_health_checks
 from tests.support.asgi import SumModel, answer_of, ask
-from tests.support.http_server import BODY, PREDICT, Waiting, serving, status
+from tests.support.http_server import BODY, PREDICT, Waiting, serving, status, wait_until
 
 UPGRADE = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": ""}
 
@@ -28,14 +27,6 @@ UPGRADE = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Set
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch):
     monkeypatch.setattr(server_module, "HAND_OVER_S", 0)
-
-
-def wait_until(is_true):
-    for _ in range(60_000):
-        if is_true():
-            return
-        time.sleep(0.001)
-    pytest.fail("it never happened")
 
 
 def post(port, body=BODY):

@@ -6,7 +6,6 @@ from contextlib import closing
 
 import pytest
 
-from coterie.agents.welcome import make_hello, receive_welcome
 from coterie.config.job import parse_job
 from coterie.errors import JobError, JoinError
 from coterie.serving.loading.source import Source
@@ -14,11 +13,10 @@ from coterie.serving.replicas.invitation import Invitation
 from coterie.stages.admission import ReplicaAdmission
 from coterie.stages.open_pool import PoolSettings
 from coterie.tasks.building.allowed_calls import check_calls
-from coterie.transport.control.channel import ControlClient, check_join_key, make_identity
+from coterie.transport.control.channel import check_join_key
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.messages import Welcome
-
-TIMEOUT_S = 30.0
+from tests.support.joined_servers import TIMEOUT_S, join
 
 
 @pytest.fixture
@@ -28,14 +26,6 @@ def admission():
     opened = ReplicaAdmission("127.0.0.1:0", keys, welcome, address, {"pi"}.__contains__)
     yield opened.endpoint, keys.join_key
     opened.close()
-
-
-def join(endpoint, key, name):
-    client = ControlClient(endpoint, key, make_identity(name))
-    try:
-        return receive_welcome(client, make_hello(name, "", "cpu"), endpoint, TIMEOUT_S)
-    finally:
-        client.close()
 
 
 def test_the_holder_of_the_key_is_told_what_to_answer(admission):

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from coterie.errors import Aborted
 from coterie.transport.data.nccl import NcclGroup
-from tests.transport.data.test_process_group import DEADLINE_S, NEWS, Peer, results
+from tests.support.process_groups import DEADLINE_S, NEWS, Peer, results
 
 OWN = ("cuda 1", "cuda 2")
 

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.testbed import Host, isolated_bed, why_not_isolated
 from coterie.transport.data.peer_links import PeerLinks
 from coterie.transport.data.peer_streams import PeerSilent
-from tests.transport.data.test_peer_links import DEADLINE_S, deliver, group
+from tests.support.peer_links import DEADLINE_S, deliver, group
 
 pytestmark = [
     pytest.mark.processes,

@@ -10,8 +10,8 @@ from coterie.errors import Aborted, PeerUnreachable
 from coterie.transport.data import peer_link, peer_sums, shared_memory_sums
 from coterie.transport.data.peer_links import PeerLinks
 from coterie.transport.data.peer_tensors import SLICE_BYTES
-from tests.transport.data.test_peer_links import Gate, behind_nat, connect_all
-from tests.transport.data.test_process_group import Peer, form, results
+from tests.support.peer_links import Gate, behind_nat, connect_all
+from tests.support.process_groups import Peer, form, results
 
 
 @contextmanager

@@ -4,30 +4,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.support.followed_ranks import Attempt, assert_same_files
+from tests.support.followed_ranks import Attempt, assert_same_files, write_script
 
 pytestmark = pytest.mark.processes
 long = pytest.mark.long
 
-START = """
-import itertools, os, torch, torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler
-dist.init_process_group("gloo", os.environ["TEST_STORE"])
-rank = dist.get_rank()
-torch.manual_seed(0)
-data, net = torch.randn(48, 3), torch.nn.Linear(3, 1)
-model = torch.nn.parallel.DistributedDataParallel(net)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-loader = DataLoader(data, 4, sampler=DistributedSampler(data))
-def train(batch, weight=1):
-    optimizer.zero_grad()
-    (model(batch).square().mean() * (1 + weight / 20)).backward()
-    optimizer.step()
-"""
-END = """
-torch.save(net.state_dict(), f"result-{rank}.pt")
-dist.barrier()
-"""
 LOOPS = {
     "while": """
 epoch = step = 0
@@ -87,11 +68,6 @@ for epoch in range(4):
         train(batch)
 """,
 }
-
-
-def write_script(folder, loop):
-    (folder / "script.py").write_text(START + loop + END)
-    return folder / "script.py"
 
 
 def printed(*attempts):

@@ -5,8 +5,7 @@ import torch
 
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.ranks.kept_files import settle_kept_files
-from tests.scripts.ranks.restore.test_follow import write_script
-from tests.support.followed_ranks import Attempt, assert_same_files
+from tests.support.followed_ranks import Attempt, assert_same_files, write_script
 
 pytestmark = pytest.mark.processes
 long = pytest.mark.long
