@@ -104,7 +104,7 @@ class Joined(Meetings):
         self.liar = liar
 
     def written(self) -> dict[str, list[bytes]]:
-        return {**super().written(), self.liar.pupil.name: self.liar.teach()[0]}
+        return {**super().written(), self.liar.student.name: self.liar.teach()[0]}
 
 
 def hostile(seed: int, num_steps: int = HOSTILE_STEPS) -> dict[str, Any]:

@@ -34,22 +34,22 @@ class Meetings:
         if num_steps < self.begin or num_steps % self.every:
             return 0
         if self.regroup is not None and not self.groups:
-            self._form(self.regroup([study.pupil for study in self.studies]))
+            self._form(self.regroup([study.student for study in self.studies]))
         before = self._num_bytes()
         written = self.written()
         for study in self.studies:
-            others = [name for name in written if name != study.pupil.name]
+            others = [name for name in written if name != study.student.name]
             heard = [name for name in others if study.kin is None or name in study.kin]
             self.events += study.learn(data for name in heard for data in written[name])
         return self._num_bytes() - before
 
     def written(self) -> dict[str, list[bytes]]:
-        return {study.pupil.name: study.teach()[0] for study in self.studies}
+        return {study.student.name: study.teach()[0] for study in self.studies}
 
     def _form(self, groups: Groups) -> None:
         self.groups = [tuple(sorted(group)) for group in groups]
         for study in self.studies:
-            mine = [group for group in self.groups if study.pupil.name in group]
+            mine = [group for group in self.groups if study.student.name in group]
             study.kin = frozenset(name for group in mine for name in group)
 
     def _num_bytes(self) -> int:

@@ -96,8 +96,8 @@ def run(name: str, arm: str, seed: int) -> dict[str, float]:
     num_steps, is_reached = 0, False
     while num_steps < goal.max_steps and not is_reached:
         for exchange in exchanges:
-            exchange.pupil.step()
-            if sharing and exchange.pupil.num_steps % sharing.every_steps == 0:
+            exchange.student.step()
+            if sharing and exchange.student.num_steps % sharing.every_steps == 0:
                 exchange.meet(store)
         num_steps += goal.batch
         choices_LS = np.array([each.model.values.argmax(1).numpy() for each in learners])

@@ -39,6 +39,14 @@ _LINK_SPEED = {"pace": "link_speed"}
 _GLOBAL_PARAMS = {"anchor_K": "global_params_K"}
 _ROUND = {"mine": "own_message", "room": "context"}
 _KNOWLEDGE = {"board": "store", "currency": "method", "gate": "acceptance"}
+_STUDENT = {"pupil": "student"}
+_STUDENTS = {"pupils": "students"}
+_UPDATE = {"lesson": "update"}
+_UPDATES = {"lessons": "updates"}
+_TRANSFER_METHODS = (
+    *("FeatureDistillation", "LabelDistillation", "ParameterFusion", "PolicyDistillation"),
+    *("PrototypeSharing", "SampleSharing", "TableFusion", "TransferMethod", "TransitionSharing"),
+)
 
 # Classes, functions and constants, by module. The module ends with `add_former_names(globals())`.
 NAMES: Mapping[str, Renames] = {
@@ -96,21 +104,40 @@ NAMES: Mapping[str, Renames] = {
 # Arguments, by the qualified name of a function that has the decorator `with_former_arguments`.
 # A method that is listed under its former name accepts them only when it is called by that name.
 ARGUMENTS: Mapping[str, Renames] = {
+    "AcceptAll.keep": _STUDENT,
+    "AcceptancePolicy.keep": _STUDENT,
+    "AcceptanceTest.keep": _STUDENT,
+    "AlphaPolicy.towards": _STUDENT,
     "Exchange.bring": _GLOBAL_PARAMS,
     "Exchange.land": _GLOBAL_PARAMS,
     "Exchange.talk": _ROUND,
+    "ExperienceChange.apply": _STUDENT,
+    "FixedAlpha.towards": _STUDENT,
+    "KnowledgeExchange.__init__": _STUDENT,
+    "KnowledgeExchange.learn": _UPDATES,
+    "LearnedAlpha.towards": _STUDENT,
+    "LossChange.apply": _STUDENT,
     "NeighbourExchange.price_at": _LINK_SPEED,
+    "ParameterChange.apply": _STUDENT,
     "Push.price_at": _LINK_SPEED,
     "Reduce.price_at": _LINK_SPEED,
+    "SharedInputs.check": _UPDATE,
     "Sketch.talk": {"mine_N": "own_N"},
+    "Steps.returns": _DISCOUNT,
     "Strategy.land": {"mine": "contribution"},
     "Strategy.prepare": {"anchor_N": "global_params_N"},
     "Strategy.room": {"me": "own_name"},
     "Strategy.talk": _ROUND,
-    "Steps.returns": _DISCOUNT,
+    "TeacherTrust.after": {"lesson": "record"},
+    "UpdateValidation.check": _UPDATE,
+    "cross_loss": _STUDENTS,
+    "cross_loss_row": _STUDENT | _UPDATES,
     "learn_table": _DISCOUNT,
+    "look_ahead": _STUDENTS,
     "policy_iteration": _DISCOUNT,
     "value_iteration": _DISCOUNT,
+    **{f"{name}.check": _UPDATE | _STUDENT for name in _TRANSFER_METHODS},
+    **{f"{name}.integrate": _UPDATES | _STUDENT for name in _TRANSFER_METHODS},
 }
 
 # Attributes, methods and dataclass fields, by the name of a class that has the decorator
@@ -129,6 +156,7 @@ ATTRIBUTES: Mapping[str, Renames] = {
         "talk": "synchronize",
         "waiting_for": "with_quorum",
     },
+    "KnowledgeExchange": _STUDENT,
     "KnowledgeSettings": _KNOWLEDGE,
     "Pack": {"takes_ns": "codec_time_ns"},
     "PPO": _PPO,

@@ -18,8 +18,9 @@ import typer
 from typer.testing import CliRunner
 
 import coterie
+from coterie import knowledge
 from coterie.cli import app
-from coterie.former_names import JOB_KEYS
+from coterie.former_names import ARGUMENTS, JOB_KEYS, NAMES
 from coterie.sync.exchange import LinkSpeed
 from coterie.types import Layout, Message, StepContext
 
@@ -50,6 +51,13 @@ RENAMED = {
 }
 RENAMED |= {f"{module}.Strategy(pieces)": "transforms" for module in ("coterie", "coterie.sync")}
 RENAMED["coterie.tasks.reinforcement.Steps.returns(discount)"] = "gamma"
+RENAMED |= {
+    f"coterie.knowledge.{name}{dot}{method}({old})".replace(".__init__", ""): new
+    for function, renames in ARGUMENTS.items()
+    for current, dot, method in [function.partition(".")]
+    for name in (current, *(k for k, v in NAMES["coterie.knowledge"].items() if v == current))
+    for old, new in renames.items()
+}
 # ALIASED: the new name has the old one's place, and the old one is still accepted by name.
 ALIASED = {f"{name}(law)": "rule" for name in ("Reduce", "coterie.Reduce", "coterie.sync.Reduce")}
 ALIASED |= {
@@ -127,6 +135,22 @@ def test_old_names_of_arguments():
     assert next(strategy.talk(mine=mine, memory=memory, room=room, layout=layout)) is not None
 
 
+def test_a_student_is_also_a_pupil_and_an_update_a_lesson():
+    data = (torch.eye(4), torch.arange(4) % 2)
+    method = knowledge.LinearMethod(3, 2, batch=4)
+    fusion = knowledge.ParameterFusion(part="*")
+    task = knowledge.ToyTask("parity", lambda: torch.nn.Linear(4, 3), data, data, "ab", method)
+    ann, bob = (knowledge.ToyStudent(name, task) for name in ("ann", "bob"))
+    ann.step()
+    exchange = knowledge.KnowledgeExchange(pupil=bob, currencies=[fusion])
+    assert exchange.pupil is exchange.student is bob
+    update = fusion.teach(ann)
+    mean_N = (ann.vector() + bob.vector()) / 2
+    fusion.integrate(lessons=[update], weights=[bob.num_samples], pupil=bob).apply(pupil=bob)
+    torch.testing.assert_close(bob.vector(), mean_N)
+    assert [event.pupil for event in exchange.learn(lessons=[update.to_bytes()])] == ["bob"]
+
+
 @pytest.fixture(scope="module", params=["version_1", "version_2", "version_3", "version_4"])
 def surface(request):
     return json.loads((Path(__file__).parent / request.param / "surface.json").read_text())
@@ -162,6 +186,9 @@ def broken(name, text, thing):
     if {each.kind for each in old} & STARRED - {each.kind for each in now.parameters.values()}:
         return "takes no further arguments"
     names = {each.name: RENAMED.get(f"{name}({each.name})", each.name) for each in old}
+    lost = [key for key, new in names.items() if key != new and key not in now.parameters]
+    if lost and not getattr(thing, "__isabstractmethod__", False):
+        return f"{lost[0]} is not accepted"
     # A release that listed both names of a parameter is checked under both.
     names = {key: key if new in names else new for key, new in names.items()}
     by_place = [

@@ -67,11 +67,11 @@ def test_students_that_accept_all_updates_reach_the_mean(make: Make) -> None:
         exchange_of(make(name, 5), rules=ExchangeSettings(AcceptAll()))
         for name in ("ann", "bob", "cid")
     ]
-    mean = torch.stack([exchange.pupil.vector() for exchange in everyone]).mean(0)
+    mean = torch.stack([exchange.student.vector() for exchange in everyone]).mean(0)
     updates = [data for exchange in everyone for data in exchange.teach()[0]]
     for exchange in everyone:
         events = exchange.learn(reversed(updates))
-        assert torch.allclose(exchange.pupil.vector(), mean, atol=1e-6)
+        assert torch.allclose(exchange.student.vector(), mean, atol=1e-6)
         assert len(accepted(events)) == 2
         assert sum(e.weight for e in events if isinstance(e, UpdateAccepted)) == pytest.approx(1)
         assert exchange.received_bytes == sum(map(len, updates))
@@ -220,7 +220,7 @@ def test_a_student_without_samples_reports_it_and_still_learns(make: Make) -> No
     assert len(updates) == 1
     assert "has no samples to share" in rejections(events)["new"]
     assert accepted(new.learn([update_from(ann)])) == ["ann"]
-    assert torch.allclose(new.pupil.vector(), ann.vector())
+    assert torch.allclose(new.student.vector(), ann.vector())
 
 
 def test_a_student_without_samples_learns_from_labels(make: Make) -> None:
@@ -242,9 +242,9 @@ def test_a_codec_shrinks_updates(make: Make) -> None:
     (data,), _ = packed.teach()
     assert len(data) < 0.6 * len(plain.teach()[0][0])
     bob = exchange_of(make("bob", 5, width=64), rules=packed.rules)
-    middle = (bob.pupil.vector() + packed.pupil.vector()) / 2
+    middle = (bob.student.vector() + packed.student.vector()) / 2
     assert accepted(bob.learn([data])) == ["ann"]
-    assert (bob.pupil.vector() - middle).abs().max() < 0.02
+    assert (bob.student.vector() - middle).abs().max() < 0.02
 
 
 def test_a_teacher_of_another_shape_keeps_its_trust(make: Make) -> None:
@@ -268,7 +268,7 @@ def test_shared_inputs_that_do_not_fit_the_model_are_reported(make: Make) -> Non
     updates, [event] = exchange.teach()
     assert not updates
     assert "no update could be created: RuntimeError: mat1 and mat2 shapes" in event.reason
-    arrays, classes = {"logits": torch.zeros(3, 3)}, exchange.pupil.classes
+    arrays, classes = {"logits": torch.zeros(3, 3)}, exchange.student.classes
     about = {"basis": narrow.pool.digest, "classes": classes}
     update = KnowledgeUpdate("bob", "colours", "labels", 5, arrays, Evidence(5), **about)
     assert "RuntimeError" in rejections(exchange.learn([update.to_bytes()]))["bob"]

@@ -1,7 +1,7 @@
 """Knowledge transfer between models that train on different tasks or on few samples.
 
-A teacher publishes a knowledge update, and a student applies it if it passes an acceptance test. In
-signatures, `pupil` is the student and `lesson` is a knowledge update.
+A teacher publishes a knowledge update, and a student applies it if it passes an acceptance test.
+The fields of events and messages call the student `pupil` and an update `lesson`.
 
 Names are imported on first use, so that the coordinator can read affinity graphs without torch.
 """

@@ -13,6 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from coterie.errors import NonFiniteError, TrainingError, quoted
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import Change, ParameterChange
 
@@ -135,31 +136,32 @@ class AcceptanceTest:
             return AcceptanceResult(gain, error, reason)
         return AcceptanceResult(gain, error, "")
 
-    def keep(self, pupil: Student, change: Change) -> AcceptanceResult:
+    @with_former_arguments
+    def keep(self, student: Student, change: Change) -> AcceptanceResult:
         """Apply a change to a student, and undo it if it is rejected.
 
         A change of the loss has an effect only during training, so a few steps with it are compared
         with the same steps without it. The student continues from the end of whichever is kept.
 
         Args:
-            pupil: The student.
+            student: The student.
             change: The change to test.
 
         Returns:
             The result of the test.
         """
         if isinstance(change, ParameterChange):
-            return _try_parameters(pupil, change, self.judge)
-        start_state = pupil.snapshot()
-        baseline_S = utility_after_steps(pupil, change.shows_after)
-        baseline_state = pupil.snapshot()
-        pupil.restore(start_state)
-        change.apply(pupil)
+            return _try_parameters(student, change, self.judge)
+        start_state = student.snapshot()
+        baseline_S = utility_after_steps(student, change.shows_after)
+        baseline_state = student.snapshot()
+        student.restore(start_state)
+        change.apply(student)
         result = _judge_safely(
-            self.judge, baseline_S, lambda: utility_after_steps(pupil, change.shows_after)
+            self.judge, baseline_S, lambda: utility_after_steps(student, change.shows_after)
         )
         if not result.is_accepted:
-            pupil.restore(baseline_state)
+            student.restore(baseline_state)
         return result
 
 
@@ -178,11 +180,12 @@ class AcceptAll:
         result = AcceptanceTest().judge(before_S, after_S)
         return result if math.isinf(result.gain) else replace(result, refusal="")
 
-    def keep(self, pupil: Student, change: Change) -> AcceptanceResult:
+    @with_former_arguments
+    def keep(self, student: Student, change: Change) -> AcceptanceResult:
         """Apply a change to the student. A change of the loss is applied without a trial."""
         if isinstance(change, ParameterChange):
-            return _try_parameters(pupil, change, self.judge)
-        change.apply(pupil)
+            return _try_parameters(student, change, self.judge)
+        change.apply(student)
         return AcceptanceResult(0.0, 0.0, "")
 
 

@@ -15,6 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.feature_alignment import fit_linear_map
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
@@ -51,22 +52,23 @@ class SharedInputs:
         hasher.update(data.reshape(-1).view(torch.uint8).numpy().data)
         object.__setattr__(self, "digest", hasher.hexdigest()[:16])
 
-    def check(self, lesson: KnowledgeUpdate, name: str) -> Tensor:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, name: str) -> Tensor:
         """Return the update's array `name`, which must have one row per shared input.
 
         Raises KnowledgeUpdateError if the update refers to other inputs or has another shape.
         """
-        if lesson.basis != self.digest:
+        if update.basis != self.digest:
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} refers to the shared inputs "
-                f"{lesson.basis or 'none'}, not {self.digest}. Give all agents the same inputs."
+                f"The update from {update.teacher} refers to the shared inputs "
+                f"{update.basis or 'none'}, not {self.digest}. Give all agents the same inputs."
             )
-        array = lesson.arrays.get(name)
+        array = update.arrays.get(name)
         num_inputs = len(self.inputs_U)
         if array is None or array.dim() != 2 or len(array) != num_inputs or not array.shape[1]:
             shape = "none" if array is None else tuple(array.shape)
             raise KnowledgeUpdateError(
-                f"The {name} from {lesson.teacher} must have the shape ({num_inputs}, …), not "
+                f"The {name} from {update.teacher} must have the shape ({num_inputs}, …), not "
                 f"{shape}."
             )
         if not array.is_floating_point():
@@ -111,43 +113,45 @@ class LabelDistillation:
         arrays = {LOGITS: logits_UC.float()}
         return create_update(teacher, self.name, arrays, self.pool.digest, classes=teacher.classes)
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject an update that refers to other inputs or lacks one of the student's classes."""
-        logits_UC = self.pool.check(lesson, LOGITS)
-        if logits_UC.shape[1] != len(lesson.classes):
+        logits_UC = self.pool.check(update, LOGITS)
+        if logits_UC.shape[1] != len(update.classes):
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} names {len(lesson.classes)} classes but has "
+                f"The update from {update.teacher} names {len(update.classes)} classes but has "
                 f"logits for {logits_UC.shape[1]}."
             )
-        if missing := [name for name in pupil.classes if name not in lesson.classes]:
+        if missing := [name for name in student.classes if name not in update.classes]:
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} has no logits for the class {missing[0]} of "
-                f"{pupil.name}. Share prototypes instead."
+                f"The update from {update.teacher} has no logits for the class {missing[0]} of "
+                f"{student.name}. Share prototypes instead."
             )
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> LossChange:
         """Return an auxiliary cross-entropy loss on the soft labels of a few shared inputs."""
         with torch.no_grad():
-            own_UC = self._to_probabilities(pupil.predictions(self.pool.inputs_U))
+            own_UC = self._to_probabilities(student.predictions(self.pool.inputs_U))
         probabilities = [
             own_UC,
             *(
-                self._to_probabilities(_reorder_logits(lesson, pupil)).to(own_UC)
-                for lesson in lessons
+                self._to_probabilities(_reorder_logits(update, student)).to(own_UC)
+                for update in updates
             ),
         ]
-        sample_counts = torch.tensor([float(pupil.num_samples), *weights]).to(own_UC)
+        sample_counts = torch.tensor([float(student.num_samples), *weights]).to(own_UC)
         shares = (
             sample_counts if float(sample_counts.sum()) else torch.ones_like(sample_counts)
         ).view(-1, 1, 1)
         mean_UC = (torch.stack(probabilities) * shares).sum(0) / shares.sum()
         soft_UC = mean_UC**self.power / (mean_UC**self.power).sum(1, keepdim=True)
 
-        def auxiliary_loss(pupil: Student, moment: StudentBatch) -> Tensor:
+        def auxiliary_loss(student: Student, moment: StudentBatch) -> Tensor:
             drawn_B = torch.randperm(len(soft_UC))[: self.batch]
-            logits_BC = pupil.predictions(self.pool.inputs_U[drawn_B])
+            logits_BC = student.predictions(self.pool.inputs_U[drawn_B])
             return self.weight * F.cross_entropy(self.scale * logits_BC, soft_UC[drawn_B])
 
         return LossChange(self.name, auxiliary_loss, self.rehearsal_steps)
@@ -189,25 +193,27 @@ class FeatureDistillation:
         arrays = {FEATURES: features_UE.float()}
         return create_update(teacher, self.name, arrays, self.pool.digest)
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject an update that refers to other inputs."""
-        self.pool.check(lesson, FEATURES)
+        self.pool.check(update, FEATURES)
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> LossChange:
         """Return an auxiliary loss, the mapped features' squared error relative to the variance."""
         total = sum(weights) or float(len(weights))
         shares = [(weight if sum(weights) else 1.0) / total for weight in weights]
         with torch.no_grad():
-            own_UD = pupil.features(self.pool.inputs_U)
-        hints = [lesson.arrays[FEATURES].to(own_UD) for lesson in lessons]
+            own_UD = student.features(self.pool.inputs_U)
+        hints = [update.arrays[FEATURES].to(own_UD) for update in updates]
         linear_maps = [fit_linear_map(own_UD, hint_UE) for hint_UE in hints]
         variances = [float(hint_UE.var(0, unbiased=False).mean()) + 1e-12 for hint_UE in hints]
 
-        def auxiliary_loss(pupil: Student, moment: StudentBatch) -> Tensor:
+        def auxiliary_loss(student: Student, moment: StudentBatch) -> Tensor:
             drawn_B = torch.randperm(len(own_UD))[: self.batch]
-            features_BD = pupil.features(self.pool.inputs_U[drawn_B])
+            features_BD = student.features(self.pool.inputs_U[drawn_B])
             errors = [
                 share / variance * (linear_map(features_BD) - hint_UE[drawn_B]).square().mean()
                 for linear_map, hint_UE, share, variance in zip(

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Protocol
 from torch import Tensor
 
 from coterie.errors import CoterieError, KnowledgeUpdateError, quoted
+from coterie.former_names import with_former_arguments, with_former_attributes
 from coterie.knowledge.acceptance import AcceptanceResult, AcceptanceTest
 from coterie.knowledge.knowledge_update import KnowledgeUpdate, Packing, UpdateValidation
 from coterie.knowledge.student import Student
@@ -158,12 +159,13 @@ class TeacherTrust:
         """Return whether a teacher is trusted enough for its updates to be tested."""
         return self.of(teacher) >= self.least
 
-    def after(self, teacher: str, lesson: TeacherRecord) -> TeacherTrust:
+    @with_former_arguments
+    def after(self, teacher: str, record: TeacherRecord) -> TeacherTrust:
         """Return the trust after one more update. An ignored update has an empty record."""
         previous = self.records.get(teacher, TeacherRecord())
         updated = TeacherRecord(
-            self.fading * previous.accepted + lesson.accepted,
-            self.fading * previous.rejected + lesson.rejected,
+            self.fading * previous.accepted + record.accepted,
+            self.fading * previous.rejected + record.rejected,
         )
         return replace(self, records={**self.records, teacher: updated})
 
@@ -171,8 +173,9 @@ class TeacherTrust:
 class AcceptancePolicy(Protocol):
     """Decides whether a change is kept: an `AcceptanceTest` or `AcceptAll`."""
 
-    def keep(self, pupil: Student, change: Change) -> AcceptanceResult:
-        """Apply a change to the student `pupil`, and undo it if it is rejected."""
+    @with_former_arguments
+    def keep(self, student: Student, change: Change) -> AcceptanceResult:
+        """Apply a change to `student`, and undo it if it is rejected."""
 
 
 @dataclass(frozen=True)
@@ -213,13 +216,14 @@ class _ActiveUpdate:
     expiry_steps: int  # the student's step at which it ends
 
 
+@with_former_attributes
 class KnowledgeExchange:
     """Publishes one student's knowledge, and applies the updates of others that improve it.
 
     A bad update never stops training, and results only in an event.
 
     Args:
-        pupil: The student.
+        student: The student.
         currencies: Its transfer methods.
         rules: The rules for sending and accepting updates.
         trust: The initial trust in teachers.
@@ -232,21 +236,22 @@ class KnowledgeExchange:
     ...                LinearMethod(3, 2, batch=4))
     >>> ann, bob = (KnowledgeExchange(ToyStudent(name, task), [ParameterFusion()])
     ...             for name in ("ann", "bob"))
-    >>> losses = [ann.pupil.step() for _ in range(30)]
+    >>> losses = [ann.student.step() for _ in range(30)]
     >>> updates, _ = ann.teach()
     >>> bob.learn(updates)[0].kind
     'lesson_taken'
     """
 
+    @with_former_arguments
     def __init__(
         self,
-        pupil: Student,
+        student: Student,
         currencies: Sequence[TransferMethod],
         rules: ExchangeSettings | None = None,
         trust: TeacherTrust | None = None,
         kin: frozenset[str] | None = None,
     ) -> None:
-        self.pupil = pupil
+        self.student = student
         self.kin = kin
         self.currencies = {method.name: method for method in currencies}
         self.rules = rules or ExchangeSettings()
@@ -268,18 +273,19 @@ class KnowledgeExchange:
         events: list[KnowledgeEvent] = []
         for name, method in self.currencies.items():
             try:
-                updates.append(self._serialize(method.teach(self.pupil)))
+                updates.append(self._serialize(method.teach(self.student)))
             except Exception as error:  # the model or its samples do not suit the method
                 reason = f"no update could be created: {quoted(error)}"
-                events.append(self._rejection(self.pupil.name, name, 0, reason))
+                events.append(self._rejection(self.student.name, name, 0, reason))
         self.taught_bytes += sum(map(len, updates))
         return updates, events
 
-    def learn(self, lessons: Iterable[bytes]) -> list[KnowledgeEvent]:
+    @with_former_arguments
+    def learn(self, updates: Iterable[bytes]) -> list[KnowledgeEvent]:
         """Test incoming updates, and apply those that help.
 
         Args:
-            lessons: Serialised updates. The student's own and those of unrelated teachers are
+            updates: Serialised updates. The student's own and those of unrelated teachers are
                 skipped.
 
         Returns:
@@ -287,14 +293,14 @@ class KnowledgeExchange:
         """
         events: list[KnowledgeEvent] = []
         received: dict[str, dict[str, KnowledgeUpdate]] = {name: {} for name in self.currencies}
-        for data in lessons:
+        for data in updates:
             self.received_bytes += len(data)
             try:
                 update = KnowledgeUpdate.from_bytes(data, self.rules.door, self.rules.packings)
             except KnowledgeUpdateError as error:
                 events.append(self._rejection("unknown", "unknown", len(data), str(error)))
                 continue
-            if update.teacher != self.pupil.name and self._is_related(update.teacher):
+            if update.teacher != self.student.name and self._is_related(update.teacher):
                 events += self._collect(update, received)
         for name, new in received.items():
             events += self._integrate(self.currencies[name], new)
@@ -315,7 +321,7 @@ class KnowledgeExchange:
                 board.publish(data)
             received = board.since(self.cursor)
         except STORE_ERRORS as error:
-            failure = UpdateStoreFailed(self.pupil.name, self.pupil.num_steps, str(error))
+            failure = UpdateStoreFailed(self.student.name, self.student.num_steps, str(error))
             return [*events, failure, *self.learn(())]  # active updates must still expire
         self.cursor = received.cursor
         return [*events, *self.learn(received.lessons)]
@@ -369,7 +375,7 @@ class KnowledgeExchange:
                 "arrived"
             )
         try:
-            self.currencies[method].check(update, self.pupil)
+            self.currencies[method].check(update, self.student)
         except Exception as error:  # it may suit others, so its teacher keeps its trust
             return quoted(error)
         return ""
@@ -380,7 +386,7 @@ class KnowledgeExchange:
             return []
         suspects = sorted(new, key=self.trust.of)[: self.rules.sifts]
         test = functools.partial(self._test, method)
-        selection = select_updates(self.pupil, new, active, test, suspects)
+        selection = select_updates(self.student, new, active, test, suspects)
         events = self._record_accepted(method, selection)
         for teacher, update in new.items():
             if teacher in selection.accepted:
@@ -395,7 +401,7 @@ class KnowledgeExchange:
     def _expire(self, method: TransferMethod, new: UpdatesByTeacher) -> UpdatesByTeacher:
         """Drop the active updates that have expired or that `new` replaces, and return the rest."""
         previous = self._active.get(method.name, {})
-        num_steps = self.pupil.num_steps
+        num_steps = self.student.num_steps
         remaining = {
             teacher: active
             for teacher, active in previous.items()
@@ -409,33 +415,33 @@ class KnowledgeExchange:
         """Apply previously accepted updates again, or drop them all if they no longer fit."""
         try:
             if updates:
-                self._build_change(method, updates).apply(self.pupil)
+                self._build_change(method, updates).apply(self.student)
                 return updates
         except Exception:  # the student has changed since
             self._active[method.name] = {}
-        self.pupil.attend(method.name, None)
+        self.student.attend(method.name, None)
         return {}
 
     def _test(self, method: TransferMethod, updates: UpdatesByTeacher) -> AcceptanceResult:
         try:
-            return self.rules.gate.keep(self.pupil, self._build_change(method, updates))
+            return self.rules.gate.keep(self.student, self._build_change(method, updates))
         except Exception as error:
             return AcceptanceResult(0.0, 0.0, quoted(error))
 
     def _build_change(self, method: TransferMethod, updates: UpdatesByTeacher) -> Change:
         ordered = [updates[name] for name in sorted(updates)]  # order changes sums in the last bit
-        return method.integrate(ordered, [self._weight(each) for each in ordered], self.pupil)
+        return method.integrate(ordered, [self._weight(each) for each in ordered], self.student)
 
     def _weight(self, update: KnowledgeUpdate) -> float:
         """Return trust times evidence. Evidence is capped, because a teacher can claim anything."""
-        max_samples = self.rules.max_evidence * self.pupil.num_samples
+        max_samples = self.rules.max_evidence * self.student.num_samples
         num_samples = min(update.evidence.num_samples, max_samples) if max_samples else 1.0
         return self.trust.of(update.teacher) * num_samples
 
     def _record_accepted(
         self, method: TransferMethod, selection: Selection
     ) -> list[KnowledgeEvent]:
-        num_steps = self.pupil.num_steps
+        num_steps = self.student.num_steps
         result = selection.result
         weights = {name: self._weight(update) for name, update in selection.accepted.items()}
         total = sum(weights.values()) or 1.0
@@ -444,13 +450,13 @@ class KnowledgeExchange:
             if method.lasts_steps:
                 active = _ActiveUpdate(update, num_steps + method.lasts_steps)
                 self._active[method.name][teacher] = active
-            source = (self.pupil.name, num_steps, teacher, method.name, update.num_bytes)
+            source = (self.student.name, num_steps, teacher, method.name, update.num_bytes)
             share = weights[teacher] / total
             events.append(UpdateAccepted(*source, result.gain, result.error, share))
         return events
 
     def _rejection(self, teacher: str, method: str, num_bytes: int, reason: str) -> UpdateRejected:
-        student = self.pupil
+        student = self.student
         return UpdateRejected(student.name, student.num_steps, teacher, method, num_bytes, reason)
 
 

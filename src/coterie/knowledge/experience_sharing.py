@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
 from coterie.knowledge.transfer_method import (
@@ -66,39 +67,41 @@ class SampleSharing:
         arrays = {INPUTS: inputs_B[chosen_K], TARGETS: targets_B[chosen_K].long()}
         return create_update(teacher, self.name, arrays, classes=teacher.classes)
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject samples that have another shape or none of the student's classes."""
-        inputs = lesson.arrays.get(INPUTS)
-        targets = lesson.arrays.get(TARGETS)
+        inputs = update.arrays.get(INPUTS)
+        targets = update.arrays.get(TARGETS)
         if inputs is None or targets is None or targets.dim() != 1 or len(inputs) != len(targets):
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} needs equally many {INPUTS} and {TARGETS}, but "
-                f"has the arrays {', '.join(lesson.arrays)}."
+                f"The update from {update.teacher} needs equally many {INPUTS} and {TARGETS}, but "
+                f"has the arrays {', '.join(update.arrays)}."
             )
-        own_inputs = pupil.examples()[0]
+        own_inputs = student.examples()[0]
         if inputs.shape[1:] != own_inputs.shape[1:] or inputs.dtype != own_inputs.dtype:
             raise KnowledgeUpdateError(
-                f"The samples from {lesson.teacher} are {tuple(inputs.shape[1:])} {inputs.dtype}, "
+                f"The samples from {update.teacher} are {tuple(inputs.shape[1:])} {inputs.dtype}, "
                 f"but the student's are {tuple(own_inputs.shape[1:])} {own_inputs.dtype}."
             )
         if not len(targets) or not 0 <= int(targets.min()) <= int(targets.max()) < len(
-            lesson.classes
+            update.classes
         ):
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} has no targets, or targets outside its "
-                f"{len(lesson.classes)} classes."
+                f"The update from {update.teacher} has no targets, or targets outside its "
+                f"{len(update.classes)} classes."
             )
-        if not len(_select_known_classes(lesson, pupil)[1]):
+        if not len(_select_known_classes(update, student)[1]):
             raise KnowledgeUpdateError(
-                f"{lesson.teacher} sent no samples of any class that {pupil.name} has. Give "
+                f"{update.teacher} sent no samples of any class that {student.name} has. Give "
                 "matching classes the same name."
             )
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> LossChange:
         """Return an auxiliary loss on samples that are drawn in proportion to `weights`."""
-        known_samples = [_select_known_classes(lesson, pupil) for lesson in lessons]
+        known_samples = [_select_known_classes(update, student) for update in updates]
         inputs_K = torch.cat([inputs for inputs, _ in known_samples])
         targets_K = torch.cat([targets for _, targets in known_samples])
         probability_K = torch.cat(
@@ -108,9 +111,9 @@ class SampleSharing:
             ]
         )
 
-        def auxiliary_loss(pupil: Student, moment: StudentBatch) -> Tensor:
+        def auxiliary_loss(student: Student, moment: StudentBatch) -> Tensor:
             drawn = torch.multinomial(probability_K, self.batch, replacement=True)
-            return self.weight * pupil.loss(inputs_K[drawn], targets_K[drawn])
+            return self.weight * student.loss(inputs_K[drawn], targets_K[drawn])
 
         return LossChange(self.name, auxiliary_loss, self.rehearsal_steps)
 
@@ -168,22 +171,24 @@ class TransitionSharing:
         repeats_K = scaled_repeats(arrays, len(update.arrays[REPEATS]))
         return replace(update, arrays={**update.arrays, REPEATS: repeats_K})
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject transitions that differ in shape from the student's own."""
-        check_rows(lesson, pupil, _sent_columns(_as_replay_student(pupil).transitions()))
+        check_rows(update, student, _sent_columns(_as_replay_student(student).transitions()))
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> ExperienceChange:
         """Return a change that adds the transitions of all teachers with a positive weight."""
-        weighted = [lesson for lesson, weight in zip(lessons, weights, strict=True) if weight > 0]
+        weighted = [update for update, weight in zip(updates, weights, strict=True) if weight > 0]
         if not weighted:
             raise KnowledgeUpdateError("No teacher has a weight above 0.")
         arrays = {
-            name: torch.cat([lesson.arrays[name] for lesson in weighted])
+            name: torch.cat([update.arrays[name] for update in weighted])
             for name in weighted[0].arrays
         }
-        absorb = _as_replay_student(pupil).absorb
+        absorb = _as_replay_student(student).absorb
         return ExperienceChange(lambda: absorb(arrays), self.rehearsal_steps)
 
 

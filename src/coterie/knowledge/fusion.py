@@ -16,6 +16,7 @@ from torch import Tensor
 
 from coterie import combine
 from coterie.errors import CoterieError, KnowledgeUpdateError
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import ParameterChange, create_update
@@ -27,7 +28,8 @@ AggregationFunction = Callable[[Sequence[Tensor], Sequence[float]], Tensor]
 class AlphaPolicy(Protocol):
     """Decides how far a student moves towards the mean."""
 
-    def towards(self, mean_N: Tensor, pupil: Student) -> Tensor:
+    @with_former_arguments
+    def towards(self, mean_N: Tensor, student: Student) -> Tensor:
         """Return the student's new parameters, which lie between its own and `mean_N`."""
 
 
@@ -61,16 +63,17 @@ class FixedAlpha:
         found = (a for p, a in self.by_pattern.items() if fnmatch.fnmatchcase(name, p))
         return next(found, 0.0)
 
-    def towards(self, mean_N: Tensor, pupil: Student) -> Tensor:
+    @with_former_arguments
+    def towards(self, mean_N: Tensor, student: Student) -> Tensor:
         """Return the new parameters, or raise KnowledgeUpdateError if no pattern matches any."""
-        names = pupil.layout.names
-        local_params_N = pupil.vector()
+        names = student.layout.names
+        local_params_N = student.vector()
         if not any(fnmatch.filter(names, pattern) for pattern in self.by_pattern):
             raise KnowledgeUpdateError(
                 f"No parameter matches {', '.join(self.by_pattern)}. Use a pattern for names such "
                 f"as {names[0]}."
             )
-        for name, where in pupil.layout.slices():
+        for name, where in student.layout.slices():
             local_params_N[where] += self.of(name) * (mean_N[where] - local_params_N[where])
         return local_params_N
 
@@ -93,27 +96,28 @@ class LearnedAlpha:
     shares: tuple[float, ...] = (0.0, 0.25, 0.5, 0.75, 1.0)
     by_layer: int = 1
 
-    def towards(self, mean_N: Tensor, pupil: Student) -> Tensor:
+    @with_former_arguments
+    def towards(self, mean_N: Tensor, student: Student) -> Tensor:
         """Return the best parameters that were tried, and leave the student unchanged."""
-        local_params_N = pupil.vector()
+        local_params_N = student.vector()
         direction_N = mean_N - local_params_N
         share_N = torch.zeros_like(local_params_N)
         try:
             best_share_N = self._choose_share(
-                [slice(None)], share_N, local_params_N, direction_N, pupil
+                [slice(None)], share_N, local_params_N, direction_N, student
             )
             layers = [
                 layer
-                for layer in _layer_slices(pupil.layout)
+                for layer in _layer_slices(student.layout)
                 if any(bool(direction_N[where].any()) for where in layer)
             ]
             for _ in range(self.by_layer):
                 for where in layers:
                     best_share_N = self._choose_share(
-                        where, best_share_N, local_params_N, direction_N, pupil
+                        where, best_share_N, local_params_N, direction_N, student
                     )
         finally:
-            pupil.place(local_params_N)
+            student.place(local_params_N)
         return local_params_N + best_share_N * direction_N
 
     def _choose_share(
@@ -178,35 +182,37 @@ class ParameterFusion:
         arrays = {name: views[name] for name in shared.names}
         return create_update(teacher, self.name, arrays)
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject parameters whose names or shapes differ from the student's."""
-        shared = self._shared_layout(pupil)
-        names = tuple(sorted(lesson.arrays))
-        received = Layout(names, tuple(tuple(lesson.arrays[name].shape) for name in names))
+        shared = self._shared_layout(student)
+        names = tuple(sorted(update.arrays))
+        received = Layout(names, tuple(tuple(update.arrays[name].shape) for name in names))
         if difference := shared.difference(received):
             raise KnowledgeUpdateError(
-                f"The parameters of {pupil.name} differ from those of "
-                f"{lesson.teacher}{difference}. Share prototypes or labels instead."
+                f"The parameters of {student.name} differ from those of "
+                f"{update.teacher}{difference}. Share prototypes or labels instead."
             )
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> ParameterChange:
         """Return the student's new parameters as a change."""
         assert not isinstance(self.alpha, float | int | Mapping)
-        shared = self._shared_layout(pupil)
-        local_params_N = pupil.vector()
-        own_K = _flatten(pupil.layout.views(local_params_N), shared)
-        rows = [own_K, *(_flatten(lesson.arrays, shared).to(own_K) for lesson in lessons)]
-        counts = [float(pupil.num_samples), *weights]
+        shared = self._shared_layout(student)
+        local_params_N = student.vector()
+        own_K = _flatten(student.layout.views(local_params_N), shared)
+        rows = [own_K, *(_flatten(update.arrays, shared).to(own_K) for update in updates)]
+        counts = [float(student.num_samples), *weights]
         try:
             mean_K = self.law(rows, counts if any(counts) else [1.0] * len(rows))
         except CoterieError as error:
             raise KnowledgeUpdateError(f"The parameters cannot be combined: {error}") from error
         mean_N = local_params_N.clone()
         for name, part in shared.views(mean_K).items():
-            pupil.layout.views(mean_N)[name].copy_(part)
-        return ParameterChange(self.alpha.towards(mean_N, pupil))
+            student.layout.views(mean_N)[name].copy_(part)
+        return ParameterChange(self.alpha.towards(mean_N, student))
 
     def _shared_layout(self, student: Student) -> Layout:
         try:

@@ -18,6 +18,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from coterie.errors import CoterieError, KnowledgeUpdateError
+from coterie.former_names import with_former_arguments
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.types import StepContext
 
@@ -213,16 +214,17 @@ class UpdateValidation:
                 "fewer parameters or samples, or compress it with a codec."
             )
 
-    def check(self, lesson: KnowledgeUpdate) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate) -> None:
         """Raise KnowledgeUpdateError if an update has too many arrays or too large a norm."""
-        if len(lesson.arrays) > self.max_arrays:
+        if len(update.arrays) > self.max_arrays:
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} has {len(lesson.arrays):,} arrays, above the "
+                f"The update from {update.teacher} has {len(update.arrays):,} arrays, above the "
                 f"limit of {self.max_arrays:,}. Share fewer parameters."
             )
-        if lesson.norm > self.max_norm:
+        if update.norm > self.max_norm:
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} has the norm {lesson.norm:g}, above the limit "
+                f"The update from {update.teacher} has the norm {update.norm:g}, above the limit "
                 f"of {self.max_norm:g}."
             )
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import ParameterChange, check_rows, update_of_rows
@@ -51,25 +52,27 @@ class PolicyDistillation:
         rows = _with_policy(teacher).demonstrations()
         return update_of_rows(teacher, self.name, rows, self.max_bytes)
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject updates with other spaces, and teachers that do no better than the student."""
-        check_rows(lesson, pupil, _with_policy(pupil).demonstrations())
-        if not _lead(lesson, pupil) > 0:
+        check_rows(update, student, _with_policy(student).demonstrations())
+        if not _lead(update, student) > 0:
             raise KnowledgeUpdateError("its teacher's return is no higher than the student's")
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> ParameterChange:
         """Imitate all teachers, using more rows from those that are further ahead."""
-        shares = [w * _lead(lesson, pupil) for lesson, w in zip(lessons, weights, strict=True)]
+        shares = [w * _lead(update, student) for update, w in zip(updates, weights, strict=True)]
         if not max(shares) > 0:
             raise KnowledgeUpdateError("No teacher has a weight above 0.")
         parts = [
-            {k: v[: math.ceil(len(v) * share / max(shares))] for k, v in lesson.arrays.items()}
-            for lesson, share in zip(lessons, shares, strict=True)
+            {k: v[: math.ceil(len(v) * share / max(shares))] for k, v in update.arrays.items()}
+            for update, share in zip(updates, shares, strict=True)
         ]
         rows = {name: torch.cat([part[name] for part in parts]) for name in parts[0]}
-        return ParameterChange(_with_policy(pupil).imitate(rows))
+        return ParameterChange(_with_policy(student).imitate(rows))
 
 
 def _lead(update: KnowledgeUpdate, student: Student) -> float:

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from coterie.combine import class_means
 from coterie.errors import KnowledgeUpdateError
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.feature_alignment import fit_procrustes
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
@@ -57,43 +58,45 @@ class PrototypeSharing:
         arrays = {MEANS: means_CD[has_samples_C].float(), COUNTS: count_C[has_samples_C].float()}
         return create_update(teacher, self.name, arrays, classes=classes)
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject an update that is malformed or has no class in common with the student."""
-        means = lesson.arrays.get(MEANS)
-        counts = lesson.arrays.get(COUNTS)
-        num = len(lesson.classes)
+        means = update.arrays.get(MEANS)
+        counts = update.arrays.get(COUNTS)
+        num = len(update.classes)
         if means is None or counts is None or means.dim() != 2 or not means.shape[1]:
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} needs {MEANS} of shape (classes, features) and "
-                f"{COUNTS}, but has the arrays {', '.join(lesson.arrays)}."
+                f"The update from {update.teacher} needs {MEANS} of shape (classes, features) and "
+                f"{COUNTS}, but has the arrays {', '.join(update.arrays)}."
             )
-        if len(means) != num or tuple(counts.shape) != (num,) or len(set(lesson.classes)) != num:
+        if len(means) != num or tuple(counts.shape) != (num,) or len(set(update.classes)) != num:
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} needs a mean and a count for each of {num} "
+                f"The update from {update.teacher} needs a mean and a count for each of {num} "
                 f"distinct classes, but has {len(means)} means and counts of shape "
                 f"{tuple(counts.shape)}."
             )
         if not bool((counts >= 0).all()):
-            raise KnowledgeUpdateError(f"The update from {lesson.teacher} has negative counts.")
-        if not set(lesson.classes) & set(pupil.classes):
+            raise KnowledgeUpdateError(f"The update from {update.teacher} has negative counts.")
+        if not set(update.classes) & set(student.classes):
             raise KnowledgeUpdateError(
-                f"{lesson.teacher} and {pupil.name} have no class in common. Give matching classes "
-                "the same name."
+                f"{update.teacher} and {student.name} have no class in common. Give matching "
+                "classes the same name."
             )
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> LossChange:
         """Return an auxiliary loss, the mean squared distance of features to their class means."""
-        own_CD, own_C = compute_class_means(pupil)
+        own_CD, own_C = compute_class_means(student)
         counted_means = [(own_CD, own_C)]
-        for lesson, weight in zip(lessons, weights, strict=True):
-            mean_CE, count_C = (each.to(own_CD) for each in reorder_means(lesson, pupil.classes))
+        for update, weight in zip(updates, weights, strict=True):
+            mean_CE, count_C = (each.to(own_CD) for each in reorder_means(update, student.classes))
             share_C = weight * count_C / count_C.sum().clamp(min=1e-12)
             counted_means.append((_map_to_student_space(mean_CE, count_C, own_CD, own_C), share_C))
         means_CD, known_C = merge_means(counted_means)
 
-        def auxiliary_loss(pupil: Student, moment: StudentBatch) -> Tensor:
+        def auxiliary_loss(student: Student, moment: StudentBatch) -> Tensor:
             known_B = known_C[moment.targets_B]
             if not bool(known_B.any()):
                 return moment.features_BD.sum() * 0

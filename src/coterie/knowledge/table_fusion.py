@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import ExperienceChange, check_rows, update_of_rows
@@ -64,34 +65,36 @@ class TableFusion:
         rows = {ENTRIES: known_K, VALUES: teacher.vector()[known_K], VISITS: visits_E[known_K]}
         return update_of_rows(teacher, self.name, rows, self.max_bytes)
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Reject entries that do not belong to the student's table."""
-        visits_E = _with_table(pupil).visits()
-        check_rows(lesson, pupil, {ENTRIES: visits_E, VALUES: pupil.vector(), VISITS: visits_E})
-        entries_K = lesson.arrays[ENTRIES]
-        visits_K = lesson.arrays[VISITS]
+        visits_E = _with_table(student).visits()
+        check_rows(update, student, {ENTRIES: visits_E, VALUES: student.vector(), VISITS: visits_E})
+        entries_K = update.arrays[ENTRIES]
+        visits_K = update.arrays[VISITS]
         if ((entries_K < 0) | (entries_K >= len(visits_E)) | (visits_K < 1)).any():
             raise KnowledgeUpdateError(
-                f"The update from {lesson.teacher} has entries that are unvisited or outside the "
+                f"The update from {update.teacher} has entries that are unvisited or outside the "
                 f"table of {len(visits_E):,}."
             )
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> ExperienceChange:
         """Return the fused table as a change. A teacher's visit never outweighs the student's."""
-        table = _with_table(pupil)
-        own_E = pupil.vector()
-        values_ME, visits_ME = torch.zeros(2, 1 + len(lessons), len(own_E), dtype=torch.float64)
+        table = _with_table(student)
+        own_E = student.vector()
+        values_ME, visits_ME = torch.zeros(2, 1 + len(updates), len(own_E), dtype=torch.float64)
         values_ME[0], visits_ME[0] = own_E, table.visits()
-        for row, lesson in enumerate(lessons, 1):
-            values_ME[row, lesson.arrays[ENTRIES]] = lesson.arrays[VALUES].double()
-            visits_ME[row, lesson.arrays[ENTRIES]] = lesson.arrays[VISITS].double()
-        trust_M = torch.tensor([1.0, *(min(1.0, w / max(1, pupil.num_samples)) for w in weights)])
+        for row, update in enumerate(updates, 1):
+            values_ME[row, update.arrays[ENTRIES]] = update.arrays[VALUES].double()
+            visits_ME[row, update.arrays[ENTRIES]] = update.arrays[VISITS].double()
+        trust_M = torch.tensor([1.0, *(min(1.0, w / max(1, student.num_samples)) for w in weights)])
         values_E, visits_E = fuse_by_visits(values_ME, visits_ME, trust_M)
 
         def place() -> None:
-            pupil.place(values_E.to(own_E))
+            student.place(values_E.to(own_E))
             table.place_visits(visits_E.round().long())
 
         return ExperienceChange(place, shows_after=0)

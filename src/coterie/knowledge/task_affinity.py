@@ -13,6 +13,7 @@ from torch import Tensor
 
 from coterie.combine import class_means, nearness
 from coterie.errors import JobError, KnowledgeUpdateError, NonFiniteError
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.acceptance import calibrated_log_likelihood, mean_gain, utility_after_steps
 from coterie.knowledge.affinity_graph import AffinityGraph, build_affinity_graph
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
@@ -24,7 +25,8 @@ AffinityRow = dict[str, tuple[float, float]]  # affinity and standard error by t
 MIN_OWN_KNOWLEDGE = 1e-3  # a student that knows less than this cannot measure others
 
 
-def cross_loss(pupils: Sequence[Student]) -> AffinityGraph:
+@with_former_arguments
+def cross_loss(students: Sequence[Student]) -> AffinityGraph:
     """Measure how well each student's model predicts the samples of every other student.
 
     A value of 1 means as well as the student itself, 0 means no better than the class frequencies,
@@ -34,7 +36,7 @@ def cross_loss(pupils: Sequence[Student]) -> AffinityGraph:
     Measure after a few dozen steps of training alone, before anything is shared.
 
     Args:
-        pupils: The students. Their classes are matched by name.
+        students: The students. Their classes are matched by name.
 
     Returns:
         The affinity graph. A teacher that lacks one of a student's classes has an unknown value.
@@ -56,19 +58,20 @@ def cross_loss(pupils: Sequence[Student]) -> AffinityGraph:
     return build_affinity_graph(
         "cross loss",
         {
-            pupil.name: {
+            student.name: {
                 teacher.name: found
-                for teacher in pupils
-                if (found := measure_knowledge(pupil, teacher.predictions, teacher.classes))
+                for teacher in students
+                if (found := measure_knowledge(student, teacher.predictions, teacher.classes))
                 is not None
             }
-            for pupil in pupils
+            for student in students
         },
     )
 
 
+@with_former_arguments
 def cross_loss_row(
-    pupil: Student, lessons: Iterable[KnowledgeUpdate], peer: PeerFactory | None = None
+    student: Student, updates: Iterable[KnowledgeUpdate], peer: PeerFactory | None = None
 ) -> AffinityRow:
     """Compute one student's row of `cross_loss` from its teachers' parameters.
 
@@ -76,8 +79,8 @@ def cross_loss_row(
     student's own parameters are left unchanged.
 
     Args:
-        pupil: The student.
-        lessons: Updates from `ParameterFusion(part="*")`, which hold all parameters of the
+        student: The student.
+        updates: Updates from `ParameterFusion(part="*")`, which hold all parameters of the
             teachers.
         peer: A function from a teacher's name to its model in the initial state. It is needed for
             teachers with another architecture.
@@ -89,24 +92,26 @@ def cross_loss_row(
         JobError: If the student has no samples.
     """
     row: AffinityRow = {}
-    if own_knowledge := measure_knowledge(pupil, pupil.predictions, pupil.classes):
-        row[pupil.name] = own_knowledge
-    local_params_N = pupil.vector()
+    if own_knowledge := measure_knowledge(student, student.predictions, student.classes):
+        row[student.name] = own_knowledge
+    local_params_N = student.vector()
     mismatched: list[KnowledgeUpdate] = []
     try:
-        pupil_losses = _losses(pupil, pupil.predictions, pupil.classes)
-        for lesson in lessons:
-            if not _has_same_shapes(lesson, pupil):
-                mismatched.append(lesson)
+        own_losses = _losses(student, student.predictions, student.classes)
+        for update in updates:
+            if not _has_same_shapes(update, student):
+                mismatched.append(update)
                 continue
-            _load_parameters(lesson, pupil)
-            if found := _relative_knowledge(pupil, pupil_losses, pupil.predictions, pupil.classes):
-                row[lesson.teacher] = found
+            _load_parameters(update, student)
+            if found := _relative_knowledge(
+                student, own_losses, student.predictions, student.classes
+            ):
+                row[update.teacher] = found
     finally:
-        pupil.place(local_params_N)
-    for lesson in mismatched:
-        if peer is not None and (found := _knowledge_of_peer(pupil, lesson, peer)):
-            row[lesson.teacher] = found
+        student.place(local_params_N)
+    for update in mismatched:
+        if peer is not None and (found := _knowledge_of_peer(student, update, peer)):
+            row[update.teacher] = found
     return row
 
 
@@ -118,8 +123,9 @@ def measure_knowledge(
     return _relative_knowledge(student, own_B, predict, classes)
 
 
+@with_former_arguments
 def look_ahead(
-    pupils: Sequence[Student], currency: TransferMethod, num_steps: int = 5
+    students: Sequence[Student], currency: TransferMethod, num_steps: int = 5
 ) -> AffinityGraph:
     """Measure each student's gain from training a few steps with each teacher's update.
 
@@ -127,7 +133,7 @@ def look_ahead(
     closest estimate of the real benefit, and the most expensive. All students are left unchanged.
 
     Args:
-        pupils: The students.
+        students: The students.
         currency: The transfer method.
         num_steps: The number of trial steps for each pair of students.
 
@@ -135,7 +141,7 @@ def look_ahead(
         The affinity graph.
     """
     return build_affinity_graph(
-        "look ahead", {p.name: measure_gains(p, pupils, currency, num_steps) for p in pupils}
+        "look ahead", {p.name: measure_gains(p, students, currency, num_steps) for p in students}
     )
 
 

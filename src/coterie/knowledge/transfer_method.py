@@ -9,6 +9,7 @@ from typing import Protocol
 from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
+from coterie.former_names import with_former_arguments
 from coterie.knowledge.knowledge_update import Evidence, KnowledgeUpdate
 from coterie.knowledge.student import AuxiliaryLoss, Student
 
@@ -68,9 +69,10 @@ class ParameterChange:
     vector_N: Tensor
     shows_after = 0  # steps until the effect can be measured
 
-    def apply(self, pupil: Student) -> None:
-        """Set the parameters of the student `pupil`."""
-        pupil.place(self.vector_N)
+    @with_former_arguments
+    def apply(self, student: Student) -> None:
+        """Set the parameters of `student`."""
+        student.place(self.vector_N)
 
 
 @dataclass(frozen=True)
@@ -87,9 +89,10 @@ class LossChange:
     term: AuxiliaryLoss
     shows_after: int = 5
 
-    def apply(self, pupil: Student) -> None:
-        """Add the loss to the steps of the student `pupil`."""
-        pupil.attend(self.key, self.term)
+    @with_former_arguments
+    def apply(self, student: Student) -> None:
+        """Add the loss to the steps of `student`."""
+        student.attend(self.key, self.term)
 
 
 @dataclass(frozen=True)
@@ -99,7 +102,8 @@ class ExperienceChange:
     absorb: Callable[[], None]
     shows_after: int = 5  # steps
 
-    def apply(self, pupil: Student) -> None:
+    @with_former_arguments
+    def apply(self, student: Student) -> None:
         """Let the student absorb the experience."""
         self.absorb()
 
@@ -124,18 +128,20 @@ class TransferMethod(Protocol):
     def teach(self, teacher: Student) -> KnowledgeUpdate:
         """Create an update from the teacher's current knowledge."""
 
-    def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
+    @with_former_arguments
+    def check(self, update: KnowledgeUpdate, student: Student) -> None:
         """Raise KnowledgeUpdateError for an update that the student cannot use."""
 
+    @with_former_arguments
     def integrate(
-        self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
+        self, updates: Sequence[KnowledgeUpdate], weights: Sequence[float], student: Student
     ) -> Change:
         """Compute the change that updates would make to the student.
 
         Args:
-            lessons: Updates that have passed `check`.
+            updates: Updates that have passed `check`.
             weights: Each update's evidence times the trust in its teacher, which is never negative.
-            pupil: The student.
+            student: The student.
 
         Returns:
             The change, which has not been applied yet.

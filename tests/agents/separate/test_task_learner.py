@@ -133,12 +133,12 @@ def assert_learns_from_an_update(
     teacher: KnowledgeExchange, learner: KnowledgeExchange, store: MemoryUpdateStore
 ) -> None:
     for _ in range(30):
-        teacher.pupil.step()
+        teacher.student.step()
     teacher.meet(store)
-    before = learner.pupil.held_out().mean()
+    before = learner.student.held_out().mean()
     [event, *_] = learner.meet(store)
     assert event.kind == "lesson_taken"
-    assert learner.pupil.held_out().mean() > before
+    assert learner.student.held_out().mean() > before
 
 
 def test_a_knowledge_exchange_updates_it() -> None:
@@ -260,7 +260,7 @@ def test_prototypes_of_other_classes_fuse_parameters() -> None:
         for seed, name in enumerate(names)
     ]
     assert_learns_from_an_update(*studies, store)
-    row = cross_loss_row(studies[1].pupil, [ParameterFusion(part="*").teach(studies[0].pupil)])
+    row = cross_loss_row(studies[1].student, [ParameterFusion(part="*").teach(studies[0].student)])
     assert row["kata"][0] > 0  # by its own means, whatever the teacher's classes are
 
 
@@ -271,7 +271,7 @@ def test_prototypes_teach_the_means_of_classes_that_others_have_too() -> None:
         for seed, name in enumerate("xy")
     ]
     for study in studies:
-        study.pupil.step()
+        study.student.step()
     studies[0].meet(store)
     assert {event.kind for event in studies[1].meet(store)} <= {"lesson_taken", "lesson_refused"}
     stranger = KnowledgeExchange(nearest("z"), [Means()])

@@ -231,7 +231,7 @@ class SeparateAgent:
     def _make_peer(self, study: KnowledgeExchange, name: str) -> TaskStudent | None:
         """Build an untrained copy of another learner, or return None if its updates do not fit."""
         peer = self._make_student(name, sharing=None)
-        return peer if can_teach(peer, study.pupil, [*study.currencies.values()]) else None
+        return peer if can_teach(peer, study.student, [*study.currencies.values()]) else None
 
     def _make_study(self, student: TaskStudent) -> KnowledgeExchange:
         sharing = self.job.knowledge

@@ -17,7 +17,7 @@ def expert(learner):
     seen = 0.2 * torch.randn(1000, 4, generator=torch.Generator().manual_seed(0))
     right = torch.sigmoid(seen @ torch.tensor([1.0, 3.0, 20.0, 10.0]))
     shown = {"observations": seen, "actions": torch.stack([1 - right, right], dim=1)}
-    exchange.pupil.place(exchange.pupil.imitate(shown))
+    exchange.student.place(exchange.student.imitate(shown))
     return exchange
 
 
@@ -34,7 +34,8 @@ def test_another_network_learns_the_policy_of_a_better_teacher_only(learner, alg
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_only_transitions_that_are_kept_enter_the_replay(learner, world, is_kept):
     teacher, student = (
-        learner(name, *world, {"currency": "transitions"}, **SMALL).pupil for name in ("ann", "bob")
+        learner(name, *world, {"currency": "transitions"}, **SMALL).student
+        for name in ("ann", "bob")
     )
     before, kept = student.vector(), student.snapshot()
     assert teacher.transitions()["priority"].std() > 0

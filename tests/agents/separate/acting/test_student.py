@@ -21,12 +21,12 @@ def test_learners_who_share_find_the_way_in_steps_that_are_too_few_alone(learner
     sharing, store = {"currency": "transitions", "every": 1, "gate": "open"}, MemoryUpdateStore()
     alone, *group = (learner(name, "CliffWalking-v1", "q-learning", sharing) for name in "abcde")
     for _ in range(14):
-        alone.pupil.step()
+        alone.student.step()
         for exchange in group:
             exchange.meet(store)
-            exchange.pupil.step()
-    assert [exchange.pupil.score()["return"] for exchange in group] == [-13] * 4
-    assert alone.pupil.score()["return"] <= -200
+            exchange.student.step()
+    assert [exchange.student.score()["return"] for exchange in group] == [-13] * 4
+    assert alone.student.score()["return"] <= -200
 
 
 def test_games_share_parameters_and_report_their_crashes(tmp_path):

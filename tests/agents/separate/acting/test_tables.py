@@ -23,30 +23,30 @@ def lake(row):
 def test_a_beginner_takes_the_table_of_an_expert_who_keeps_it(learner):
     expert = learner("ann", *CLIFF, {"currency": "tables"}, steps=15, rate=1.0)
     beginner = learner("bob", *CLIFF, {"currency": "tables"})
-    assert beginner.pupil.score()["return"] <= -200
+    assert beginner.student.score()["return"] <= -200
     expert.learn(beginner.teach()[0])
     beginner.learn(expert.teach()[0])
-    assert beginner.pupil.score()["return"] == expert.pupil.score()["return"] == -13
+    assert beginner.student.score()["return"] == expert.student.score()["return"] == -13
 
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("gate", ["held-out", "open"])
 def test_the_test_keeps_out_what_holds_only_in_the_mirrored_world(learner, method, gate):
     teacher = learner("ann", *lake("GFSFH"), {"currency": method}, steps=10, exploration=1.0)
-    student = learner("bob", *lake("HFSFG"), {"currency": method, "gate": gate})
-    before = student.pupil.snapshot()
-    (event,) = student.learn(teacher.teach()[0])
-    assert student.pupil.score()["return"] == (gate == "held-out")
-    assert (student.pupil.num_test_steps > 0) == (gate == "held-out")
+    receiver = learner("bob", *lake("HFSFG"), {"currency": method, "gate": gate})
+    before = receiver.student.snapshot()
+    (event,) = receiver.learn(teacher.teach()[0])
+    assert receiver.student.score()["return"] == (gate == "held-out")
+    assert (receiver.student.num_test_steps > 0) == (gate == "held-out")
     if gate == "held-out":
         assert "would change by -1" in event.reason
-        assert all(map(torch.equal, before, student.pupil.snapshot()))
+        assert all(map(torch.equal, before, receiver.student.snapshot()))
 
 
 def test_under_a_limit_the_transitions_of_the_highest_error_are_sent(learner):
     teacher = learner("ann", *CLIFF, {"currency": "transitions", "max_bytes": 1024})
     (data,), _ = teacher.teach()
-    sent, own = KnowledgeUpdate.from_bytes(data).arrays, teacher.pupil.transitions()
+    sent, own = KnowledgeUpdate.from_bytes(data).arrays, teacher.student.transitions()
     is_sent = torch.isin(own["moves"], sent["moves"])
     assert 1000 < len(data) <= 1024
     assert own["priority"][is_sent].min() >= own["priority"][~is_sent].max()
@@ -54,21 +54,21 @@ def test_under_a_limit_the_transitions_of_the_highest_error_are_sent(learner):
 
 def test_the_rows_that_are_sent_are_repeated_in_place_of_the_others(learner):
     sharing = {"currency": "transitions", "max_bytes": 1024, "gate": "open"}
-    teacher, student = (learner(name, "Taxi-v4", "q-learning", sharing, 5) for name in "ab")
-    student.learn(teacher.teach()[0])
-    own = select_top_priority(teacher.pupil.transitions(), 50)  # more than fit
-    assert own["num_repeats"].sum() < student.pupil.visits().sum() - 1000 <= 1000
+    teacher, receiver = (learner(name, "Taxi-v4", "q-learning", sharing, 5) for name in "ab")
+    receiver.learn(teacher.teach()[0])
+    own = select_top_priority(teacher.student.transitions(), 50)  # more than fit
+    assert own["num_repeats"].sum() < receiver.student.visits().sum() - 1000 <= 1000
 
 
 @pytest.mark.parametrize(("steps", "num_episodes"), [("auto", 5), (1, 2), (10**6, 20)])
 def test_a_test_plays_the_episodes_that_fit_into_its_steps(learner, steps, num_episodes):
-    student = learner("ann", *CLIFF, {"currency": "tables", "test_steps": steps}).pupil
+    student = learner("ann", *CLIFF, {"currency": "tables", "test_steps": steps}).student
     assert len(student.held_out()) == num_episodes
     assert student.num_test_steps == 200 * num_episodes
 
 
 def test_shorter_episodes_make_more_of_them_but_not_within_a_comparison(learner):
-    student = learner("ann", *lake("SFG"), {"currency": "tables"}).pupil
+    student = learner("ann", *lake("SFG"), {"currency": "tables"}).student
     before, kept = student.held_out(), student.vector()
     student.place(kept + torch.eye(len(kept))[-1])  # another choice, at the goal
     assert len(before) == len(student.held_out()) == 5
@@ -79,19 +79,19 @@ def test_shorter_episodes_make_more_of_them_but_not_within_a_comparison(learner)
 @pytest.mark.parametrize(("method", "column"), [("tables", "entries"), ("transitions", "moves")])
 def test_updates_of_other_tables_change_nothing(learner, method, column):
     sharing = {"currency": method, "gate": "open"}
-    student = learner("bob", *CLIFF, sharing)
-    before = student.pupil.vector()
-    (event,) = student.learn(learner("ann", *lake("SFG"), sharing).teach()[0])
+    receiver = learner("bob", *CLIFF, sharing)
+    before = receiver.student.vector()
+    (event,) = receiver.learn(learner("ann", *lake("SFG"), sharing).teach()[0])
     assert "are for observations (3,) and 4 choices" in event.reason
     update = KnowledgeUpdate.from_bytes(learner("cid", *CLIFF, sharing).teach()[0][0])
     wrong = replace(update, arrays={**update.arrays, column: update.arrays[column] + 10**6})
-    reason = student.learn([wrong.to_bytes()])[0].reason
+    reason = receiver.learn([wrong.to_bytes()])[0].reason
     assert {"tables": "outside the table", "transitions": "do not fit a table"}[method] in reason
-    assert torch.equal(before, student.pupil.vector())
+    assert torch.equal(before, receiver.student.vector())
 
 
 def test_a_learner_goes_on_from_its_files(learner):
-    first, second = (learner("ann", *CLIFF, {"currency": "tables"}, n).pupil for n in (2, 0))
+    first, second = (learner("ann", *CLIFF, {"currency": "tables"}, n).student for n in (2, 0))
     first.held_out()
     second.resume(first.files())
     assert first.step() == second.step()
