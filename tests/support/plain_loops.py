@@ -4,7 +4,7 @@ from itertools import islice
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
 
 def seeded(seed=0):
@@ -55,3 +55,11 @@ def fetch_first(losses, step, loader, num, counts=False):
                 masked = losses(x) * (x[:, 0] < 1)
                 (masked.sum() / num_targets if counts else masked.mean() / num).backward()
             step()
+
+
+def prepared(me):
+    model = nn.Linear(3, 1).double()
+    for parameter in model.parameters():
+        nn.init.constant_(parameter, 0.1)
+    loader = DataLoader(TensorDataset(X, X.sin().sum(1, keepdim=True)), batch_size=8)
+    return me.prepare(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.5), loader)

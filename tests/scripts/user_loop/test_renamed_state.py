@@ -11,7 +11,7 @@ from tests.support.script_threads import STOP, failure, group, late_start, offer
 SCRIPT = """
 import math, time, types
 from torch.nn.functional import mse_loss
-from tests.scripts.user_loop.test_script_state import prepared
+from tests.support.plain_loops import prepared
 
 def train(me, num_epochs=4):
     model, optimizer, loader = prepared(me)

@@ -10,23 +10,13 @@ import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.testing import assert_close
-from torch.utils.data import DataLoader, TensorDataset
 
 from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
 from coterie.transport.control.messages import IndexMiscounted, SendState
+from tests.support.plain_loops import prepared
 from tests.support.script_threads import STOP, failure, group, late_start, offer, run_agents, steps
-
-INPUTS = torch.randn(32, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
-
-
-def prepared(me):
-    model = nn.Linear(3, 1).double()
-    for parameter in model.parameters():
-        nn.init.constant_(parameter, 0.1)
-    loader = DataLoader(TensorDataset(INPUTS, INPUTS.sin().sum(1, keepdim=True)), batch_size=8)
-    return me.prepare(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.5), loader)
 
 
 def take_step(model, optimizer, batch, rate=None):
