@@ -26,8 +26,12 @@ import yaml
 from hypothesis import settings
 
 from coterie.runs.log.event_log import follow, read
-from tests.support.emulated_cuda import python_path
-from tests.support.patience import CHECK_S, Patience
+
+pytest.register_assert_rewrite("tests.support")
+
+from tests.support import warm_start  # noqa: E402
+from tests.support.emulated_cuda import python_path  # noqa: E402
+from tests.support.patience import CHECK_S, Patience  # noqa: E402
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
@@ -49,7 +53,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "coterie"))
 
 gc.set_threshold(50_000)  # With the default, garbage collection takes a tenth of the time.
 
-pytest_plugins = ["tests.support.coordinator_harness", "tests.support.costs"]
+pytest_plugins = ["tests.support.coordinator_harness", "tests.support.costs", "tests.support.tiers"]
 SOURCES = Path(__file__).parents[1] / "src"
 
 # Samples come from a slow disk: devices are then worth adding up, however few cores there are.
@@ -249,6 +253,7 @@ def _set_up(folder: Path) -> Iterator[Desk]:
 
 
 def pytest_configure():
+    warm_start.install()
     # Typer builds all commands again for each invocation. Without this name, tests are only slower.
     if build := getattr(typer.testing, "_get_command", None):
         typer.testing._get_command = functools.cache(build)
@@ -263,6 +268,12 @@ def _freeze_imported_modules() -> None:
     """Keep full garbage collections short although earlier tests have imported large libraries."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    is_wanted = os.environ.get("WARM_START") != "off"
+    warm_start.is_enabled = is_wanted and not item.get_closest_marker("cold")
 
 
 @pytest.fixture(autouse=True)

@@ -27,7 +27,7 @@ from pathlib import Path
 
 
 class Hanging(FromDisk):
-    ms_per_sample = 1.5  # so slow that a plan leaves nobody out, however busy the machine is
+    ms_per_sample = 1.5
 
     def __getitems__(self, indices):
         while Path(__file__).with_name(f"hang-{os.getpid()}").exists():
@@ -54,7 +54,7 @@ class Run:
                 "test": "shop:samples",
                 "metrics": {"accuracy": "shop:accuracy"},
             },
-            agents={"local": len(NAMES), "spares": 1},
+            agents={"local": len(NAMES), "spares": 1, "use_all": True},
             until={"minutes": 20},
             strategy="local-sgd(4)",
             checkpoint_every_s=2.0,
@@ -107,7 +107,6 @@ def run(shared_desk: Any) -> Run:
     return Run(shared_desk)
 
 
-# First: a plan may leave out a member that measured its steps while others started.
 def test_a_stopped_member_is_suspected_and_returns_when_it_continues(run: Run) -> None:
     before, agent = run.last, run.desk.agent("agent-3")
     agent.suspend()

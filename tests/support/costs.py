@@ -4,8 +4,10 @@
 for each run of a fixed reference task, which makes the logs of different machines comparable.
 """
 
+import ctypes
 import json
 import statistics
+import sys
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
@@ -14,8 +16,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-REFERENCE_S = 0.1  # Costs are seconds on a machine that needs this long for the reference task.
-REFERENCE_INTERVAL_S = 30
+from tests.support.warm_start import PR_SET_CHILD_SUBREAPER
+
+REFERENCE_S = 0.8  # Costs are seconds on a machine that needs this long for the reference task.
+REFERENCE_INTERVAL_S = 60
 MIN_PROCESS_S = 0.05  # No test that ends sooner has waited for a process, so we need not look.
 
 
@@ -29,7 +33,7 @@ def reference_task_s():
 
 
 def descendants_cpu_s():
-    """Return the CPU time of all descendants, except for those that have outlived their parent."""
+    """Return the CPU time of all descendants."""
     this = psutil.Process()
     total_s = sum(this.cpu_times()[2:4])
     for child in this.children(recursive=True):
@@ -51,7 +55,8 @@ def costs_of(log):
             fixtures_s[line["name"]] = max(fixtures_s[line["name"]], line["cpu_s"])
     users = Counter(name for test in tests.values() for name in test["fixtures"])
     return {
-        name: scale * (test["cpu_s"] + sum(fixtures_s[f] / users[f] for f in test["fixtures"]))
+        (name, frozenset(test.get("markers", ()))): scale
+        * (test["cpu_s"] + sum(fixtures_s[f] / users[f] for f in test["fixtures"]))
         for name, test in tests.items()
         if test["outcome"] == "passed"
     }
@@ -114,6 +119,7 @@ class Recorder:
             name=item.nodeid,
             wall_s=round(time.monotonic() - began_s, 3),
             outcome=self._outcome,
+            markers=sorted({marker.name for marker in item.iter_markers()}),
             fixtures=[f"{at}::{name}" for name in item.fixturenames for at in ("", self._module)],
         )
         return result
@@ -126,4 +132,6 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if log := config.getoption("record_costs"):
         Path(log).parent.mkdir(parents=True, exist_ok=True)
+        if sys.platform == "linux":  # Processes that outlive their parent remain descendants.
+            ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         config.pluginmanager.register(Recorder(Path(log).absolute()))

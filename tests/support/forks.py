@@ -1,34 +1,47 @@
-"""Forks scripts and commands from one server, which imports the libraries only once."""
+"""Runs functions, scripts and commands in processes, which `warm_start` makes cheap."""
 
 import faulthandler
 import functools
-import gc
-import multiprocessing
 import os
+import pickle
 import runpy
 import signal
+import subprocess
 import sys
+import tempfile
+import traceback
+from contextlib import suppress
+from pathlib import Path
 
 from coterie.machine.torch_internals import wrap_group_creation
+from tests.support.emulated_cuda import python_path
 
 PATIENCE_S = 150
-# A process has only one fork server, so all tests share this list. Missing libraries are ignored.
-PRELOADED = [
-    *(__name__, "coterie.cli", "coterie.launch.processes.agent_process", "torch._dynamo"),
-    *("coterie.scripts.ranks.restore.follow", "lightning", "transformers.trainer"),
-    *("transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert"),
-]
-FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(PRELOADED)
+ROOT = Path(__file__).parents[2]
+
+
+class Process(subprocess.Popen):
+    """A child with the methods of `multiprocessing.Process`."""
+
+    exitcode = property(subprocess.Popen.poll)
+
+    def is_alive(self):
+        return self.poll() is None
+
+    def join(self, timeout_s=None):
+        with suppress(subprocess.TimeoutExpired):
+            self.wait(timeout_s)
 
 
 def fork(log, function, *arguments):
     """Call a function in a new process, which appends its output to `log`."""
     log.parent.mkdir(parents=True, exist_ok=True)
-    log.touch()
-    process = FORKS.Process(target=_run_child, args=(log, function, arguments))
-    process.start()
-    return process
+    variables = os.environ | {"PYTHONPATH": python_path(ROOT / "src", ROOT)}
+    with log.open("a") as output, tempfile.TemporaryFile() as call:
+        pickle.dump((function, arguments), call)
+        call.seek(0)
+        words = [sys.executable, "-P", "-m", __name__]
+        return Process(words, stdin=call, stdout=output, stderr=output, env=variables)
 
 
 def run_program(words, import_folder, cwd=".", variables=()):
@@ -59,14 +72,24 @@ def _abort(processes):
             process.kill()
 
 
-def _run_child(log, function, arguments):
-    gc.freeze()  # A collection would copy all the pages of the parent.
-    with log.open("a") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
+def _run_child():
     faulthandler.enable()
     wrap_group_creation(_keeping_groups)
-    function(*arguments)
+    function, arguments = pickle.load(sys.stdin.buffer)
+    exit_code = 0
+    try:
+        function(*arguments)
+    except SystemExit as end:
+        exit_code = end.code or 0
+        if not isinstance(exit_code, int):
+            print(exit_code, file=sys.stderr)
+            exit_code = 1
+    except BaseException:
+        traceback.print_exc()
+        exit_code = 1
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(exit_code)  # Python's own exit would free the groups.
 
 
 def _keeping_groups(create):
@@ -83,3 +106,7 @@ def _keeping_groups(create):
         return created
 
     return create_and_keep
+
+
+if __name__ == "__main__":
+    _run_child()

@@ -115,7 +115,8 @@ def test_nothing_is_left_even_if_a_host_sleeps():
         left = leftovers.find(bed.name, [])
         bed.sleep("alone")
     assert not set(left.pids) & set(leftovers.find(bed.name, []).pids)
-    assert set(psutil.Process().children()) == children
+    started = set(psutil.Process().children()) - children
+    assert all(child.status() == psutil.STATUS_ZOMBIE for child in started)
 
 
 def test_the_plain_testbed_refuses_a_delay():

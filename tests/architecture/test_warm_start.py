@@ -1,0 +1,74 @@
+"""A copy that `tests/support/warm_start.py` starts behaves like a new interpreter."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import warm_start
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
+    pytest.mark.skipif(os.environ.get("WARM_START") == "off", reason="is switched off"),
+]
+REPORT = """
+import json, os, signal, subprocess, sys
+is_warm = "torch" in sys.modules
+if sys.argv[1] == "parent":
+    subprocess.run([sys.executable, __file__, "child"], input=b"from the parent")
+with open("/proc/self/cmdline") as file:
+    words = file.read().rstrip("\\0").split("\\0")
+facts = [sys.argv, words, sys.path, os.getcwd(), dict(os.environ), sys.stdin.read(), __file__]
+facts += [os.getsid(0) == os.getpid(), str(signal.getsignal(signal.SIGINT))]
+print(json.dumps({"is_warm": is_warm, "facts": facts, "parent": os.getppid()}), flush=True)
+sys.exit(3)
+"""
+
+
+def reports(folder, **variables):
+    (folder / "report.py").write_text(REPORT)
+    done = subprocess.run(
+        [sys.executable, "report.py", "parent"],
+        cwd=folder,
+        env=os.environ | variables,
+        input="héllo".encode(),
+        capture_output=True,
+        start_new_session=True,
+    )
+    assert done.returncode == 3, done.stderr
+    child, parent = map(json.loads, done.stdout.splitlines())
+    assert parent.pop("parent") == os.getpid() != child.pop("parent")
+    return child, parent
+
+
+def test_a_copy_and_its_child_differ_from_new_interpreters_only_in_their_imports(
+    tmp_path, monkeypatch
+):
+    warm = reports(tmp_path, GREETING="你好")
+    monkeypatch.setattr(warm_start, "is_enabled", False)
+    cold = reports(tmp_path, GREETING="你好")
+    assert [each["is_warm"] for each in (*warm, *cold)] == [True, True, False, False]
+    assert [each["facts"] for each in warm] == [each["facts"] for each in cold]
+
+
+@pytest.mark.parametrize("name", ["OMP_NUM_THREADS", "TORCH_LOGS", "PYTHONHASHSEED"])
+def test_a_variable_that_imports_read_gets_a_new_interpreter(tmp_path, name):
+    assert not any(each["is_warm"] for each in reports(tmp_path, **{name: "2"}))
+
+
+def test_a_script_with_its_own_module_of_a_preloaded_name_gets_a_new_interpreter(tmp_path):
+    (tmp_path / "yaml.py").touch()
+    assert not any(each["is_warm"] for each in reports(tmp_path))
+
+
+def test_a_killed_copy_reports_its_signal_and_closes_its_pipes(tmp_path):
+    (tmp_path / "wait.py").write_text("print('ready', flush=True); input()")
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, tmp_path / "wait.py"], **pipes) as process:
+        assert process.stdout.readline() == b"ready\n"
+        process.terminate()
+        assert (process.stdout.read(), process.wait()) == (b"", -signal.SIGTERM)
