@@ -21,7 +21,10 @@ from coterie.serving.models.model import EMBEDDING
 from coterie.serving.models.torch_model import name_outputs
 
 MODULES_FILE = "modules.json"
-TRANSFORMER_FILE = "sentence_bert_config.json"
+TRANSFORMER_FILES = tuple(  # Older folders name this file after their architecture.
+    f"sentence_{name}_config.json"
+    for name in ("bert", "roberta", "distilbert", "camembert", "albert", "xlm-roberta", "xlnet")
+)
 MODEL_FILE = "config_sentence_transformers.json"
 # Older folders have a flag for each pooling mode. The results are concatenated in this order.
 POOLING_FLAGS = {
@@ -32,6 +35,20 @@ POOLING_FLAGS = {
     "pooling_mode_weightedmean_tokens": "weightedmean",
     "pooling_mode_lasttoken": "lasttoken",
 }
+LAST_HIDDEN_STATE = {"method": "forward", "method_output_name": "last_hidden_state"}
+# These groups hold the arguments with which the library loads the model and its tokenizer.
+LOADING_GROUPS = (
+    *("model_args", "tokenizer_args", "config_args"),
+    *("model_kwargs", "processor_kwargs", "config_kwargs"),
+)
+LENGTH_SETTINGS = ("max_length", "model_max_length", "max_seq_length")  # The first one counts.
+# These change at most the rounding of an embedding.
+NEUTRAL_SETTINGS = {
+    *("trust_remote_code", "add_pooling_layer", "attn_implementation", "use_cache"),
+    *("dtype", "torch_dtype", "padding", "padding_side", "pad_to_multiple_of", "use_fast"),
+}
+POOLING_REMEDY = "Pass --use pooling=false to get the token embeddings, and pool them yourself."
+LIBRARY_REMEDY = "Compute its embeddings with sentence-transformers itself."
 ACTIVATIONS: dict[str, Callable[[], nn.Module]] = {
     each.__name__: each for each in (nn.Identity, nn.Tanh, nn.ReLU, nn.GELU, nn.SiLU, nn.Sigmoid)
 }
@@ -127,7 +144,7 @@ def has_pooling(folder: Path) -> bool:
 def sentence_files(folder: Path) -> list[Path]:
     """List the files and subfolders that sentence-transformers adds to a model's folder."""
     parts = [path for _, path in _list_modules(folder) if path.parent == folder]
-    files = [folder / name for name in (MODULES_FILE, TRANSFORMER_FILE, MODEL_FILE)]
+    files = [folder / name for name in (MODULES_FILE, *TRANSFORMER_FILES, MODEL_FILE)]
     return [path for path in (*files, *parts) if path.exists()]
 
 
@@ -139,7 +156,7 @@ def _build(module: Any, folder: Path) -> nn.Module:
         return plain
     if kinds[:2] != ["Transformer", "Pooling"]:
         raise _unsupported(folder, f"the modules {', '.join(kinds)}")
-    own, whole = (_read_optional(folder / name) for name in (TRANSFORMER_FILE, MODEL_FILE))
+    whole = _read_optional(folder / MODEL_FILE)
     prompt = whole["prompts"][name] if (name := whole.get("default_prompt_name")) else ""
     pooling = _read_json(listed[1][1] / "config.json")
     if prompt and not pooling.get("include_prompt", True):
@@ -148,9 +165,31 @@ def _build(module: Any, folder: Path) -> nn.Module:
     if whole.get("truncate_dim"):
         layers.append(_Truncate(whole["truncate_dim"]))
     transformer = module.get_encoder() if module.config.is_encoder_decoder else module.base_model
-    settings = TextSettings(own.get("max_seq_length"), prompt, bool(own.get("do_lower_case")))
+    settings = _text_settings(folder, prompt)
     head = nn.Sequential(*layers).to(module.device)
     return SentenceEncoder(transformer, _pooling_modes(pooling, folder), head, settings).eval()
+
+
+def _text_settings(folder: Path, prompt: str) -> TextSettings:
+    """Read the settings of the Transformer module, and refuse those that Coterie would ignore."""
+    config: Any = next(filter(None, (_read_optional(folder / n) for n in TRANSFORMER_FILES)), {})
+    modalities = config.get("modality_config") or {"text": LAST_HIDDEN_STATE}
+    if "message" in modalities:  # The library then formats every text as a chat.
+        raise _unsupported(folder, "a chat template", LIBRARY_REMEDY)
+    task = config.get("transformer_task", "feature-extraction")
+    if task != "feature-extraction" or modalities.get("text") != LAST_HIDDEN_STATE:
+        raise _unsupported(folder, "another output than the last hidden state", LIBRARY_REMEDY)
+
+    calls = config.get("processing_kwargs") or {}
+    settings = {"max_seq_length": config.get("max_seq_length")}
+    for group in (*map(config.get, LOADING_GROUPS), calls.get("text"), calls.get("common")):
+        settings |= group or {}
+    if settings.get("truncation") in (True, "longest_first"):
+        del settings["truncation"]
+    if unknown := settings.keys() - NEUTRAL_SETTINGS - set(LENGTH_SETTINGS):
+        raise _unsupported(folder, f"the setting {min(unknown)}", LIBRARY_REMEDY)
+    max_tokens = next(filter(None, map(settings.get, LENGTH_SETTINGS)), None)
+    return TextSettings(max_tokens, prompt, bool(config.get("do_lower_case")))
 
 
 def _list_modules(folder: Path) -> list[tuple[str, Path]]:
@@ -224,8 +263,8 @@ def _read_optional(path: Path) -> Any:
     return _read_json(path) if path.is_file() else {}
 
 
-def _unsupported(folder: Path, what: str) -> JobError:
+def _unsupported(folder: Path, what: str, remedy: str = POOLING_REMEDY) -> JobError:
     return JobError(
         f"The sentence-transformers model in {folder} uses {what}, which Coterie cannot apply. "
-        "Pass --use pooling=false to get the token embeddings, and pool them yourself."
+        + remedy
     )
