@@ -22,8 +22,11 @@ UNSUPPORTED_ARGUMENTS = {
 # Their losses compare the samples of a batch, or they generate samples for several steps at once.
 WHOLE_BATCH_TRL_TRAINERS = {
     *("GRPOTrainer", "AsyncGRPOTrainer", "RLOOTrainer", "PPOTrainer", "OnlineDPOTrainer"),
-    *("KTOTrainer", "BCOTrainer", "DistillationTrainer"),
+    *("KTOTrainer", "BCOTrainer", "DistillationTrainer", "AsyncDistillationTrainer"),
+    *("GKDTrainer", "SDFTTrainer", "SDPOTrainer"),
 }
+# A trainer of TRL overrides these methods only to generate or to regroup its samples.
+TRL_SAMPLING_METHODS = {"_prepare_inputs", "get_batch_samples", "get_train_dataloader"}
 
 
 def patch_arguments(module: ModuleType) -> None:
@@ -66,9 +69,9 @@ def _init(script: AdaptedScript, init: Original, self: Any, *args: Any, **option
 
 def _needs_own_batches(kind: type) -> bool:
     package = kind.__module__.partition(".")[0]
-    if package == "trl":  # its online trainers generate their samples in `_prepare_inputs`
+    if package == "trl":
         trainer = kind.__name__.replace("Config", "Trainer")
-        return trainer in WHOLE_BATCH_TRL_TRAINERS or "_prepare_inputs" in vars(kind)
+        return trainer in WHOLE_BATCH_TRL_TRAINERS or bool(TRL_SAMPLING_METHODS & vars(kind).keys())
     return package == "sentence_transformers"
 
 
