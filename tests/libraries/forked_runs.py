@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 import signal
+import socket
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from safetensors.torch import load_file
 from coterie.runs.log.event_log import read
 from tests.support.forks import await_exit, fork, run_program
 
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer that it creates.
 SCRIPTS = Path(__file__).with_name("hf_scripts")
 COMPARED = ("step", "eval_loss", "grad_norm", "learning_rate", "average")
 
@@ -26,13 +28,15 @@ class Runs:
     def __init__(self, desk: Any) -> None:
         self.desk, self.plain, self.shared = desk, desk.folder / "plain", desk.folder / "shared"
 
-    def _fork(self, name: str, *words: object) -> Any:
-        return fork(self.desk.folder / f"{name}.log", run_program, words, SCRIPTS)
+    def _fork(self, name: str, *words: object, **variables: str) -> Any:
+        return fork(self.desk.folder / f"{name}.log", run_program, words, SCRIPTS, ".", variables)
 
-    def alone(self, script: str, options: dict[str, Any]) -> None:
-        process = self._fork("plain", SCRIPTS / script, self.plain, json.dumps(options))
+    def alone(self, script: str, options: dict[str, Any], num_ranks: int = 0) -> None:
+        """Run a script without Coterie: under plain Python, or with the variables of torchrun."""
+        words = SCRIPTS / script, self.plain, json.dumps(options)
+        processes = [self._fork("plain", *words, **each) for each in _ranks(num_ranks) or [{}]]
         log = self.desk.folder / "plain.log"
-        assert await_exit([process], log) == [0], log.read_text()
+        assert not any(await_exit(processes, log)), log.read_text()
 
     def together(
         self, script: str, options: dict[str, Any], *flags: str, num_agents=3, num_restarts=0
@@ -73,7 +77,8 @@ class Runs:
         return read(max(logs, key=os.path.getmtime)) if logs else []
 
     def weight_difference(self) -> float:
-        plain, shared = (load_file(out / "model.safetensors") for out in (self.plain, self.shared))
+        (file,) = self.plain.glob("*model.safetensors")  # PEFT saves only its adapter.
+        plain, shared = load_file(file), load_file(self.shared / file.name)
         return max(float((plain[name] - shared[name]).abs().max()) for name in plain)
 
     def compare(self, script: str, options: dict[str, Any], *flags: str, **group: int) -> None:
@@ -88,6 +93,24 @@ class Runs:
         assert _checkpoint_files(self.shared) == _checkpoint_files(self.plain)
         keys = COMPARED if kills else (*COMPARED, "loss", "train_loss")
         assert _logged(self.shared, keys) == pytest.approx(_logged(self.plain, keys), rel=1e-4)
+
+    def compare_ranks(self, script: str, options: dict[str, Any], *flags: str) -> None:
+        """Assert that two real ranks write the weights, checkpoints and logs of torchrun."""
+        self.alone(script, options, num_ranks=2)
+        finished = self.together(script, options, "--ranks", "2", *flags, num_agents=2)
+        assert finished.code == 0, finished.err
+        assert len([*self.desk.folder.glob("killed *")]) == len(options.get("kills", []))
+        assert self.weight_difference() < 1e-5
+        assert _checkpoint_files(self.shared) == _checkpoint_files(self.plain)
+        keys = (*COMPARED, "loss")
+        assert _logged(self.shared, keys) == pytest.approx(_logged(self.plain, keys), abs=1e-4)
+
+
+def _ranks(num: int) -> list[dict[str, str]]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(server.getsockname()[1])}
+    common |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(num))
+    return [{**common, "RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(num)]
 
 
 def _checkpoint_files(out: Path) -> set[Path]:

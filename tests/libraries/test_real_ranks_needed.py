@@ -17,8 +17,6 @@ loader = accelerator.prepare(torch.utils.data.DataLoader(torch.ones(32, 1), 8))
 def read(*optimizers):
     accelerator.prepare(model, *optimizers)
     list(loader)
-def trainer(name, module):
-    type(name, (transformers.Trainer,), {"__module__": module})()
 """
 
 
@@ -27,12 +25,6 @@ def trainer(name, module):
     [
         ("accelerate.Accelerator(fsdp_plugin=True)", refusal("shared/sharding")),
         ("transformers.TrainingArguments(auto_find_batch_size=True)", refusal("shared/argument")),
-        (
-            "type('GRPOConfig', (transformers.TrainingArguments,), {'__module__': 'trl'})()",
-            refusal("shared/trainer"),
-        ),
-        ("trainer('KTOTrainer', 'trl.trainer')", refusal("shared/trainer")),
-        ("trainer('CrossEncoderTrainer', 'sentence_transformers')", refusal("shared/trainer")),
         ("read(sgd(), sgd())", refusal("shared/optimizers")),
         ("read(torch.optim.LBFGS(model.parameters()))", refusal("shared/optimizer")),
         ("loader.use_stateful_dataloader = True; read(sgd())", refusal("shared/stateful-loader")),
@@ -40,10 +32,53 @@ def trainer(name, module):
     ],
 )
 def test_the_error_says_what_the_script_does(text, message):
+    with pytest.raises(JobError, match=message):
+        run(HEAD + text)
+
+
+@pytest.mark.filterwarnings("ignore:You are importing from 'trl.experimental'")
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        *(
+            ("trl", f"{name}Config")
+            for name in ("GRPO", "AsyncGRPO", "RLOO", "KTO", "Distillation")
+        ),
+        ("trl.experimental.online_dpo", "OnlineDPOConfig"),
+        ("trl.experimental.gkd", "GKDConfig"),
+        ("trl.experimental.async_distillation", "AsyncDistillationConfig"),
+        ("trl.experimental.sdft", "SDFTConfig"),
+        ("trl.experimental.sdpo", "SDPOConfig"),
+        ("sentence_transformers", "SentenceTransformerTrainingArguments"),
+        ("sentence_transformers", "CrossEncoderTrainingArguments"),
+    ],
+)
+def test_the_arguments_of_a_trainer_that_needs_whole_batches_are_refused(module, name):
+    arguments = getattr(pytest.importorskip(module), name)
+    with pytest.raises(JobError, match=refusal("shared/trainer")):
+        run("arguments(use_cpu=True)", arguments=arguments)
+
+
+@pytest.mark.filterwarnings("ignore:You are importing from 'trl.experimental'")
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("trl", "KTOTrainer"),
+        ("trl.experimental.gkd", "GKDTrainer"),
+        ("trl.experimental.gold", "GOLDTrainer"),
+        ("sentence_transformers", "CrossEncoderTrainer"),
+    ],
+)
+def test_a_subclass_of_such_a_trainer_is_refused_with_any_arguments(module, name):
+    own = type("Own", (getattr(pytest.importorskip(module), name),), {})
+    with pytest.raises(JobError, match=refusal("shared/trainer")):
+        run("import transformers; transformers.Trainer.__init__(own.__new__(own))", own=own)
+
+
+def run(text, **names):
     def train(me):
         current_script.set(AdaptedScript(me, me._context))
-        exec(HEAD + text, {})
+        exec(text, names)
 
     watch_imports()
-    with pytest.raises(JobError, match=message):
-        run_agents(train, {"a": [group(1, "a"), *steps(1, 0, 1, {"a": 8}), STOP]})
+    run_agents(train, {"a": [group(1, "a"), *steps(1, 0, 1, {"a": 8}), STOP]})

@@ -142,3 +142,17 @@ def as_loaded(model: Any, folder: Path) -> Any:
     """The model as `from_pretrained` returns it."""
     model.save_pretrained(folder)
     return type(model).from_pretrained(folder)
+
+
+def save_with_words(model: Any, folder: Path, **options: Any) -> str:
+    """Save a model with a tokenizer of the words `w3` to `w31`, and return the folder."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    special = {"pad_token": "<pad>", "unk_token": "<unk>", "eos_token": "<eos>"}
+    words = [*special.values(), *(f"w{n}" for n in range(len(special), NUM_TOKENS))]
+    tokenizer = Tokenizer(models.WordLevel({word: n for n, word in enumerate(words)}, "<unk>"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    wrapped = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, **special, **options)
+    wrapped.save_pretrained(folder)
+    model.save_pretrained(folder)
+    return str(folder)

@@ -17,6 +17,11 @@ KIND, KILLS = OPTIONS.pop("model", "llama"), OPTIONS.pop("kills", [])
 SIZES = {"vocab_size": 32, "hidden_size": 8, "intermediate_size": 8}
 SIZES |= {"num_hidden_layers": 1, "num_attention_heads": 2}
 
+# Unlike Adam, SGD shows a gradient of the wrong scale in the weights.
+ARGUMENTS = {"optim": "sgd", "learning_rate": 0.5, "max_grad_norm": 0, "num_train_epochs": 2}
+ARGUMENTS |= {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2}
+ARGUMENTS |= {"logging_steps": 1, "report_to": "none", "use_cpu": True, "bf16": False}
+
 
 def make_model():
     transformers.set_seed(0)
@@ -33,6 +38,17 @@ def make_rows(num, seed=0):
     return [
         {"input_ids": torch.randint(1, 32, (2 + n % 7,), generator=generator)} for n in range(num)
     ]
+
+
+def make_texts(num, *columns):
+    """Return rows of texts in the words of the tests' tokenizers."""
+    cells = [[row["input_ids"] for row in make_rows(num, seed)] for seed in range(len(columns))]
+    return {
+        name: [
+            "".join(f" w{word}" for word in ids[: 2 + (n + at) % 5]) for n, ids in enumerate(column)
+        ]
+        for at, (name, column) in enumerate(zip(columns, cells, strict=True))
+    }
 
 
 class Stream(torch.utils.data.IterableDataset):
@@ -62,6 +78,14 @@ def after_step(step, is_main):
             time.sleep(1.0)
     elif IS_AGENT and IS_RESTARTED:
         (OUT.parent / f"returned {os.getpid()}").touch()
+
+
+class Failures(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if args.world_size == 1:
+            after_step(state.global_step, state.is_world_process_zero)
+        elif args.process_index == 1:
+            die_once(state.global_step)
 
 
 IS_RESTARTED = any(OUT.parent.glob("killed *"))

@@ -1,0 +1,20 @@
+"""A script for TRL's SFTTrainer that knows nothing of Coterie."""
+
+import common
+from common import OPTIONS, OUT
+from datasets import Dataset
+from peft import LoraConfig
+from trl import SFTConfig, SFTTrainer
+
+folder, lora = OPTIONS.pop("folder"), OPTIONS.pop("lora", False)
+trainer = SFTTrainer(
+    model=folder,
+    args=SFTConfig(str(OUT), **common.ARGUMENTS | OPTIONS),
+    train_dataset=Dataset.from_dict(common.make_texts(37, "prompt", "completion")),
+    eval_dataset=Dataset.from_dict(common.make_texts(5, "prompt", "completion")),
+    peft_config=LoraConfig(r=2, target_modules="all-linear") if lora else None,
+    callbacks=[common.Failures()],
+)
+trainer.train()
+trainer.save_model()
+trainer.save_state()
