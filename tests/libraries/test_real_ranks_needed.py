@@ -54,7 +54,7 @@ def test_the_error_says_what_the_script_does(text, message):
     ],
 )
 def test_the_arguments_of_a_trainer_that_needs_whole_batches_are_refused(module, name):
-    arguments = getattr(pytest.importorskip(module), name)
+    arguments = find(module, name)
     with pytest.raises(JobError, match=refusal("shared/trainer")):
         run("arguments(use_cpu=True)", arguments=arguments)
 
@@ -70,9 +70,14 @@ def test_the_arguments_of_a_trainer_that_needs_whole_batches_are_refused(module,
     ],
 )
 def test_a_subclass_of_such_a_trainer_is_refused_with_any_arguments(module, name):
-    own = type("Own", (getattr(pytest.importorskip(module), name),), {})
+    own = type("Own", (find(module, name),), {})
     with pytest.raises(JobError, match=refusal("shared/trainer")):
         run("import transformers; transformers.Trainer.__init__(own.__new__(own))", own=own)
+
+
+def find(module, name):
+    found = getattr(pytest.importorskip(module), name, None)
+    return found or pytest.skip(f"This version of {module} has no {name}.")
 
 
 def run(text, **names):

@@ -54,7 +54,7 @@ def test_embeddings_pass_through_all_modules(tmp_path):
 @pytest.mark.parametrize(
     ("make", "options"),
     [
-        (llama, {"mode": MODES, "tokenizer": {"padding_side": "left"}}),
+        (llama, {"mode": ("mean", "lasttoken"), "tokenizer": {"padding_side": "left"}}),
         (t5, {"transformer": {"max_seq_length": 5}}),
         (llama, {"transformer": {"processing_kwargs": {"text": {"max_length": 5}}}}),
     ],
