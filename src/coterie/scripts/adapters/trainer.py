@@ -23,7 +23,7 @@ UNSUPPORTED_ARGUMENTS = {
 WHOLE_BATCH_TRL_TRAINERS = {
     *("GRPOTrainer", "AsyncGRPOTrainer", "RLOOTrainer", "PPOTrainer", "OnlineDPOTrainer"),
     *("KTOTrainer", "BCOTrainer", "DistillationTrainer", "AsyncDistillationTrainer"),
-    *("GKDTrainer", "SDFTTrainer", "SDPOTrainer"),
+    *("GKDTrainer", "GOLDTrainer", "SDFTTrainer", "SDPOTrainer"),
 }
 # A trainer of TRL overrides these methods only to generate or to regroup its samples.
 TRL_SAMPLING_METHODS = {"_prepare_inputs", "get_batch_samples", "get_train_dataloader"}
