@@ -17,7 +17,6 @@ from safetensors.torch import load_file
 from coterie.runs.log.event_log import read
 from tests.support.forks import await_exit, fork, run_program
 
-os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer that it creates.
 SCRIPTS = Path(__file__).with_name("hf_scripts")
 COMPARED = ("step", "eval_loss", "grad_norm", "learning_rate", "average")
 

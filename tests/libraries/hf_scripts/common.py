@@ -7,10 +7,13 @@ import sys
 import time
 from pathlib import Path
 
+import huggingface_hub.constants
 import torch
 import transformers
 from torch.nn.utils.rnn import pad_sequence
 
+# TRL would report each trainer. A warm start has read the variable of this name already.
+huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY = True
 OUT, OPTIONS = Path(sys.argv[1]), json.loads(sys.argv[2])
 IS_AGENT = OUT.name != "plain"
 KIND, KILLS = OPTIONS.pop("model", "llama"), OPTIONS.pop("kills", [])
