@@ -117,6 +117,7 @@ def test_rows_of_parquet_are_learned_once_although_the_coordinator_dies(
     assert not desk.await_empty()
 
 
+@pytest.mark.smoke
 def test_ray_serve_answers_with_the_newest_weights(desk: Any, home: Path) -> None:
     run = make_run(desk.runs)
     ray = ("--engine", "ray", "--ray-address", "local", "--ship")

@@ -11,8 +11,11 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.agents.group.member import GroupMember
+from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
+from tests.support.ordered_scripts import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 
 MODEL = """
 import torch
@@ -151,6 +154,39 @@ def test_one_agent_needs_at_most_5_percent_more(gpu, tmp_path, monkeypatch, kind
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     torch.testing.assert_close(torch.load("weights.pt"), expected)
+
+
+def test_a_checkpoint_converts_weights_in_16_bits_only_once(gpu):
+    data, model = TensorDataset(torch.randn(4, 512), torch.zeros(4)), nn.Linear(512, 512)
+    task = Supervised("t", model.bfloat16(), data, data)
+    member = GroupMember("a", ModelLearner(LearnerSetup(task, torch.optim.SGD, device="cuda")))
+    with gpu.count() as counts:
+        member.snapshot()
+    assert counts.peak_bytes < 1.5 * model.weight.numel() * torch.float32.itemsize
+
+
+DDP_START = """
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+torch.distributed.init_process_group("nccl")
+table = torch.nn.Embedding(4096, 512, dtype=torch.bfloat16).requires_grad_(False)  # 4 MiB
+model = torch.nn.Sequential(table, torch.nn.Linear(512, 1, dtype=torch.bfloat16)).cuda()
+model, data = torch.nn.parallel.DistributedDataParallel(model), torch.arange(8)
+optimizer = torch.optim.SGD(model.module[1].parameters())
+for tokens in DataLoader(data, 4, sampler=DistributedSampler(data)):
+    model(tokens.cuda()).mean().backward()
+    optimizer.step()
+"""
+
+
+def test_ddp_with_shared_batches_starts_without_a_copy_of_a_parameter(gpu, tmp_path, monkeypatch):
+    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), STOP)
+    with gpu.count() as counts:
+        run(tmp_path, DDP_START, orders, launcher="torchrun", script_mode="shared-batches")
+    assert not orders.orders, orders.sent
+    assert 4 * 2**20 < counts.peak_bytes < 6 * 2**20
 
 
 class Distilled(nn.Module):

@@ -176,6 +176,7 @@ def test_a_run_that_only_harms_the_model_says_so(root, threads, reward, is_worse
     assert any("base model has a better `reward`" in each["text"] for each in warnings) == is_worse
 
 
+@pytest.mark.smoke
 def test_a_resumed_run_is_still_compared_with_the_base_model(root, threads):
     task = {"grpo": GRPO | {"rewards": ["rewards.py:falling"]}, "validation": 0.3}
     first = train(root, task, until={"steps": 1})

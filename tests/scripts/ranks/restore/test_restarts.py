@@ -218,6 +218,19 @@ signal.signal(signal.SIGTERM, save)
     assert_same_files(first.resumed(tmp_path / "run").succeed().cwd, plain)
 
 
+@pytest.mark.smoke
+def test_sigterm_before_the_first_step_waits_for_the_first_checkpoint(tmp_path):
+    set_up = """
+import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+with torch.no_grad():
+    for _ in torch.utils.data.DataLoader([0]):
+        time.sleep(1)  # The rank notices SIGTERM during this evaluation.
+"""
+    run = Attempt(tmp_path / "run", script(tmp_path, set_up), stops=True, terminates=True).succeed()
+    assert [each["is_restorable"] for each in run.reports("snapshot")] == [True]
+
+
 def test_a_flag_that_the_handler_sets_does_not_stop_the_resumed_script(tmp_path):
     loop = """
 import signal
