@@ -19,11 +19,13 @@ def exit_process(system_exit: SystemExit) -> NoReturn:
     (signal 6). After Ctrl-C, no thread is joined, because it may need a lock that the interrupted
     code never released.
     """
+    if not (hasattr(threading, "_shutdown") and hasattr(atexit, "_run_exitfuncs")):
+        raise system_exit  # Python's own shutdown then takes these steps.
     if not _is_of_ctrl_c(system_exit):
         if not any(thread.daemon for thread in threading.enumerate()):
             raise system_exit
         # Unlike join(), this first tells the idle threads of pools to end.
-        threading._shutdown()  # type: ignore[attr-defined]
+        threading._shutdown()
     atexit._run_exitfuncs()
     flush_open_files(is_exiting=True)
     for stream in (sys.stdout, sys.stderr):

@@ -1,7 +1,7 @@
 """Every private name of torch that Coterie uses.
 
-A new release of torch may change these names without notice, so no other module uses them, and each
-one has a test in `tests/machine/test_torch_internals.py`.
+A new release of torch may change these names without notice. Each one therefore has a fallback, or
+raises an error when a feature needs it. Importing this module needs none of them.
 """
 
 from __future__ import annotations
@@ -12,35 +12,62 @@ import inspect
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils import _pytree
+
+from coterie.errors import JobError
+from coterie.machine.private_names import missing_error, require, resolve
 
 COMPILER = "torch._dynamo"
 FAKE_TENSORS = "torch._subclasses.fake_tensor"
-# The releases whose optimizers `defer_compiler` was tested with. It imitates their wrappers.
+# Only in these tested releases do we avoid importing the compiler, by imitating what it would do.
 DEFERRABLE_RELEASES = ("2.13",)
 COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the keys of a state dict
 
 Method = Callable[..., Any]
 
-BatchNorm = nn.modules.batchnorm._BatchNorm  # the base class of all batch normalisation layers
+# For `isinstance`: the base class of all batch normalisation layers, or else the public classes.
+BatchNorm: Any = getattr(nn.modules.batchnorm, "_BatchNorm", None) or tuple(
+    kind for name, kind in vars(nn).items() if "BatchNorm" in name
+)
 
-# One call for a list of tensors is several times faster than a loop over small tensors.
-foreach_copy_ = torch._foreach_copy_
-foreach_lerp_ = torch._foreach_lerp_
-foreach_mul_ = torch._foreach_mul_
-foreach_norm = torch._foreach_norm
 
-tree_flatten = _pytree.tree_flatten
-tree_leaves = _pytree.tree_leaves
-tree_map = _pytree.tree_map
-tree_unflatten = _pytree.tree_unflatten
+def _foreach(name: str, single: Method) -> Method:
+    """Return torch's function for a list of tensors, or else a loop, which is slower."""
+
+    def loop(tensors: Sequence[Tensor], *args: Any) -> list[Tensor]:
+        columns = (each if isinstance(each, Sequence) else [each] * len(tensors) for each in args)
+        return [single(*row) for row in zip(tensors, *columns, strict=True)]
+
+    return getattr(torch, name, loop)
+
+
+def _norm(tensor: Tensor, order: float = 2, dtype: torch.dtype | None = None) -> Any:
+    return torch.linalg.vector_norm(tensor, order, dtype=dtype)
+
+
+foreach_copy_ = _foreach("_foreach_copy_", Tensor.copy_)
+foreach_lerp_ = _foreach("_foreach_lerp_", Tensor.lerp_)
+foreach_mul_ = _foreach("_foreach_mul_", Tensor.mul_)
+foreach_norm = _foreach("_foreach_norm", _norm)
+
+
+def _tree_function(name: str) -> Method:
+    path = f"torch.utils._pytree:{name}"
+    with suppress(JobError):
+        return cast("Method", resolve(path))
+    return lambda *_, **__: resolve(path)  # This raises the error once the function is needed.
+
+
+tree_flatten = _tree_function("tree_flatten")
+tree_leaves = _tree_function("tree_leaves")
+tree_map = _tree_function("tree_map")
+tree_unflatten = _tree_function("tree_unflatten")
 
 
 class NeedsUnscaledGradients:
@@ -48,21 +75,31 @@ class NeedsUnscaledGradients:
 
     _step_supports_amp_scaling = False
 
+    def _refuse_scaled_step(self, _: object) -> None:
+        raise missing_error("torch", "_step_supports_amp_scaling")
+
+    # A scaler sets this attribute only if it leaves the unscaling to the optimizer.
+    found_inf = property(fset=_refuse_scaled_step)
+
 
 def uncompiled(module: nn.Module) -> nn.Module:
     """Return the module inside a `torch.compile` wrapper, or the module itself."""
-    return getattr(module, "_orig_mod", module)
+    is_wrapper = type(module).__module__.startswith(COMPILER)
+    return getattr(module, "_orig_mod", next(module.children(), module) if is_wrapper else module)
 
 
 def view_base(tensor: Tensor) -> Tensor:
     """Return the tensor that a view was taken from, or the tensor itself if it is not a view."""
-    base: Tensor | None = getattr(tensor, "_base", None)
+    base: Tensor | None = require("torch", tensor, "_base")
     return tensor if base is None else base
 
 
 def write_count(tensor: Tensor) -> int:
     """Return a counter that increases whenever the tensor is modified in place."""
-    return tensor._version
+    try:  # Unlike `require`, this costs nothing for each gradient of each step.
+        return tensor._version
+    except AttributeError as error:
+        raise missing_error("torch", "_version") from error
 
 
 def has_gradient_hooks(parameter: Tensor) -> bool:
@@ -73,7 +110,19 @@ def has_gradient_hooks(parameter: Tensor) -> bool:
 
 def saved_by(node: Any, name: str, *default: Any) -> Any:
     """Return a value that an autograd node saved for the backward pass, as `getattr` would."""
-    return getattr(node, f"_saved_{name}", *default)
+    return _node_attribute(node, f"_saved_{name}", *default)
+
+
+def _node_attribute(node: Any, name: str, *default: Any) -> Any:
+    """Return the default only for a node that lacks an attribute which other nodes have."""
+    if default and _has_any_node(name):
+        return getattr(node, name, *default)
+    return require("torch", node, name)
+
+
+@functools.cache
+def _has_any_node(name: str) -> bool:
+    return any(hasattr(kind, name) for kind in vars(resolve("torch:_C._functions")).values())
 
 
 def fake_copy(module: nn.Module) -> tuple[nn.Module, AbstractContextManager[None]]:
@@ -82,10 +131,9 @@ def fake_copy(module: nn.Module) -> tuple[nn.Module, AbstractContextManager[None
     Returns:
         The copy, and the context manager within which it can compute.
     """
-    from torch._subclasses.fake_tensor import FakeCopyMode, FakeTensorMode
-
-    mode = FakeTensorMode(allow_non_fake_inputs=True)  # such as class weights in a loss
-    with FakeCopyMode(mode):
+    # Some inputs are real tensors, such as the class weights of a loss.
+    mode = resolve(f"{FAKE_TENSORS}:FakeTensorMode")(allow_non_fake_inputs=True)
+    with resolve(f"{FAKE_TENSORS}:FakeCopyMode")(mode):
         return copy.deepcopy(module), _without_error_log(mode)
 
 
@@ -103,9 +151,11 @@ def _without_error_log(fake_mode: Any) -> Iterator[None]:
 
 def memory_tracker() -> Any:
     """Create a `MemTracker`, a context manager that records the peak memory of tensors."""
-    from torch.distributed._tools.mem_tracker import MemTracker
+    return resolve("torch.distributed._tools.mem_tracker:MemTracker")()
 
-    return MemTracker()
+
+def _may_defer_compiler() -> bool:
+    return ".".join(torch.__version__.split(".")[:2]) in DEFERRABLE_RELEASES
 
 
 def defer_compiler() -> None:
@@ -115,7 +165,7 @@ def defer_compiler() -> None:
     These wrappers are bypassed until other code imports the compiler. A wrapper that is not
     recognised stays in place, and so do all wrappers in an untested release of torch.
     """
-    if ".".join(torch.__version__.split(".")[:2]) not in DEFERRABLE_RELEASES:
+    if not _may_defer_compiler():
         return
     for cls in vars(torch.optim).values():
         if inspect.isclass(cls) and issubclass(cls, Optimizer):
@@ -166,20 +216,25 @@ def int4_product(codes: Tensor, block_size: int) -> Callable[[Tensor, Tensor], T
     The result takes the inputs, and scales and offsets with the shape (blocks, outputs, 2).
     """
     num_tiles = next((each for each in (8, 4) if 2 * codes.shape[1] % (16 * each) == 0), 2)
-    packed = torch._convert_weight_to_int4pack(codes, num_tiles)
-    return lambda inputs, scales: torch._weight_int4pack_mm(inputs, packed, block_size, scales)
+    packed = resolve("torch:_convert_weight_to_int4pack")(codes, num_tiles)
+    multiply = resolve("torch:_weight_int4pack_mm")
+    return lambda inputs, scales: multiply(inputs, packed, block_size, scales)
 
 
 def replace_rendezvous(handler: Method) -> None:
     """Make a handler respond to every `init_method` of `init_process_group`."""
-    handlers = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
+    handlers = resolve("torch.distributed.rendezvous:_rendezvous_handlers")
     handlers.update(dict.fromkeys(handlers, handler))
 
 
-def wrap_group_creation(wrap: Callable[[Method], Method]) -> None:
-    """Wrap the function through which `init_process_group` and `new_group` create a group."""
-    c10d: Any = torch.distributed.distributed_c10d
-    c10d._new_process_group_helper = wrap(c10d._new_process_group_helper)
+def wrap_group_creation(wrap: Callable[[Method], Method], parameters: Sequence[str] = ()) -> None:
+    """Wrap the function that creates all process groups. It must have these `parameters`."""
+    c10d = torch.distributed.distributed_c10d
+    name = "_new_process_group_helper"
+    create = require("torch", c10d, name)
+    if missing := sorted({*parameters} - inspect.signature(create).parameters.keys()):
+        raise missing_error("torch", f"{name}({', '.join(missing)})")
+    setattr(c10d, name, wrap(create))
 
 
 # If DDP holds the last reference to a Gloo group, it joins the group's threads with the GIL held.
@@ -190,68 +245,77 @@ _recent_gloo_groups: deque[object] = deque(maxlen=32)
 def bind_gloo(address: str) -> None:
     """Make new Gloo groups listen on one address. GLOO_SOCKET_IFNAME only selects an interface."""
     c10d: Any = torch.distributed.distributed_c10d
-    gloo: Any = torch._C._distributed_c10d.ProcessGroupGloo
+    gloo: Any = resolve("torch.distributed:ProcessGroupGloo")
 
     class BoundGloo(gloo):  # type: ignore[misc]
         def __init__(self, store: Any, rank: int, size: int, timeout: Any) -> None:
-            options = gloo._Options()
+            options = require("torch", gloo, "_Options")()
+            for name in ("_devices", "_timeout"):
+                require("torch", type(options), name)
             options._devices = [gloo.create_device(hostname=address)]
             options._timeout = timeout
             super().__init__(store, rank, size, options)
             # A group that is still in use stays recent, however many others the script creates.
-            _recent_gloo_groups.append((self, *c10d._world.pg_map))
+            _recent_gloo_groups.append((self, *require("torch", c10d, "_world.pg_map")))
 
     c10d.ProcessGroupGloo = BoundGloo
 
 
 def never_compiled(function: Method) -> Method:
-    """Keep `torch.compile` from tracing a function, without importing the compiler."""
+    """Keep `torch.compile` from tracing a function, if possible without importing the compiler."""
 
     def call(*args: Any) -> Any:  # torch sets an attribute, which a bound method would refuse.
         return function(*args)
 
-    return _until_loaded(function, cast(Any, torch)._disable_dynamo(call))
+    if _may_defer_compiler() and (disable := getattr(torch, "_disable_dynamo", None)):
+        return _until_loaded(function, disable(call))
+    return cast("Method", torch.compiler.disable(call))
 
 
 def default_store() -> Any:
     """Return the store of the default process group."""
-    return torch.distributed.distributed_c10d._get_default_store()
+    return resolve("torch.distributed.distributed_c10d:_get_default_store")()
 
 
 def has_used_join(model: nn.Module) -> bool:
     """Return whether a DDP model has been prepared for uneven inputs with `Join`."""
-    return bool(getattr(getattr(model, "_join_config", None), "enable", False))
+    return bool(require("torch", model, "_join_config.enable"))
 
 
 def declare_backend(group: Any, name: str, device_types: list[str]) -> None:
     """Set the backend and the devices that `torch.distributed` reports for a Python group."""
-    world = torch.distributed.distributed_c10d._world
-    world.pg_map[group] = name, world.pg_map[group][1]
-    world.pg_backend_config[group] = ",".join(f"{each}:{name}" for each in device_types)
+    groups = resolve("torch.distributed.distributed_c10d:_world.pg_map")
+    configs = resolve("torch.distributed.distributed_c10d:_world.pg_backend_config")
+    register = require("torch", group, "_register_backend")
+    groups[group] = name, groups[group][1]
+    configs[group] = ",".join(f"{each}:{name}" for each in device_types)
     for each in device_types:
-        group._register_backend(torch.device(each), group.BackendType.CUSTOM, None)
-
-
-NativeFuture = torch._C.Future  # the class of the futures that `Future.then` returns
+        register(torch.device(each), group.BackendType.CUSTOM, None)
 
 
 def awaited(tensor: Tensor) -> Tensor:
     """Return the result of a functional collective as a plain tensor, or the tensor itself."""
-    module = sys.modules.get("torch.distributed._functional_collectives")
-    is_pending = module is not None and isinstance(tensor, module.AsyncCollectiveTensor)
-    return cast("Tensor", cast("Any", tensor).wait()) if is_pending else tensor
+    return cast("Tensor", tensor.wait()) if hasattr(tensor, "wait") else tensor
 
 
-def hide_from_compiler(*values: Any) -> None:
-    """Keep `torch.compile` out of the functions among these values, and out of all they call.
+def hide_from_compiler(*classes: type) -> None:
+    """Keep `torch.compile` out of the methods that these classes define, and all that they call."""
+    for cls in classes:
+        for name, method in list(vars(cls).items()):
+            if inspect.isfunction(method):
+                setattr(cls, name, _hidden(method))
 
-    Unlike `torch.compiler.disable`, this does not import the compiler.
-    """
-    frames: Any = cast("Any", torch._C)._dynamo.eval_frame
-    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
-    for function in filter(inspect.isfunction, values):
-        frames.set_code_exec_strategy(function.__code__, skip)
-        vars(function).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=None)
+
+def _hidden(function: Method) -> Method:
+    """Act like `torch.compiler.disable`, but if possible without importing the compiler."""
+    if _may_defer_compiler():  # Another release might ignore the attributes that are set here.
+        with suppress(AttributeError, TypeError):
+            frames = cast("Any", torch)._C._dynamo.eval_frame
+            skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+            frames.set_code_exec_strategy(function.__code__, skip)
+            vars(function).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=None)
+            return function
+    return cast("Method", torch.compiler.disable(function))
 
 
 class PrivateGroupMethods:
@@ -279,11 +343,12 @@ class PrivateWorkMethods:
 
 def result_dtypes(node: Any) -> list[torch.dtype]:
     """Return the dtypes of the tensors that the operation of an autograd node has produced."""
-    return [each.dtype for each in getattr(node, "_input_metadata", ())]
+    return [each.dtype for each in _node_attribute(node, "_input_metadata", ())]
 
 
 def has_tensor_hooks(parameter: Tensor) -> bool:
     """Return whether a hook that is not Coterie's may change the parameter's gradient."""
-    later = (parameter._post_accumulate_grad_hooks or {}).values()
+    later = (require("torch", parameter, "_post_accumulate_grad_hooks") or {}).values()
     owners = (str(getattr(getattr(hook, "func", hook), "__module__", "")) for hook in later)
-    return bool(parameter._backward_hooks) or any(not o.startswith("coterie.") for o in owners)
+    earlier = require("torch", parameter, "_backward_hooks")
+    return bool(earlier) or any(not o.startswith("coterie.") for o in owners)

@@ -18,7 +18,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError
+from coterie.machine.private_names import missing_error, require, resolve
 
+GLOBAL_STATE = "keras.src.backend.common.global_state"
 GLOBAL_GENERATOR = "global_seed_generator"  # its key in Keras's global state
 STEP_METHODS = ("train_step", "test_step", "compute_loss", "compute_metrics")
 
@@ -46,7 +48,9 @@ class KerasNet(nn.Module):
     def __init__(self, model: Any) -> None:
         super().__init__()
         check_keras_backend()
-        layers = model._flatten_layers()
+        for name in ("_apply", "_buffers"):  # for the override below
+            require("torch", nn.Module(), name)
+        layers = require("keras", model, "_flatten_layers")()
         if unbuilt := next((layer.name for layer in layers if not layer.built), ""):
             raise JobError(
                 f"The layer {unbuilt} of the Keras model {model.name} is not built. Give the model "
@@ -54,7 +58,8 @@ class KerasNet(nn.Module):
             )
         self.__dict__["keras"] = model  # a submodule would list the parameters twice
         self._takes_training = "training" in inspect.signature(model.call).parameters
-        trained_ids = {id(weight) for layer in layers for weight in layer._trainable_variables}
+        trained = (require("keras", layer, "_trainable_variables") for layer in layers)
+        trained_ids = {id(weight) for weights in trained for weight in weights}
         for name, weight in zip(weight_names(model.weights), model.weights, strict=True):
             if id(weight) in trained_ids:  # also while its layer is frozen
                 self.register_parameter(name, weight.value)
@@ -63,6 +68,7 @@ class KerasNet(nn.Module):
         for name, buffer in _wrapped_buffers(layers):
             self.register_buffer(name, buffer)
         self._register_generators()
+        _require_masks(layers)
 
     def _register_generators(self) -> None:
         """Register the random states as non-persistent buffers, so that they follow the device."""
@@ -74,6 +80,10 @@ class KerasNet(nn.Module):
         self._generator_names = [f"generator_{index}" for index in range(len(states))]
         for name, state in zip(self._generator_names, states, strict=True):
             self.register_buffer(name, state, persistent=False)
+        find_generator = resolve("keras.src.random.seed_generator:global_seed_generator")
+        with self._keras_scope():
+            if find_generator() is not self._common_generator:
+                raise missing_error("keras", GLOBAL_GENERATOR)
 
     def forward(self, inputs: Any) -> Any:
         """Call the Keras model in the module's current mode."""
@@ -117,14 +127,14 @@ class KerasNet(nn.Module):
     @contextlib.contextmanager
     def _keras_scope(self) -> Iterator[None]:
         """Make Keras use this model's device and generator instead of its global ones."""
-        keras_state = sys.modules["keras.src.backend.common.global_state"]
-        global_generator = keras_state.get_global_attribute(GLOBAL_GENERATOR)
-        keras_state.set_global_attribute(GLOBAL_GENERATOR, self._common_generator)
+        set_global = resolve(f"{GLOBAL_STATE}:set_global_attribute")
+        global_generator = resolve(f"{GLOBAL_STATE}:get_global_attribute")(GLOBAL_GENERATOR)
+        set_global(GLOBAL_GENERATOR, self._common_generator)
         try:
             with keras_device(self.get_buffer(self._generator_names[-1])):
                 yield
         finally:
-            keras_state.set_global_attribute(GLOBAL_GENERATOR, global_generator)
+            set_global(GLOBAL_GENERATOR, global_generator)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> KerasNet:
         """Move or convert buffers in place, because Keras holds references to them."""
@@ -238,6 +248,14 @@ def keep_mask(source: Any, result: Tensor, change: Callable[[Any], Any]) -> Tens
     return result
 
 
+def _require_masks(layers: Sequence[Any]) -> None:
+    """Raise JobError if a layer may create masks, but Keras stores them under an unknown name."""
+    keras = sys.modules["keras"]
+    if any(type(each).compute_mask is not keras.Layer.compute_mask for each in layers):
+        with keras_device(probe := torch.ones(1, 1, 1)):
+            require("keras", keras.layers.Masking(name="probe")(probe), "_keras_mask")
+
+
 def keras_device(tensor: Tensor) -> contextlib.AbstractContextManager[Any]:
     """Make Keras compute on a tensor's device instead of the first GPU."""
     scope: contextlib.AbstractContextManager[Any] = sys.modules["keras"].device(str(tensor.device))
@@ -312,8 +330,15 @@ def find_lower_is_better(metrics: Mapping[str, Any]) -> set[str]:
     return {
         name
         for name, metric in wrapped.items()
-        if isinstance(metric, _KerasMetric) and getattr(metric.inner, "_direction", "up") == "down"
+        if isinstance(metric, _KerasMetric) and _is_lower_better(metric.inner)
     }
+
+
+def _is_lower_better(metric: Any) -> bool:
+    if not hasattr(metric, "_direction"):  # Many metrics have none, but this one must have it.
+        with keras_device(torch.ones(())):
+            require("keras", sys.modules["keras"].metrics.MeanSquaredError(), "_direction")
+    return getattr(metric, "_direction", "up") == "down"
 
 
 def mean_weight(loss: Tensor, default: float | None) -> float | None:
@@ -341,7 +366,7 @@ class KerasLoss:
         check_keras_backend()
         inner = inner() if isinstance(inner, type) else inner
         if not hasattr(inner, "reduction"):  # a function: `compile` wraps it like this
-            inner = sys.modules["keras.src.losses.losses"].LossFunctionWrapper(inner)
+            inner = resolve("keras.src.losses.losses:LossFunctionWrapper")(inner)
         self._inner = inner
         is_mean = inner.reduction in ("sum_over_batch_size", "mean", "mean_with_sample_weight")
         self.reduction = "mean" if is_mean else str(inner.reduction).lower()

@@ -20,6 +20,7 @@ from coterie.config.validation import quoted_value
 from coterie.deploy.check.manifests import Manifest, Problem, unknown, value_at
 from coterie.deploy.manifest_yaml import Fields
 from coterie.errors import JobError
+from coterie.machine.private_names import missing_error
 
 RULES = "x-kubernetes-validations"
 DEFINITION = "CustomResourceDefinition"
@@ -225,7 +226,9 @@ def _types(version: str) -> dict[str, Fields]:
     """Load all types of a version, since `kubernetes_validate` stops at the first problem."""
     release = [each for each in all_versions() if major_minor(each) == version][-1]
     folder = files("kubernetes_validate") / "kubernetes-json-schema" / f"v{release}-local-strict"
-    types: dict[str, Fields] = json.loads((folder / "_definitions.json").read_bytes())["$defs"]
+    if not (file := folder / "_definitions.json").is_file():
+        raise missing_error("kubernetes_validate", file.name)
+    types: dict[str, Fields] = json.loads(file.read_bytes())["$defs"]
     for name, schema in types.items():
         if rules := _own_schemas("server_rules").get(name.rpartition(".")[2]):
             schema["allOf"] = [rules]

@@ -31,8 +31,10 @@ from coterie.engines.ray.actor_errors import failure_reason
 from coterie.engines.ray.cluster_probe import local_cpus
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent
 from coterie.engines.ray.placement import CPU, SLOW_START_S, AgentPlacement, AgentSlot, Node
+from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.child_process import describe_exit
 from coterie.machine.parent_process import die_with_parent
+from coterie.machine.private_names import require, resolve
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.keys import JoinKey
 
@@ -46,12 +48,10 @@ SPREAD_STRATEGY = "STRICT_SPREAD"
 
 def check_access(address: str) -> str:
     """Return "accepted" or "refused", depending on how the head treats this token."""
-    from ray._raylet import GcsClient
-
     try:
-        GcsClient(address=address).internal_kv_get(
-            b"session_name", b"session", timeout=ACCESS_TIMEOUT_S
-        )
+        client = resolve("ray._raylet:GcsClient")(address=address)
+        read = require("ray", client, "internal_kv_get")
+        read(b"session_name", b"session", timeout=ACCESS_TIMEOUT_S)
     except AuthenticationError:
         return "refused"
     return "accepted"
@@ -256,7 +256,11 @@ def place_agents(run_folder: str, endpoint: str, parent_pid: str) -> None:
 def main(command: str, *arguments: str) -> int:
     """Run one of the commands check ADDRESS, count ADDRESS and place RUN ENDPOINT PID."""
     if command == "check":
-        print(check_access(*arguments))
+        try:
+            print(check_access(*arguments))
+        except JobError as error:
+            print(error)
+            return EXIT_REFUSED
     elif command == "count":
         connect(*arguments)
         print(json.dumps(ray.nodes(), default=str))

@@ -29,7 +29,7 @@ from coterie.engines.ray.placement import (
     parse_node_table,
     plan_placements,
 )
-from coterie.errors import JobError, JoinError
+from coterie.errors import EXIT_REFUSED, JobError, JoinError
 from coterie.machine.addresses import (
     LOOPBACK_HOSTS,
     format_host_port,
@@ -245,6 +245,8 @@ def _read_reply(probe: subprocess.Popen[str]) -> AccessReply:
         output = read_to_end(probe, ACCESS_TIMEOUT_S)[0].strip()
     except subprocess.TimeoutExpired:
         return "silent"
+    if output and probe.returncode == EXIT_REFUSED:
+        raise JobError(output)
     if output == "accepted":
         return "accepted"
     return "refused" if output == "refused" else "silent"

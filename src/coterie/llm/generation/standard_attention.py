@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -70,19 +71,19 @@ def sees_beyond_its_cache(part: ModelPart) -> bool:
 
     masks = transformers.AttentionMaskInterface
     rules = []
-    name = part.model.config.get_text_config()._attn_implementation
-    if (original := masks().get(name)) is None:
-        return False
+    originals = dict(masks())  # No public attribute says which of them the model uses.
 
-    def record(**options: Any) -> Any:
+    def record(original: Callable[..., Any], /, **options: Any) -> Any:
         rules.append(options["mask_function"])
         return original(**options)
 
-    masks.register(name, record)
+    for name, original in originals.items():
+        masks.register(name, partial(record, original))
     try:
         windows = map(window_of, cache_layers(example_pass(part, 0, 2)))
     finally:
-        masks.register(name, original)
+        for name, original in originals.items():
+            masks.register(name, original)
     zero = torch.zeros((), dtype=torch.long, device=part.device)
     return bool(rules) and any(
         all(rule(zero, zero, zero + window, zero) for rule in rules)

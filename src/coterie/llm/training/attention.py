@@ -181,8 +181,8 @@ def _training(modules: Sequence[nn.Module]) -> Iterator[None]:
 
 
 def _implementation(model: nn.Module) -> object:
-    # transformers has no public getter. Without this attribute, examples are not packed.
-    return getattr(text_model(model).config, "_attn_implementation", None)
+    # transformers has no public getter. "eager" is safe: it is never packed, and needs most memory.
+    return getattr(text_model(model).config, "_attn_implementation", "eager")
 
 
 def _set_implementation(model: nn.Module, name: str) -> None:

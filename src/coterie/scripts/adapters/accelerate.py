@@ -62,11 +62,11 @@ def patch(accelerate: ModuleType) -> None:
     for name, replacement in replacements.items():
         ACCELERATE.patch(accelerate.Accelerator, name, replacement)
     for name in ("is_main_process", "is_local_main_process"):
-        ACCELERATE.patch(accelerate.PartialState, name, _is_main)
-    ACCELERATE.patch(accelerate.optimizer.AcceleratedOptimizer, "step", _step)
+        ACCELERATE.patch(accelerate, f"PartialState.{name}", _is_main)
+    ACCELERATE.patch(accelerate, "optimizer.AcceleratedOptimizer.step", _step)
     ACCELERATE.patch(ReduceLROnPlateau, "step", _step_on_plateau)
-    ACCELERATE.patch(accelerate.data_loader.DataLoaderShard, "__iter__", _iterate)
-    ACCELERATE.patch(accelerate.data_loader.DataLoaderDispatcher, "__iter__", _iterate)
+    ACCELERATE.patch(accelerate, "data_loader.DataLoaderShard.__iter__", _iterate)
+    ACCELERATE.patch(accelerate, "data_loader.DataLoaderDispatcher.__iter__", _iterate)
 
 
 def _is_main(script: AdaptedScript, *_: object) -> bool:
@@ -114,6 +114,7 @@ def _backward(
     script: AdaptedScript, backward: Original, self: Any, loss: Tensor, **options: Any
 ) -> None:
     if (training := script.state(AcceleratorUse).training) is None:
+        ACCELERATE.require_supported()  # Without one of its patches, training never begins.
         raise RealRanksNeeded(NO_BATCH_ERROR)
     training.backward(loss, partial(backward, self, **options))
 
@@ -128,6 +129,7 @@ def _clip_grad_norm(script: AdaptedScript, clip: Original, *args: Any, **options
 def _step(script: AdaptedScript, step: Original, self: Any, closure: Any = None) -> None:
     use = script.state(AcceleratorUse)
     if use.training is None or use.steps is None:
+        ACCELERATE.require_supported()
         raise RealRanksNeeded(NO_BATCH_ERROR)
     if closure is not None:
         raise real_ranks_needed("shared/optimizer", "a closure")

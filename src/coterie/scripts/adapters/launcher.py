@@ -38,7 +38,7 @@ FRAMEWORK_MODULES = (
     *("accelerate.accelerator", "transformers.trainer", "transformers.training_args", "trl."),
     *("lightning", "pytorch_lightning"),
 )
-_ENVIRON_MODULES = ("os", "collections.abc", "_collections_abc", __name__)
+_ENVIRON_MODULES = ("os", "collections.abc", __name__)
 _Environ: Any = type(os.environ)
 
 

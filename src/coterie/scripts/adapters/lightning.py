@@ -6,10 +6,10 @@ Each agent has a Trainer for a single device, whose strategy shares the batches 
 from __future__ import annotations
 
 import functools
-import importlib
 import os
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from types import ModuleType
 from typing import Any
 
@@ -44,26 +44,21 @@ _REPLACED_STRATEGIES = ("auto", "ddp", "single_device", "DDPStrategy", "SingleDe
 def patch(package: ModuleType) -> None:
     """Patch `lightning.pytorch` or `pytorch_lightning`."""
     library = Library(package.__name__.partition(".")[0], (2, 2))
-
-    def find(module: str, name: str) -> Any:
-        found = importlib.import_module(f"{package.__name__}.{module}")
-        return getattr(found, name, found)  # `require_supported` reports what is missing
-
     library.patch(package.Trainer, "__init__", functools.partial(_create, package, library))
     library.patch(package.Trainer, "train_dataloader", _own_loader)
     library.patch(package.Trainer, "__setattr__", _set_attribute)
     library.patch(package.LightningModule, "log", _log)
     library.patch(package.LightningModule, "lr_scheduler_step", _step_scheduler)
     library.patch(package.callbacks.ModelCheckpoint, "format_checkpoint_name", _checkpoint_name)
-    csv_writer = find("loggers.csv_logs", "ExperimentWriter")
-    library.patch(csv_writer, "_check_log_dir_exists", _open_csv)
-    data = find("trainer.connectors.data_connector", "_DataConnector")
-    library.patch(data, "prepare_data", lambda _, run, own: prepare_data_in_turns(run, own))
-    library.patch(find("loops", "_TrainingEpochLoop"), "on_advance_end", _check_stop)
-    library.patch(find("loops", "_FitLoop"), "on_advance_end", _check_stop)
+    library.patch(package, "loggers.csv_logs.ExperimentWriter._check_log_dir_exists", _open_csv)
+    prepare = "trainer.connectors.data_connector._DataConnector.prepare_data"
+    library.patch(package, prepare, lambda _, run, own: prepare_data_in_turns(run, own))
+    library.patch(package, "loops._TrainingEpochLoop.on_advance_end", _check_stop)
+    library.patch(package, "loops._FitLoop.on_advance_end", _check_stop)
     # Lightning would end the script, and so the run, when one agent is preempted.
-    signals = find("trainer.connectors.signal_connector", "_SignalConnector")
-    library.patch(signals, "register_signal_handlers", lambda *_: None)
+    signals = "trainer.connectors.signal_connector._SignalConnector.register_signal_handlers"
+    library.patch(package, signals, lambda *_: None)
+    library.expect(package.LightningModule, "_on_before_batch_transfer")  # needed after a failure
 
 
 def _create(
@@ -80,7 +75,9 @@ def _create(
     create(trainer, **_for_one_device(package, me, options))
     kind = type(trainer.strategy)
     trainer.strategy.__class__ = type(kind.__name__, (SharedStrategy, kind), {"fit": fit})
-    trainer.callbacks.insert(0, type("FitHooks", (FitHooks, package.Callback), {"fit": fit})())
+    is_timed = isinstance(options.get("val_check_interval"), str | dict | timedelta)
+    members = {"fit": fit, "has_timed_validation": is_timed and not trainer.fast_dev_run}
+    trainer.callbacks.insert(0, type("FitHooks", (FitHooks, package.Callback), members)())
     fit.attach(me, package, trainer)
 
 

@@ -76,7 +76,8 @@ class LightningFit:
         self._package = package
         if not self.has_begun:
             for at, logger in enumerate(trainer.loggers):
-                share_log_version(logger, partial(me.agree_on, f"logger {self._num_trainers}.{at}"))
+                agree = partial(me.agree_on, f"logger {self._num_trainers}.{at}")
+                share_log_version(package, logger, agree)
             token = uuid.uuid4().hex  # a restarted agent must not set up the folder again
             self._is_starter |= me.is_first and me.agree_on(_STARTER_KEY, token) == token
         self._num_trainers += 1

@@ -15,21 +15,30 @@ import torch
 from filelock import FileLock
 from torch import Tensor, nn
 
+from coterie.machine.private_names import require, resolve
 from coterie.scripts.user_loop.steps.open_step import restore_buffers
 
 Collect = Callable[[Any], list[Any]]
 MAX_STATE_VALUES = 10_000  # of a torchmetrics state that agents combine
+ENTRY_FIELDS = (  # of the private class in which Lightning keeps a logged value
+    *("value", "is_tensor", "has_reset", "_forward_cache", "meta.name", "meta.fx"),
+    *("meta.on_step", "meta.on_epoch", "meta.reduce_fx", "meta.is_mean_reduction"),
+)
 
 
-def share_log_version(logger: Any, agree: Callable[[Any], Any]) -> None:
+def share_log_version(package: Any, logger: Any, agree: Callable[[Any], Any]) -> None:
     """Make a logger that numbers its folders use the same one on all agents."""
-    if hasattr(logger, "_get_next_version"):
-        logger._version = agree(logger.version)
+    if isinstance(logger, package.loggers.CSVLogger | package.loggers.TensorBoardLogger):
+        require(package.__name__.partition(".")[0], logger, "_version")
+    elif not hasattr(logger, "_get_next_version"):
+        return
+    logger._version = agree(logger.version)
 
 
 def keep_csv_rows(writer: Any) -> None:
     """Make a new CSV writer append to the file of the agent that logged before."""
     if os.path.isfile(writer.metrics_file_path):
+        require(_library_of(writer), writer, "metrics_keys")
         with open(writer.metrics_file_path, newline="") as file:
             writer.metrics_keys = next(csv.reader(file), [])
 
@@ -75,7 +84,8 @@ def keeping_total(trainer: Any, name: str) -> Iterator[None]:
     before = {key: each.value.clone() for key, each in entries().items()}
     yield
     for key, each in entries().items():
-        each.value = before.get(key, each._defaults["value"]).to(each.value, copy=True)
+        default = require("torchmetrics", each, "_defaults")["value"]
+        each.value = before.get(key, default).to(each.value, copy=True)
 
 
 @contextmanager
@@ -114,8 +124,8 @@ def combine_epoch_metrics(trainer: Any, collect: Collect) -> bool:
     for key, (owner, name, reduce) in totals.items():
         if values := [part[key] for part in parts if key in part]:
             setattr(owner, name, reduce(getattr(owner, name).new_tensor(values), 0))
-            owner._computed = None
-    for each in _logged(trainer).values():
+    for each in (*(owner for owner, _, _ in totals.values()), *_logged(trainer).values()):
+        require("torchmetrics", each, "_computed")
         each._computed = None
     return bool(totals)
 
@@ -134,17 +144,27 @@ def _totals(trainer: Any) -> Iterator[tuple[str, Any, str, Callable[[Tensor, int
             extremes: dict[Any, Any] = {torch.max: torch.amax, torch.min: torch.amin}
             yield key, each, "value", extremes.get(each.meta.reduce_fx, torch.sum)
             if each.meta.is_mean_reduction:
+                require(_library_of(each), each, "cumulated_batch_size")
                 yield key, each, "cumulated_batch_size", torch.sum
         elif each.meta.on_epoch and _has_only_sums(each.value):
             yield from ((key, each.value, name, torch.sum) for name in each.value.metric_state)
 
 
 def _has_only_sums(metric: Any) -> bool:
-    names = {getattr(each, "__name__", "") for each in getattr(metric, "_reductions", {}).values()}
+    reductions = require("torchmetrics", metric, "_reductions").values()
+    add_up = resolve("torchmetrics.utilities.data:dim_zero_sum")
     sizes = (state.numel() for state in metric.metric_state.values())
-    return names == {"dim_zero_sum"} and sum(sizes) <= MAX_STATE_VALUES
+    return {each is add_up for each in reductions} == {True} and sum(sizes) <= MAX_STATE_VALUES
 
 
 def _logged(trainer: Any) -> dict[str, Any]:
-    results = getattr(trainer.fit_loop.epoch_loop, "_results", {})
+    library = _library_of(trainer.fit_loop)
+    results = require(library, trainer, "fit_loop.epoch_loop._results")
+    for name in ENTRY_FIELDS if results else ():
+        require(library, next(iter(results.values())), name)
     return {k: v for k, v in results.items() if not v.has_reset and "epoch" not in v.meta.fx}
+
+
+def _library_of(instance: object) -> str:
+    """Return "lightning" or "pytorch_lightning", for an instance of one of their own classes."""
+    return type(instance).__module__.partition(".")[0]

@@ -117,6 +117,7 @@ class FitHooks:
     """The Trainer's first callback, which checks the script and combines its training metrics."""
 
     fit: LightningFit
+    has_timed_validation: bool
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         if stage != "fit":
@@ -137,7 +138,7 @@ class FitHooks:
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if not isinstance(trainer.train_dataloader, DataLoader):
             raise real_ranks_needed("shared/loader")
-        if getattr(trainer, "_val_check_time_interval", None) is not None:
+        if self.has_timed_validation:
             raise real_ranks_needed("shared/timed-validation")
         if needs_closure(trainer.optimizers[0]):
             raise real_ranks_needed("shared/optimizer", type(trainer.optimizers[0]).__name__)

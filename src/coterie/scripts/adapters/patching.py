@@ -17,6 +17,7 @@ from typing import Any, NoReturn, TypeVar
 
 from coterie.config.job import Launcher
 from coterie.errors import JobError
+from coterie.machine.private_names import missing_error
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.transport.control.rank_messages import Relaunch
 
@@ -103,16 +104,18 @@ class Library:
     min_version: tuple[int, int]
     _missing: list[str] = field(default_factory=list)
 
-    def patch(self, owner: Any, name: str, replacement: Callable[..., Any]) -> None:
+    def patch(self, root: Any, path: str, replacement: Callable[..., Any]) -> None:
         """Replace a function, method or property with `replacement(script, original, *args)`.
 
-        A missing name is reported by `require_supported`, because a script may import the library
-        without training with it.
+        The path may contain dots. If it is missing, `require_supported` reports that, because a
+        script may import the library without training with it.
         """
+        *parents, name = path.split(".")
+        owner = functools.reduce(lambda each, part: getattr(each, part, None), parents, root)
         found = inspect.getattr_static(owner, name, None)
         original = found.fget if isinstance(found, property) else found
-        if original is None:
-            self._missing.append(f"{owner.__name__}.{name}")
+        if owner is None or original is None:
+            self._missing.append(f"{root.__name__}.{path}")
             return
 
         @functools.wraps(original)
@@ -141,10 +144,7 @@ class Library:
                 f"Install '{self.name}>={major}.{minor},<{major + 1}'."
             )
         if self._missing:
-            raise JobError(
-                f"Coterie needs {', '.join(self._missing)}, which {self.name} {version} does not "
-                f"have. Install '{self.name}=={major}.{minor}.*'."
-            )
+            raise missing_error(self.name, *self._missing)
 
 
 def announce_batch_size(me: GroupAgent, framework: str, batch_size: int, accumulate: int) -> None:

@@ -42,7 +42,7 @@ def patch(module: ModuleType) -> None:
     TRANSFORMERS.patch(module.Trainer, "save_model", _save_model)
     TRANSFORMERS.patch(module.Trainer, "is_world_process_zero", _is_main)
     TRANSFORMERS.patch(module.Trainer, "is_local_process_zero", _is_main)
-    TRANSFORMERS.patch(module.CallbackHandler, "call_event", _call_event)
+    TRANSFORMERS.patch(module, "CallbackHandler.call_event", _call_event)
     TRANSFORMERS.expect(module.Trainer, *REPLACED, "set_initial_training_values", "_prepare_inputs")
 
 

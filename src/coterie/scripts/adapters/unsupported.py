@@ -48,7 +48,7 @@ JOIN_REMEDY = (
     "Lightning's Trainer or DistributedDataParallel."
 )
 _LIBRARIES = ("coterie", "torch", "lightning", "pytorch_lightning", "contextlib", "runpy", "tqdm")
-_LIBRARIES_OF_ENVIRON = ("os", "collections", "_collections_abc")
+_LIBRARIES_OF_ENVIRON = ("os", "collections")
 
 
 def script_frames() -> Iterator[FrameType]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from numbers import Real
 from typing import Any, NamedTuple
@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError
+from coterie.machine.private_names import require
 from coterie.machine.torch_device import has_float64
 from coterie.tasks.hooks import Progress
 from coterie.tasks.lightning.schedules import ModuleSchedules
@@ -81,6 +82,8 @@ class _Entry:
             self.total = getattr(torch, f"{self.reduction}imum")(self.total, weighted)
 
     def of_batch(self) -> Tensor | None:
+        if hasattr(self.last, "metric_state"):  # Other objects with `compute` may lack the cache.
+            require("torchmetrics", self.last, "_forward_cache")
         found = getattr(self.last, "_forward_cache", None) if is_metric(self.last) else self.last
         return found if isinstance(found, Tensor) else None
 
@@ -395,7 +398,9 @@ def attach_trainer(model: nn.Module, state: FitState) -> None:
 @contextmanager
 def attached(model: nn.Module) -> Iterator[None]:
     """Attach a temporary trainer view within the block, unless the module already has one."""
-    trainer: Any = model.__dict__.get("_trainer", model.__dict__.get("trainer"))
+    trainer: Any = None
+    with suppress(AttributeError, RuntimeError):  # Lightning raises if there is no trainer.
+        trainer = model.trainer
     if isinstance(trainer, TrainerView):
         yield
         return

@@ -61,7 +61,8 @@ class ScriptOptimizers:
             return methods.get(name) or object.__getattribute__(own, name)
 
         optimizer.__dict__ = twin.__dict__
-        optimizer.__class__ = type(type(twin).__name__, (type(twin),), {"__getattribute__": get})
+        members = {"__getattribute__": get, "found_inf": NeedsUnscaledGradients.found_inf}
+        optimizer.__class__ = type(type(twin).__name__, (type(twin),), members)
 
     def adopt_replacements(self, models: Sequence[nn.Module]) -> None:
         """Treat an optimizer that the script has created again as a reset of the prepared one."""

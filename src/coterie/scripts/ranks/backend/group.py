@@ -361,7 +361,7 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
         return self._checked(rank)
 
 
-hide_from_compiler(*vars(CoterieGroup).values(), *vars(PrivateGroupMethods).values())
+hide_from_compiler(CoterieGroup, PrivateGroupMethods)
 
 
 def _only(tensors: Tensors | Tensor) -> Tensor:

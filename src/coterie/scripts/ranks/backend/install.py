@@ -28,6 +28,10 @@ from coterie.transport.data.peer_links import PeerLinks
 LOOPBACK = "127.0.0.1"
 SILENCE_S = 60.0  # All ranks restart when one is lost, so waiting out an outage is cheaper.
 FAKE = "fake"  # PyTorch's backend for tracing, which does not communicate
+CREATION_PARAMETERS = (  # of PyTorch's private function, whose arguments `create` reads or replaces
+    *("backend", "backend_options", "device_id", "store", "timeout"),
+    *("global_ranks_in_group", "group_rank", "group_size"),
+)
 
 Arguments = dict[str, Any]
 
@@ -41,7 +45,8 @@ def install_backend(network: RankNetwork) -> None:
         run_callbacks_in_order()
         atexit.register(factory.close)
     torch_internals.replace_rendezvous(factory.rendezvous)
-    torch_internals.wrap_group_creation(lambda create: _intercept(create, factory.create))
+    intercept = functools.partial(_intercept, handle=factory.create)
+    torch_internals.wrap_group_creation(intercept, CREATION_PARAMETERS)
     initialize = _intercept(c10d.init_process_group, factory.initialize)
     c10d.init_process_group = c10d.distributed_c10d.init_process_group = initialize
 

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from coterie.machine.torch_internals import NativeFuture, PrivateWorkMethods, hide_from_compiler
+from coterie.machine.torch_internals import PrivateWorkMethods, hide_from_compiler
 from coterie.scripts.ranks.backend.staging import Staging
 
 _own_futures: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -111,7 +111,7 @@ class CoterieWork(PrivateWorkMethods, dist.Work):
             self._sources.pop().set_result(None)
 
 
-hide_from_compiler(*vars(CoterieWork).values(), *vars(PrivateWorkMethods).values())
+hide_from_compiler(CoterieWork, PrivateWorkMethods)
 
 
 def run_callbacks_in_order() -> None:
@@ -127,8 +127,9 @@ def run_callbacks_in_order() -> None:
                 future.wait()
             return attach(future, callback)
 
-        hide_from_compiler(method)
         return method
 
+    native = type(torch.futures.Future[None]().then(id))  # a base class without a public name
     for name in ("then", "add_done_callback"):
-        setattr(NativeFuture, name, waiting(getattr(NativeFuture, name)))
+        setattr(native, name, waiting(getattr(native, name)))
+    hide_from_compiler(native)
