@@ -1,6 +1,7 @@
 """Without a private name of torch or another core library, the result is right or an error."""
 
 import atexit
+import functools
 import sys
 import threading
 from datetime import timedelta
@@ -18,7 +19,7 @@ from coterie.machine import torch_internals
 from coterie.scripts.adapters.shared_ddp.optimizers import ScriptOptimizers
 from coterie.scripts.ranks.backend.install import CREATION_PARAMETERS
 from coterie.scripts.user_loop.proxies import OptimizerProxy
-from tests.support.private_names import CORE, GROUP_METHODS, cases, check_hidden
+from tests.support.private_names import CORE, GROUP_METHODS, cases, check_hidden, without
 
 c10d = dist.distributed_c10d
 
@@ -166,6 +167,15 @@ def gloo(module, monkeypatch):
     module.bind_gloo("127.0.0.1")
     assert c10d.ProcessGroupGloo(dist.PrefixStore("", dist.HashStore()), 0, 1, timedelta(1)).size()
     module._recent_gloo_groups.clear()
+
+
+def test_further_arguments_of_a_gloo_group_become_options(monkeypatch):
+    monkeypatch.setattr(c10d, "ProcessGroupGloo", c10d.ProcessGroupGloo)
+    without("machine.torch_internals", "").bind_gloo("127.0.0.1")
+    create = functools.partial(c10d.ProcessGroupGloo, dist.HashStore(), 0, 1, timedelta(1))
+    assert create(group_name="workers").options.group_name == "workers"
+    with pytest.raises(JobError, match="`unknown`, which torch"):
+        create(unknown=True)
 
 
 def backend(module, monkeypatch):

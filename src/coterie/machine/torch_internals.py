@@ -248,12 +248,12 @@ def bind_gloo(address: str) -> None:
     gloo: Any = resolve("torch.distributed:ProcessGroupGloo")
 
     class BoundGloo(gloo):  # type: ignore[misc]
-        def __init__(self, store: Any, rank: int, size: int, timeout: Any) -> None:
+        def __init__(self, store: Any, rank: int, size: int, timeout: Any, **more: Any) -> None:
             options = require("torch", gloo, "_Options")()
-            for name in ("_devices", "_timeout"):
+            devices = [gloo.create_device(hostname=address)]
+            for name, value in {"_devices": devices, "_timeout": timeout, **more}.items():
                 require("torch", type(options), name)
-            options._devices = [gloo.create_device(hostname=address)]
-            options._timeout = timeout
+                setattr(options, name, value)
             super().__init__(store, rank, size, options)
             # A group that is still in use stays recent, however many others the script creates.
             _recent_gloo_groups.append((self, *require("torch", c10d, "_world.pg_map")))
