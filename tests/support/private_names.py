@@ -55,7 +55,7 @@ CORE = [
 ]
 # If torch calls one of these under a new name, its own base class raises an error.
 GROUP_METHODS = "_allgather_base _reduce_scatter_base _start_coalescing _end_coalescing"
-OVERRIDES = TORCH("", errors=f"{GROUP_METHODS} _source_rank")
+OVERRIDES = TORCH("", errors=f"{GROUP_METHODS} _get_backend _source_rank")
 
 INTERNALS = functools.partial(Uses, "scripts.adapters.lightning_internals")
 KERAS = functools.partial(Uses, "tasks.keras")

@@ -333,6 +333,9 @@ class PrivateGroupMethods:
     def _end_coalescing(self: Any, device: torch.device) -> Any:
         return self.end_coalescing()
 
+    def _get_backend(self, device: torch.device) -> None:
+        """Return no native backend. The base class raises, which would stop `batch_isend_irecv`."""
+
 
 class PrivateWorkMethods:
     """A mixin that forwards the private methods of `Work` to public ones."""
