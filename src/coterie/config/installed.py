@@ -20,6 +20,7 @@ from coterie.errors import JobError
 EXTRAS: dict[str, tuple[str, str]] = {
     "Crypto": ("pycryptodome", "privacy"),
     "PIL": ("pillow", "images"),
+    "accelerate": ("accelerate", "libraries"),
     "celpy": ("cel-python", "deploy"),
     "confluent_kafka": ("confluent-kafka", "kafka"),
     "cryptography": ("cryptography", "privacy"),
