@@ -160,6 +160,11 @@ class AccelerateLoop(AcceleratedTraining):
             self._before_repeat = self.steps.rates(), schedules
             self.accelerator.sync_gradients = False
 
+    def submit(self) -> bool:
+        # Unlike Trainer, such a loop leaves it to `accelerator.backward` to divide its losses.
+        self.steps.gradient.loss /= self.accelerator.gradient_accumulation_steps
+        return super().submit()
+
     def _compute_again(self, groups: list[list[Items]]) -> None:
         """Compute an interrupted step without the script, whose counters then stay right."""
         with self.steps.loop.keeping_clips():

@@ -73,7 +73,6 @@ class AcceleratedTraining(ABC):
     def submit(self) -> bool:
         """Take the step with all agents. Return False if it has to be computed again."""
         self.part = None
-        self.steps.gradient.loss /= self.accelerator.gradient_accumulation_steps
         if not self.steps.end_step(is_finite=self._unscale()):
             return False
         if (norm := self.steps.loop.gradient_norm) is not None:
