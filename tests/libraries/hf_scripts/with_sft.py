@@ -4,8 +4,10 @@ import common
 from common import OPTIONS, OUT
 from datasets import Dataset
 from peft import LoraConfig
+from transformers import set_seed
 from trl import SFTConfig, SFTTrainer
 
+set_seed(0)  # Older versions of TRL create the adapter before they set the seed.
 folder, lora = OPTIONS.pop("folder"), OPTIONS.pop("lora", False)
 trainer = SFTTrainer(
     model=folder,
