@@ -30,6 +30,7 @@ DEFERRABLE_RELEASES = ("2.13",)
 COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the keys of a state dict
 
 Method = Callable[..., Any]
+_disable_compiler: Callable[[Method], Method] = torch.compiler.disable  # It imports the compiler.
 
 # For `isinstance`: the base class of all batch normalisation layers, or else the public classes.
 BatchNorm: Any = getattr(nn.modules.batchnorm, "_BatchNorm", None) or tuple(
@@ -269,7 +270,7 @@ def never_compiled(function: Method) -> Method:
 
     if _may_defer_compiler() and (disable := getattr(torch, "_disable_dynamo", None)):
         return _until_loaded(function, disable(call))
-    return cast("Method", torch.compiler.disable(call))
+    return _disable_compiler(call)
 
 
 def default_store() -> Any:
@@ -315,7 +316,7 @@ def _hidden(function: Method) -> Method:
             frames.set_code_exec_strategy(function.__code__, skip)
             vars(function).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=None)
             return function
-    return cast("Method", torch.compiler.disable(function))
+    return _disable_compiler(function)
 
 
 class PrivateGroupMethods:
@@ -333,8 +334,8 @@ class PrivateGroupMethods:
     def _end_coalescing(self: Any, device: torch.device) -> Any:
         return self.end_coalescing()
 
-    def _get_backend(self, device: torch.device) -> None:
-        """Return no native backend. The base class raises, which would stop `batch_isend_irecv`."""
+    def _get_backend(self, device: torch.device) -> Any:
+        return None  # The base class would raise an error, which stops `batch_isend_irecv`.
 
 
 class PrivateWorkMethods:
