@@ -147,7 +147,7 @@ def test_a_job_learns_as_the_client_app_of_a_supernode(programs, tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.long
+@pytest.mark.smoke
 def test_a_job_learns_for_a_server_of_the_older_interface(programs):
     address = f"127.0.0.1:{(port := free_port())}"
     programs.start("python", "-c", OLDER_SERVER, address)

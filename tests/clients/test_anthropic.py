@@ -27,6 +27,7 @@ def test_streaming(client):
     assert "Paris" in text
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("is_streamed", [False, True], ids=["whole", "streamed"])
 def test_tools(client, is_streamed):
     tool, cities = weather_tool()

@@ -23,6 +23,7 @@ def test_chat_streaming(client):
     assert "Paris" in "".join(chunk.choices[0].delta.content or "" for chunk in chunks)
 
 
+@pytest.mark.smoke
 def test_chat_tools(client):
     messages = user(WEATHER)
     with client.chat.completions.stream(model=MODEL, messages=messages, tools=TOOLS) as stream:
@@ -52,6 +53,7 @@ def test_responses_streaming(client):
     assert "Paris" in text
 
 
+@pytest.mark.smoke
 def test_responses_tools(client):
     items = user(WEATHER)
     with client.responses.stream(model=MODEL, input=items, tools=TOOLS) as stream:

@@ -80,6 +80,7 @@ def test_trackio():
     assert {path.name for path in stored.iterdir()} == WEIGHTS
 
 
+@pytest.mark.smoke
 def test_wandb():
     pytest.importorskip("wandb")
     folder, records = resumed_run("wandb"), {}
