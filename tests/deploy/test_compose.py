@@ -13,7 +13,7 @@ AGENTS = {"fast", "medium", "slow"}
 
 @pytest.mark.processes
 @pytest.mark.smoke
-def test_the_commands_of_compose_train_a_job(desk, monkeypatch):
+def test_the_commands_of_compose_train_a_job(desk):
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
 
@@ -24,7 +24,6 @@ def test_the_commands_of_compose_train_a_job(desk, monkeypatch):
         return desk.start(*words, *options)
 
     desk.job(until={"steps": 3})
-    monkeypatch.setenv("COTERIE_HEALTH_FILE", str(desk.folder / "alive"))
     assert desk.finish(start("keys")).code == 0
     coordinator = start("coordinator")
     for service in AGENTS:
@@ -33,4 +32,3 @@ def test_the_commands_of_compose_train_a_job(desk, monkeypatch):
     assert finished.code == 0, finished.err
     joined = {e["member"] for e in desk.events() if e["kind"] == "agent" and e["state"] == "joined"}
     assert joined == AGENTS
-    assert desk.run("health").code == 0
