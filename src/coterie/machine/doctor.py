@@ -44,7 +44,7 @@ LOWEST_VERSIONS: Mapping[str, str] = {
     "pyyaml": "6.0.2",
     "typer": "0.16",
     "rich": "13",
-    "safetensors": "0.7",
+    "safetensors": "0.8",
     "psutil": "6.0",
     "scipy": "1.11.1",
     "cryptography": "44",
