@@ -62,6 +62,9 @@ def _find_cluster(address: str) -> str:
     if Engine(kind="ray", address=address).address != LOCAL:
         address = find_cluster(address, os.environ, "--ray-address")
         verify_access(address)
+    else:
+        # Ray kills a proxy after three failed checks, and a busy machine needs more than 3 x 5 s.
+        os.environ.setdefault("RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S", "20")
     os.environ.update(with_token_auth(os.environ))
     return address
 
