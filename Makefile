@@ -1,12 +1,12 @@
 # The first target that needs it creates .venv. Later calls work offline.
 #   demo              train on three unequal agents, one of which is killed
 #   test              the quick tests
-#   test-simulations  whole runs with failures, in virtual time
-#   test-processes    tests with real processes, links and failures
-#   test-libraries    tests with transformers, peft, Lightning and Keras
+#   test-core         costlier tests, such as simulated runs and those with real processes
+#   test-libraries    tests with transformers, PEFT, TRL, Lightning and Keras
 #   test-gpu          tests on an emulated GPU, which needs g++
+#   test-smoke        the tests of Ray, clients, trackers and Flower that CI runs
 #   check             formatting, types, imports, doctests and the manual
-#   test-all          all of these, and the suites that CI leaves out
+#   test-all          every test, in parts that are skipped if they have passed on this commit
 
 PYTHON ?= $(shell sh .ci/choose-python || echo python3)
 WORKERS ?= 2
@@ -19,39 +19,51 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_ADDOPTS := --durations=15 --durations-min=1 $(PYTEST_ADDOPTS)
 PAGES := docs $(wildcard README.md)
 
-.PHONY: demo test test-processes test-long test-libraries test-trackers test-ray test-all
-.PHONY: test-gpu test-simulations libraries check lint types arrows doctests fmt clean
-.PHONY: setup emulated-gpu bench bench-ray
+# The core suite has all tests that no other suite has.
+TRACKER_TESTS := tests/libraries/test_trackers.py
+RAY_TESTS := tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py \
+	tests/e2e/test_spark.py
+CORE_TESTS := tests $(addprefix --ignore=,tests/libraries tests/gpu tests/clients tests/containers \
+	tests/test_flower.py $(RAY_TESTS))
+LIBRARY_TESTS := tests/libraries --ignore=$(TRACKER_TESTS)
+PYTEST := -m pytest -q -rfEs
+PARALLEL = -n $(WORKERS) --dist worksteal
+
+# Each part takes less than 30 minutes. `make test-all PARTS="ray oldest"` runs only some of them.
+LONG_CORE := 1 2 3
+LONG_LIBRARIES := 1 2 3
+PARTS ?= check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
+	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients ray flower containers oldest newest
+
+.PHONY: demo setup libraries environments emulated-gpu test test-quick test-core test-libraries
+.PHONY: test-gpu test-long-gpu test-smoke test-trackers test-ray test-oldest test-newest test-check
+.PHONY: test-all list-parts check lint types arrows doctests fmt clean bench bench-ray
 
 demo: $(READY)
 	$(BIN)/coterie demo
 
 setup: $(READY)
 
-test: $(READY)
-	$(BIN)/python -m pytest tests -q -n $(WORKERS) --dist worksteal -m "not processes and not long" \
-		--ignore tests/libraries --ignore tests/engines --ignore tests/clients --ignore tests/gpu
+test test-quick: $(READY)
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick
 
-test-simulations: $(READY)
-	$(BIN)/python -m pytest tests/engines -q -n $(WORKERS) --dist worksteal \
-		-m "not processes and not long"
+test-core: $(READY)
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier ci --rotate
 
-# These tests run one at a time, because some of them detect failures by silence.
-test-processes: $(READY)
-	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries \
-		--ignore tests/clients --ignore tests/gpu
+# These tests run one at a time, because some of them need idle cores.
+test-long-core-%: $(READY)
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) --tier long --part $*/$(words $(LONG_CORE))
 
-# Examples and failures with real processes, of features that quicker tests also cover.
-test-long: libraries
-	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --ignore tests/clients \
-		--ignore tests/gpu
-	$(LIBRARIES)/bin/python -m pytest tests/gpu -q -m long
-	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -m long
-	$(LIBRARIES)/bin/python -m pytest tests/e2e/test_pool_recovery.py -q -k Generation
+test-check: check
+
+test-oldest test-newest: test-%:
+	PYTHON=$(PYTHON) .ci/versions $*
 
 test-all:
-	$(MAKE) --keep-going check test test-simulations test-processes test-libraries \
-		test-gpu test-long test-trackers test-clients test-ray test-flower test-containers
+	@.ci/parts $(PARTS)
+
+list-parts:
+	@echo $(PARTS)
 
 # Optional libraries get their own environments, so that the other tests run without them.
 # Each environment also sees the packages of .venv, which saves installing torch again.
@@ -65,15 +77,16 @@ endef
 LIBRARIES ?= .venv-libraries
 INSTALL_LIBRARIES := $(LIBRARIES)/bin/python -m pip install --quiet --no-build-isolation \
 	-c constraints.txt -c constraints-libraries.txt
-test-libraries test-long test-trackers: export KERAS_BACKEND := torch
-test-libraries test-long test-trackers: export HF_HUB_OFFLINE := 1
+WITH_LIBRARIES := KERAS_BACKEND=torch HF_HUB_OFFLINE=1 $(LIBRARIES)/bin/python $(PYTEST)
 libraries: $(LIBRARIES)/.stamp
 test-libraries: libraries
-	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs -n $(WORKERS) --dist worksteal \
-		-m "not long" --ignore tests/libraries/test_trackers.py
+	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier quick --tier ci --rotate
+test-long-libraries-%: libraries
+	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier long --part $*/$(words $(LONG_LIBRARIES))
 test-gpu: libraries
-	$(LIBRARIES)/bin/python -m pytest tests/gpu -q -rs -n $(WORKERS) --dist loadfile \
-		-m "not long"
+	$(WITH_LIBRARIES) tests/gpu -n $(WORKERS) --dist loadfile --tier quick --tier ci --rotate
+test-long-gpu: libraries
+	$(WITH_LIBRARIES) tests/gpu -n $(WORKERS) --dist loadfile --tier long
 # The tests compile the device when they need it. CI does so earlier, while a core is free.
 emulated-gpu: $(READY)
 	$(BIN)/python -c 'from tests.support import emulated_cuda as e; e.missing_requirement() or e.build()'

@@ -15,15 +15,11 @@ concurrency:
 jobs:
   check:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60  # 25 for the checks, and the rest for installations and slower runners
     steps:
       - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
-          cache: pip
-          cache-dependency-path: constraints.txt
-      - run: .ci/run
+      - uses: ./.github/actions/prepare
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run
 
   other-systems:
     strategy:

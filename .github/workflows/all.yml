@@ -1,0 +1,45 @@
+# Runs the parts of `make test-all` side by side. A part that has passed on a commit is skipped.
+name: all
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "parts=$(make --silent list-parts | jq -Rc 'split(" ")')" >>"$GITHUB_OUTPUT"
+
+  part:
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.list.outputs.parts) }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 60  # 30 for the part, and the rest for installations and slower runners
+    env:
+      PART: ${{ matrix.part }}
+    steps:
+      - uses: actions/checkout@v4
+      # New releases of libraries can break `newest` although the commit is the same.
+      - if: matrix.part != 'newest'
+        uses: actions/cache@v4
+        with:
+          path: build/passed
+          key: passed-${{ matrix.part }}-${{ github.sha }}
+      - uses: ./.github/actions/prepare
+      - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables
+      - if: matrix.part == 'containers'
+        run: sudo apt-get install -y podman runc catatonit netavark aardvark-dns iptables mmdebstrap debian-archive-keyring
+      - run: sudo --preserve-env env "PATH=$PATH" make test-all PARTS="$PART"
