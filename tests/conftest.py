@@ -35,6 +35,7 @@ from tests.support.patience import CHECK_S, Patience  # noqa: E402
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 # Most tests compare exact values. Those in test_cpu_kernels.py let kernels round activations.
 os.environ.setdefault("COTERIE_KERNEL", "portable")
 os.environ["COTERIE_MEASUREMENTS"] = "off"  # Tests neither read nor write the user's cache.

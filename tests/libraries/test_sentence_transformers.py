@@ -43,6 +43,7 @@ def assert_same_embeddings(folder):
     np.testing.assert_allclose(found, wanted, atol=1e-5)
 
 
+@pytest.mark.smoke
 def test_embeddings_pass_through_all_modules(tmp_path):
     base = bert("BertModel")
     dense = modules.Dense(16 * len(MODES), 8, activation_function=torch.nn.GELU())

@@ -42,6 +42,7 @@ def test_variants_of_sft_give_the_plain_weights(runs, model, options):
     runs.compare(SFT, model | options, num_agents=2)
 
 
+@pytest.mark.smoke
 def test_dpo_gives_the_plain_adapter_although_the_main_process_dies(runs, model):
     runs.compare(DPO, {**model, **EVALUATED, "lora": True, "beta": 0.5, "kills": [7]}, num_agents=2)
 
