@@ -40,6 +40,7 @@ PRELOADED = [
 WARM_MODULES = ("coterie.cli", "coterie.launch.", "coterie.scripts.ranks", "tests.support.forks")
 # Native code reads these variables at its start. We observe which ones Python code reads.
 EARLY_VARIABLES = ("PYTHON", "LD_", "LC_", "LANG", "OMP_NUM", "MKL_", "ATEN_", "MALLOC_", "TZ")
+HARMLESS_VARIABLES = {"PYTHONPATH", "TORCHINDUCTOR_CACHE_DIR", "COLUMNS"}  # They are read again.
 MAX_MESSAGE_BYTES = 1 << 17
 COMMAND_LINE_BYTES = 1 << 14
 PR_SET_CHILD_SUBREAPER, PR_GET_CHILD_SUBREAPER = 36, 37
@@ -183,7 +184,7 @@ def _import_folders(request):
 def _would_be_alike(request, read_names):
     """Return whether a new interpreter would import the same modules in the same way."""
     wanted = {"PYTHONHASHSEED": "0"} | request["variables"]
-    for name in {*_variables, *wanted} - {"PYTHONPATH", "TORCHINDUCTOR_CACHE_DIR"}:
+    for name in {*_variables, *wanted} - HARMLESS_VARIABLES:
         matters = name in read_names or name.startswith(EARLY_VARIABLES)
         if matters and _variables.get(name) != wanted.get(name):
             return False
