@@ -54,6 +54,10 @@ test-core: $(READY)
 test-long-core-%: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) --tier long --part $*/$(words $(LONG_CORE))
 
+# CI installs these libraries for one or two tests each.
+test-smoke: export PYTEST_ADDOPTS += -m smoke
+test-smoke: test-ray test-clients test-trackers test-flower
+
 test-check: check
 
 test-oldest test-newest: test-%:
@@ -90,19 +94,25 @@ test-long-gpu: libraries
 # The tests compile the device when they need it. CI does so earlier, while a core is free.
 emulated-gpu: $(READY)
 	$(BIN)/python -c 'from tests.support import emulated_cuda as e; e.missing_requirement() or e.build()'
-test-trackers: libraries
-	$(INSTALL_LIBRARIES) -e ".[track]" ipykernel nbclient
-	$(LIBRARIES)/bin/python -m pytest tests/libraries/test_trackers.py -q -rs
 $(LIBRARIES)/.stamp: $(READY) constraints-libraries.txt
 	$(call extend_venv,$(LIBRARIES))
 	$(INSTALL_LIBRARIES) -e ".[libraries]"
+	touch $@
+
+TRACKERS_VENV ?= .venv-trackers
+test-trackers: $(TRACKERS_VENV)/.stamp
+	HF_HUB_OFFLINE=1 $(TRACKERS_VENV)/bin/python $(PYTEST) $(TRACKER_TESTS)
+$(TRACKERS_VENV)/.stamp: $(READY) constraints-libraries.txt
+	$(call extend_venv,$(TRACKERS_VENV))
+	$(TRACKERS_VENV)/bin/python -m pip install --quiet --no-build-isolation -c constraints.txt \
+		-c constraints-libraries.txt -e ".[track]" ipykernel nbclient
 	touch $@
 
 # Real client libraries talk to a server. Add SERVE="MODEL [OPTIONS]" to try a real model.
 CLIENTS_VENV ?= .venv-clients
 .PHONY: test-clients
 test-clients: $(CLIENTS_VENV)/.stamp
-	CLIENTS_SERVE="$(SERVE)" $(CLIENTS_VENV)/bin/python -m pytest tests/clients -q -rs
+	CLIENTS_SERVE="$(SERVE)" $(CLIENTS_VENV)/bin/python $(PYTEST) tests/clients
 $(CLIENTS_VENV)/.stamp: $(READY) constraints-libraries.txt constraints-clients.txt
 	$(call extend_venv,$(CLIENTS_VENV))
 	$(CLIENTS_VENV)/bin/python -m pip install --quiet -c constraints.txt -c constraints-libraries.txt \
@@ -114,8 +124,7 @@ $(CLIENTS_VENV)/.stamp: $(READY) constraints-libraries.txt constraints-clients.t
 RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))
-	sh tests/support/without_network.sh $(RAY_VENV)/bin/python -m pytest \
-		tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py tests/e2e/test_spark.py -q -rs
+	sh tests/support/without_network.sh $(RAY_VENV)/bin/python $(PYTEST) $(RAY_TESTS)
 $(RAY_VENV)/.stamp: $(READY)
 	$(call extend_venv,$(RAY_VENV))
 	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[ray]"
@@ -125,13 +134,15 @@ $(RAY_VENV)/.stamp: $(READY)
 FLOWER_VENV ?= .venv-flower
 .PHONY: test-flower bench-flower
 test-flower: $(FLOWER_VENV)/.stamp
-	$(FLOWER_VENV)/bin/python -m pytest tests/test_flower.py -q
+	$(FLOWER_VENV)/bin/python $(PYTEST) tests/test_flower.py
 bench-flower: $(FLOWER_VENV)/.stamp
 	$(FLOWER_VENV)/bin/python -m benchmarks.federated.flower $(ARGS)
 $(FLOWER_VENV)/.stamp: $(READY)
 	$(call extend_venv,$(FLOWER_VENV))
 	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" -e ".[flower]"
 	touch $@
+
+environments: libraries $(addsuffix /.stamp,$(RAY_VENV) $(CLIENTS_VENV) $(TRACKERS_VENV) $(FLOWER_VENV))
 
 # The image, compose.yaml and generated pods, run with podman; CONTRIBUTING.md says what that needs.
 .PHONY: test-containers
@@ -167,7 +178,7 @@ doctests: $(READY)
 bench: $(READY)
 	$(BIN)/python -m benchmarks.$(or $(B),bench_overhead) $(ARGS)
 
-# The figures and the chart of the README. This needs root and the data in benchmarks/README.md.
+# The headline figures and their chart. This needs root and the data in benchmarks/README.md.
 TORCHFT_VENV ?= .venv-torchft
 .PHONY: bench-headline
 bench-headline: libraries $(TORCHFT_VENV)/.stamp
@@ -186,7 +197,7 @@ fmt: $(READY)
 	$(BIN)/ruff format $(SOURCES)
 
 clean:
-	rm -rf $(VENV) $(LIBRARIES) $(CLIENTS_VENV) $(RAY_VENV) $(FLOWER_VENV) $(TORCHFT_VENV) build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .venv-* build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A pinned setuptools is installed first, so that the environment can be refreshed offline.
