@@ -28,10 +28,12 @@ CORE_TESTS := tests $(addprefix --ignore=,tests/libraries tests/gpu tests/client
 LIBRARY_TESTS := tests/libraries --ignore=$(TRACKER_TESTS)
 PYTEST := -m pytest -q -rfEs
 PARALLEL = -n $(WORKERS) --dist worksteal
+# The tests of a file may share a run, or the state of the emulated GPU.
+BY_FILE = -n $(WORKERS) --dist loadfile
 
 # Each part takes less than 30 minutes. `make test-all PARTS="ray oldest"` runs only some of them.
-LONG_CORE := 1 2 3
-LONG_LIBRARIES := 1 2 3
+LONG_CORE := 1 2 3 4
+LONG_LIBRARIES := 1 2 3 4
 PARTS ?= check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
 	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients ray flower containers oldest newest
 
@@ -48,15 +50,15 @@ test test-quick: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick
 
 test-core: $(READY)
-	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier ci --rotate
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci --rotate
 
 # These tests run one at a time, because some of them need idle cores.
 test-long-core-%: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) --tier long --part $*/$(words $(LONG_CORE))
 
-# CI installs these libraries for one or two tests each.
-test-smoke: export PYTEST_ADDOPTS += -m smoke
-test-smoke: test-ray test-clients test-trackers test-flower
+test-smoke:
+	PYTEST_ADDOPTS="$$PYTEST_ADDOPTS -m smoke" $(MAKE) --keep-going test-ray test-clients \
+		test-trackers test-flower
 
 test-check: check
 
@@ -88,9 +90,9 @@ test-libraries: libraries
 test-long-libraries-%: libraries
 	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier long --part $*/$(words $(LONG_LIBRARIES))
 test-gpu: libraries
-	$(WITH_LIBRARIES) tests/gpu -n $(WORKERS) --dist loadfile --tier quick --tier ci --rotate
+	$(WITH_LIBRARIES) tests/gpu $(BY_FILE) --tier quick --tier ci --rotate
 test-long-gpu: libraries
-	$(WITH_LIBRARIES) tests/gpu -n $(WORKERS) --dist loadfile --tier long
+	$(WITH_LIBRARIES) tests/gpu $(BY_FILE) --tier long
 # The tests compile the device when they need it. CI does so earlier, while a core is free.
 emulated-gpu: $(READY)
 	$(BIN)/python -c 'from tests.support import emulated_cuda as e; e.missing_requirement() or e.build()'
@@ -124,7 +126,7 @@ $(CLIENTS_VENV)/.stamp: $(READY) constraints-libraries.txt constraints-clients.t
 RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))
-	sh tests/support/without_network.sh $(RAY_VENV)/bin/python $(PYTEST) $(RAY_TESTS)
+	WARM_START=off sh tests/support/without_network.sh $(RAY_VENV)/bin/python $(PYTEST) $(RAY_TESTS)
 $(RAY_VENV)/.stamp: $(READY)
 	$(call extend_venv,$(RAY_VENV))
 	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[ray]"

@@ -91,6 +91,18 @@ def test_the_parts_run_every_tier_of_every_file():
 
 
 @needs_make
+@pytest.mark.parametrize(("suite", "num_workers"), [("core", 1), ("libraries", 2), ("gpu", 2)])
+def test_the_recorded_costs_leave_a_third_of_each_part_for_waiting(suite, num_workers):
+    num_parts = make("list-parts").stdout.count(f"long-{suite}")
+    long_s = Counter()
+    for key, (_, total_s) in tiers.read_records().items():
+        folder = key.split("/")[1]
+        is_long = key.endswith(" long") or total_s > tiers.CI_ALLOWANCE_S
+        long_s[folder if folder in ("libraries", "gpu") else "core"] += total_s * is_long
+    assert 0 < long_s[suite] / num_workers / num_parts < 20 * 60, "Add a part in the Makefile."
+
+
+@needs_make
 @pytest.mark.processes
 def test_a_part_is_repeated_unless_it_has_passed_on_this_commit(tmp_path):
     def git(*words):

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 COSTS_FILE = ROOT / "tests" / "costs.tsv"
 TIERS = ("quick", "ci", "long")
 QUICK_ALLOWANCE_S = 0.3
-CI_ALLOWANCE_S = 3.0
+CI_ALLOWANCE_S = 5.0
 MIN_RECORDED_S = 0.1
 UNKNOWN_LONG_S = 5.0
 NUM_TURNS = 20  # CI also runs one in so many of the tests that only their cost keeps out of it.
@@ -85,16 +85,15 @@ def divide(cases, costs_s, num_parts):
     return parts
 
 
-def read_costs():
-    """Return the mean cost of a case for each record."""
+def read_records():
+    """Return the number of cases and their total cost, for each key."""
     rows = (line.split("\t") for line in COSTS_FILE.read_text("utf-8").splitlines())
-    return {key: float(total_s) / int(num_cases) for key, num_cases, total_s in rows}
+    return {key: (int(num_cases), float(total_s)) for key, num_cases, total_s in rows}
 
 
 def update_costs(logs):
     """Replace the records of the tests in these logs, and drop those of deleted files."""
-    rows = (line.split("\t") for line in COSTS_FILE.read_text("utf-8").splitlines())
-    records = {key: (int(num_cases), float(total_s)) for key, num_cases, total_s in rows}
+    records = read_records()
     measured_s = defaultdict(list)
     for (name, markers), cost_s in {k: v for log in logs for k, v in costs_of(log).items()}.items():
         measured_s[Case(name, markers).key].append(cost_s)
@@ -131,7 +130,7 @@ def pytest_addoption(parser):
 def pytest_collection_modifyitems(config, items):
     if not config.option.tier and not config.option.part:
         return
-    costs_s = read_costs()
+    costs_s = {key: total_s / num_cases for key, (num_cases, total_s) in read_records().items()}
     cases = {
         item: Case(item.nodeid, frozenset(m.name for m in item.iter_markers())) for item in items
     }

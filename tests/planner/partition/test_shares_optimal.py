@@ -13,7 +13,6 @@ from tests.support.oracles.shares import instance, optimum
 NUM_INSTANCES = 200  # benchmarks/planner/oracles.py has the thousand
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, NUM_INSTANCES, 100))
 def test_shares_equal_the_mixed_integer_optimum(first):
     for seed in range(first, first + 100):

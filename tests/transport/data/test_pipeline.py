@@ -458,7 +458,6 @@ def finish(processes: Sequence[subprocess.Popen[str]]) -> list[int]:
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 def test_pipelines_of_processes_equal_the_whole_model(tmp_path: Path) -> None:
     number, worker_groups = next(VERSIONS), {("ann", "bob"): 7, ("cy", "dan"): 9}
     orders = [
@@ -481,7 +480,6 @@ def test_pipelines_of_processes_equal_the_whole_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 def test_a_killed_member_aborts_the_batch_and_can_be_replaced(
     peers: list[Peer], tmp_path: Path
 ) -> None:

@@ -340,7 +340,6 @@ def expected_result(expression: str, rows_MN: torch.Tensor, weight_M: torch.Tens
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 def test_processes_agree_with_the_aggregation_rule(tmp_path: Path) -> None:
     weights = {"unequal": [5.0, 1.0, 10.0], "one-idle": [5.0, 0.0, 10.0]}
     generator = torch.Generator().manual_seed(0)
@@ -373,7 +372,6 @@ def _check_agreed(folder: Path, rows_MN: torch.Tensor, weight_M: torch.Tensor) -
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 def test_survivors_of_a_killed_member_form_a_new_group() -> None:
     with _members(3) as members:
         contacts = [member.answer() for member in members]
