@@ -44,7 +44,9 @@ class Gate:
 
     def __init__(self, monkeypatch):
         self._held, self._dispatch = [], PeerLinks._dispatch
-        monkeypatch.setattr(PeerLinks, "_dispatch", lambda *message: self._held.append(message))
+        # Python 3.11 can crash if undoing a patch frees a method that another thread is calling.
+        self._hold = lambda *message: self._held.append(message)
+        monkeypatch.setattr(PeerLinks, "_dispatch", self._hold)
 
     def pass_one_delay(self, payload_bytes):
         """Deliver what has been sent, once that is this much, but nothing that it causes."""
