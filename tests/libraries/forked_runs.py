@@ -91,7 +91,7 @@ class Runs:
         assert self.weight_difference() < 1e-5
         assert _checkpoint_files(self.shared) == _checkpoint_files(self.plain)
         keys = COMPARED if kills else (*COMPARED, "loss", "train_loss")
-        assert _logged(self.shared, keys) == pytest.approx(_logged(self.plain, keys), rel=1e-4)
+        assert logged(self.shared, keys) == pytest.approx(logged(self.plain, keys), rel=1e-4)
 
     def compare_ranks(self, script: str, options: dict[str, Any], *flags: str) -> None:
         """Assert that two real ranks write the weights, checkpoints and logs of torchrun."""
@@ -102,7 +102,7 @@ class Runs:
         assert self.weight_difference() < 1e-5
         assert _checkpoint_files(self.shared) == _checkpoint_files(self.plain)
         keys = (*COMPARED, "loss")
-        assert _logged(self.shared, keys) == pytest.approx(_logged(self.plain, keys), abs=1e-4)
+        assert logged(self.shared, keys) == pytest.approx(logged(self.plain, keys), abs=1e-4)
 
 
 def _ranks(num: int) -> list[dict[str, str]]:
@@ -118,7 +118,7 @@ def _checkpoint_files(out: Path) -> set[Path]:
     }
 
 
-def _logged(out: Path, keys: tuple[str, ...]) -> list[float]:
+def logged(out: Path, keys: tuple[str, ...]) -> list[float]:
     if (out / "tracked.jsonl").exists():
         rows = map(json.loads, (out / "tracked.jsonl").read_text().splitlines())
     else:

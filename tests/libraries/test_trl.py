@@ -5,7 +5,7 @@ from importlib.util import find_spec
 import pytest
 from safetensors.torch import load_file
 
-from tests.libraries.forked_runs import Runs
+from tests.libraries.forked_runs import Runs, logged
 from tests.libraries.tiny_models import llama, save_with_words
 
 pytestmark = [
@@ -30,6 +30,13 @@ def model(tmp_path):
 
 def test_sft_gives_the_plain_weights_although_the_main_process_dies(runs, model):
     runs.compare(SFT, {**model, **EVALUATED, "kills": [7]}, num_agents=2)
+
+
+@pytest.mark.smoke
+def test_trials_of_the_loss_do_not_count_as_trained_tokens(runs, model):
+    runs.compare(SFT, {**model, "max_steps": 2}, num_agents=2)
+    shared, plain = (logged(each, ("num_tokens",)) for each in (runs.shared, runs.plain))
+    assert 0 < shared[0] <= plain[0]
 
 
 @long

@@ -282,7 +282,7 @@ class TrainerLoop(AcceleratedTraining):
         trainer = self.trainer
         model = self.trainer.model_wrapped
         trainer.current_gradient_accumulation_steps = len(self._batches)
-        with trainer.compute_loss_context_manager():
+        with _keeping_statistics(trainer), trainer.compute_loss_context_manager():
             inputs = trainer._prepare_inputs(copy.copy(inputs))
             loss: Tensor = trainer.compute_loss(model, inputs, num_items_in_batch=num_items)
         return float(loss.detach())
@@ -358,3 +358,24 @@ class TrainerLoop(AcceleratedTraining):
         elif not self.steps.is_catching_up:
             with self.steps.batches.common_random(self.steps.number):
                 load(checkpoint)
+
+
+@contextmanager
+def _keeping_statistics(trainer: Any) -> Iterator[None]:
+    """Undo what a trial of `compute_loss` adds to a trainer's counters and lists of metrics."""
+    saved = dict(vars(trainer))
+    vars(trainer).update(_copy_containers(saved))
+    try:
+        yield
+    finally:
+        vars(trainer).update(saved)
+
+
+def _copy_containers(value: Any) -> Any:
+    if type(value) is list:
+        return value.copy()
+    if type(value) in (dict, defaultdict):
+        copied = value.copy()
+        copied.update({key: _copy_containers(each) for key, each in value.items()})
+        return copied
+    return value
