@@ -46,7 +46,7 @@ demo: $(READY)
 
 setup: $(READY)
 
-test test-quick: $(READY)
+test: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick
 
 test-core: $(READY)
@@ -61,6 +61,7 @@ test-smoke:
 		test-trackers test-flower
 
 test-check: check
+test-quick: test
 
 test-oldest test-newest: test-%:
 	PYTHON=$(PYTHON) .ci/versions $*
