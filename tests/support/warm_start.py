@@ -29,6 +29,7 @@ from pathlib import Path
 from coterie.machine import fork_safety
 
 ROOT = Path(__file__).parents[2]
+OWN_FOLDERS = [str(ROOT / "src"), str(ROOT)]
 # Missing libraries are ignored.
 PRELOADED = [
     *("coterie.cli", "coterie.launch.processes.agent_process", "coterie.launch.train"),
@@ -135,14 +136,17 @@ def _request(connection, request, descriptors):
 @functools.cache
 def _first_server():
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    # In PYTHONPATH, the source folder would displace its entry from the installation.
+    program = f"import runpy, sys; sys.path[:0] = {OWN_FOLDERS}; "
+    program += f"runpy.run_module({__name__!r}, run_name='__main__')"
     with theirs:
         server = subprocess.Popen(
-            [sys.executable, "-P", "-m", __name__, " " * COMMAND_LINE_BYTES],
+            [sys.executable, "-P", "-c", program, " " * COMMAND_LINE_BYTES],
             stdin=theirs,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             cwd=ROOT,
-            env=_variables | {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}", "PYTHONHASHSEED": "0"},
+            env=_variables | {"PYTHONPATH": "", "PYTHONHASHSEED": "0"},
         )
     return server, ours
 
@@ -193,7 +197,7 @@ def _would_be_alike(request, read_names):
         or len(" ".join(request["words"])) > COMMAND_LINE_BYTES / 4
     ):
         return False
-    for folder in {*_import_folders(request)} - {str(ROOT), str(ROOT / "src")}:
+    for folder in {*_import_folders(request)} - {*OWN_FOLDERS}:
         for name in (each.stem for each in Path(folder).glob("*")):
             if name in sys.modules or name == "sitecustomize":
                 return False
@@ -260,7 +264,7 @@ def _become(request, descriptors, connection, signal_mask):
     os.environ.clear()
     os.environ.update(request["variables"])
     sys.argv, sys.orig_argv = request["argv"], request["words"]
-    sys.path[:2] = _import_folders(request)
+    sys.path[:] = dict.fromkeys([*_import_folders(request), *sys.path[len(OWN_FOLDERS) :]])
     sys.path_importer_cache.clear()
     _reopen_streams(is_unbuffered="-u" in request["flags"] or "PYTHONUNBUFFERED" in os.environ)
     fork_safety.set_command_line(sys.orig_argv)
