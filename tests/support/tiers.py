@@ -20,7 +20,7 @@ from tests.support.costs import costs_of
 ROOT = Path(__file__).parents[2]
 COSTS_FILE = ROOT / "tests" / "costs.tsv"
 TIERS = ("quick", "ci", "long")
-QUICK_ALLOWANCE_S = 0.3
+QUICK_ALLOWANCE_S = 0.2
 CI_ALLOWANCE_S = 5.0
 MIN_RECORDED_S = 0.1
 UNKNOWN_LONG_S = 5.0
