@@ -56,9 +56,11 @@ test-core: $(READY)
 test-long-core-%: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) --tier long --part $*/$(words $(LONG_CORE))
 
+CAN_ISOLATE = $(shell unshare --net ip link set lo up 2>/dev/null && echo yes)
 test-smoke:
-	PYTEST_ADDOPTS="$$PYTEST_ADDOPTS -m smoke" $(MAKE) --keep-going test-ray test-clients \
-		test-trackers test-flower
+	$(if $(CAN_ISOLATE),,@echo "Ray is skipped, because its network namespace needs root and iproute2.")
+	PYTEST_ADDOPTS="$$PYTEST_ADDOPTS -m smoke" $(MAKE) --keep-going $(if $(CAN_ISOLATE),test-ray) \
+		test-clients test-trackers test-flower
 
 test-check: check
 test-quick: test
