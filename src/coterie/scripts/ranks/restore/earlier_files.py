@@ -61,7 +61,8 @@ class EarlierFiles:
         for owner, name, replacement in (  # These open their files in native code.
             (torch, "save", self._save),
             (safetensors.torch, "serialize_file", self._save),
-            (torch.jit, "load", self._load),
+            # Newer releases of torch have removed TorchScript.
+            *([(torch.jit, "load", self._load)] if hasattr(torch.jit, "load") else []),
             (safetensors, "safe_open", self._load),
             (safetensors.torch, "safe_open", self._load),
         ):
