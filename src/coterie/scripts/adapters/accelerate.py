@@ -11,6 +11,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
@@ -119,10 +120,21 @@ def _backward(
     training.backward(loss, partial(backward, self, **options))
 
 
-def _clip_grad_norm(script: AdaptedScript, clip: Original, *args: Any, **options: Any) -> Any:
-    norm = clip(*args, **options)
-    if (training := script.state(AcceleratorUse).training) is not None:
-        training.own_norms.append(norm)
+def _clip_grad_norm(
+    script: AdaptedScript,
+    clip: Original,
+    self: Any,
+    parameters: Any,
+    max_norm: float,
+    norm_type: float = 2,
+    **options: Any,
+) -> Any:
+    if (training := script.state(AcceleratorUse).training) is None:
+        return clip(self, parameters, max_norm, norm_type, **options)
+    # Only torch's function waits for the combined gradient, and Accelerate 1.16 does not call it.
+    self.unscale_gradients()
+    norm = torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type, **options)
+    training.own_norms.append(norm)
     return norm
 
 
