@@ -31,7 +31,7 @@ def resolve(path: str) -> Any:
 
 
 def missing_error(library: str, *names: str) -> JobError:
-    """Return the error for names that an imported library does not have."""
+    """Return an error which says that the installed version of a library lacks these names."""
     version = getattr(sys.modules[library], "__version__", None) or metadata.version(library)
     return JobError(
         f"Coterie needs `{'`, `'.join(names)}`, which {library} {version} does not have. "

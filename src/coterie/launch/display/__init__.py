@@ -1,1 +1,1 @@
-"""Shows a run, and how to join it, for both the commands and the Python functions."""
+"""Displays a run's progress, and the invitation with which other machines join it."""

@@ -31,7 +31,7 @@ class ChatSettings(PlacementSettings):
     seed: int | None = None
 
     def sampling_for(self, model: LanguageModel) -> Sampling:
-        """Return how the tokens of one response are chosen."""
+        """Return the sampling parameters for one response, such as its temperature and seed."""
         seed = {} if self.seed is None else {"seed": self.seed}
         return model.sampling(temperature=self.temperature, **seed)
 

@@ -1,4 +1,4 @@
-"""Names a generated job, and writes its file into the working directory."""
+"""Chooses a name for a job that a command has created, and saves it as a job file."""
 
 from __future__ import annotations
 

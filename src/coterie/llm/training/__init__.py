@@ -1,1 +1,1 @@
-"""Computes a training step: packed micro-batches, attention, the loss and LoRA targets."""
+"""Provides sequence packing, attention, the loss and LoRA for training language models."""

@@ -1,1 +1,1 @@
-"""Follows a script's micro-batches, gradients, optimizers and schedulers through a step."""
+"""Intercepts the backward passes, optimizer steps and scheduler steps of a user's script."""
