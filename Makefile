@@ -24,7 +24,7 @@ TRACKER_TESTS := tests/libraries/test_trackers.py
 RAY_TESTS := tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py \
 	tests/e2e/test_spark.py
 CORE_TESTS := tests $(addprefix --ignore=,tests/libraries tests/gpu tests/clients tests/containers \
-	tests/test_flower.py $(RAY_TESTS))
+	tests/systems tests/test_flower.py $(RAY_TESTS))
 LIBRARY_TESTS := tests/libraries --ignore=$(TRACKER_TESTS)
 PYTEST := -m pytest -q -rfEs
 PARALLEL = -n $(WORKERS) --dist worksteal
@@ -35,7 +35,7 @@ BY_FILE = -n $(WORKERS) --dist loadfile
 LONG_CORE := 1 2 3 4
 LONG_LIBRARIES := 1 2 3 4
 PARTS ?= check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
-	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients ray flower containers oldest newest
+	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients ray flower containers wine oldest newest
 
 .PHONY: demo setup libraries environments emulated-gpu test test-quick test-core test-libraries
 .PHONY: test-gpu test-long-gpu test-smoke test-trackers test-ray test-oldest test-newest test-check
@@ -157,6 +157,11 @@ test-containers: $(READY)
 	$(BIN)/python -m pip install --quiet -c constraints.txt podman-compose==1.6.0
 	sh tests/containers/build_image.sh
 	COTERIE_IMAGE=localhost/coterie-test $(BIN)/python -m pytest tests/containers -q -rP
+
+# Windows' Python and wheels under Wine. The script says what it needs.
+.PHONY: test-wine
+test-wine: libraries
+	tests/systems/wine.sh env $(WITH_LIBRARIES) tests/systems/test_wine.py
 
 check: lint types arrows doctests docs
 

@@ -1,0 +1,82 @@
+#!/usr/bin/env bash
+# Runs a command with OTHER_PYTHON set to Windows' own Python, which runs under Wine.
+#
+# This needs x86 Linux, Debian's wine, wine64 and binutils, and the programs uv and micromamba. The
+# first call installs Python from conda-forge and the Windows wheels of the pinned libraries into
+# WINE_FOLDER, which takes 3 GB. Later calls reuse them until the dependencies change.
+set -euo pipefail
+root="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
+folder="$(realpath -m "${WINE_FOLDER:-$root/.venv-wine}")"
+export WINEPREFIX="$folder/prefix" WINEDEBUG=-all
+c="$WINEPREFIX/drive_c"
+
+need() {
+  for program in "$@"; do
+    command -v "$program" >/dev/null && continue
+    echo "The tests under Wine need \`$program\`. Install it, and run them again." >&2
+    exit 1
+  done
+}
+
+install_python() {
+  need micromamba ld
+  rm -rf "$WINEPREFIX"
+  WINEDLLOVERRIDES='mscoree=;mshtml=' wine wineboot --init
+  wine winecfg -v win10
+  micromamba create --quiet --yes --prefix "$c/py" --platform win-64 -c conda-forge python=3.12 pip
+  # On Linux, micromamba puts pure Python packages where Linux would look for them.
+  mv "$c"/py/lib/python3.12/site-packages/* "$c/py/Lib/site-packages/"
+  rm -r "$c/py/lib"
+  # Wine lacks a function that Python's WMI module calls, and a DLL that Rust extensions need.
+  rm "$c/py/DLLs/_wmi.pyd"
+  printf 'LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n' \
+    >"$folder/random.def"
+  ld -m i386pep --shared -e 0 -o "$c/windows/system32/bcryptprimitives.dll" "$folder/random.def"
+  run_python 'C:\py\python.exe' -m venv --system-site-packages --without-pip 'C:\venv'
+  touch "$folder/has-python"
+}
+
+# The wheel provides coterie.exe and the metadata. The tests put the checkout's code ahead of it.
+install_packages() {
+  need uv
+  rm -rf "$c/wheel"
+  uv build --quiet --wheel --out-dir "$c/wheel" "$root"
+  uv pip install --quiet --python-platform x86_64-pc-windows-msvc --python-version 3.12 \
+    --only-binary :all: --target "$c/py/Lib/site-packages" \
+    -c "$root/constraints.txt" -c "$root/constraints-libraries.txt" \
+    -r "$root/pyproject.toml" --extra demo --extra dashboard --extra llm
+  "$folder/python" -m pip install --quiet --no-index --no-deps --no-compile --force-reinstall \
+    "$c"/wheel/*.whl
+}
+
+run_python() { "$folder/wine" "$@" 2>&1 </dev/null | cat; }
+
+need wine wineserver
+mkdir -p "$folder"
+# The overrides select Microsoft's C++ runtime, because PyTorch crashes with that of Wine.
+cat >"$folder/wine" <<END
+#!/bin/sh
+export WINEPREFIX='$WINEPREFIX' WINEDEBUG=-all WINEPATH='C:\\py;C:\\py\\Library\\bin'
+export WINEDLLOVERRIDES='mscoree=;mshtml=;winedbg.exe=;ucrtbase,msvcp140,msvcp140_1,msvcp140_2,\
+msvcp140_atomic_wait,vcruntime140,vcruntime140_1,concrt140=n,b'
+export LC_ALL=C.UTF-8 KMP_AFFINITY=disabled
+exec wine "\$@"
+END
+cat >"$folder/python" <<END
+#!/bin/sh
+exec '$folder/wine' 'C:\\venv\\Scripts\\python.exe' "\$@"
+END
+chmod +x "$folder/wine" "$folder/python"
+
+trap 'wineserver --kill || true' EXIT
+[ -e "$folder/has-python" ] || install_python
+# Wine's services start here, because they would keep the pipes of a test's command open.
+wineserver --kill || true
+wineserver --persistent
+(cd "$folder" && ./wine wineboot </dev/null >/dev/null 2>&1)
+pins="$(cat "$root"/{pyproject.toml,constraints.txt,constraints-libraries.txt} | cksum)"
+if [ "$(cat "$folder/pins" 2>/dev/null)" != "$pins" ]; then
+  install_packages 2>&1 </dev/null | cat
+  echo "$pins" >"$folder/pins"
+fi
+OTHER_PYTHON="$folder/python" "$@"
