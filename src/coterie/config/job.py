@@ -17,7 +17,6 @@ from coterie.config.engine import Engine
 from coterie.config.federation import FEDERATED_BUDGETS, Federation, check_label, with_owner_data
 from coterie.config.fields import (
     NAME_RULE,
-    SLUG,
     CallableRef,
     Flag,
     JobSection,
@@ -30,6 +29,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.privacy import Privacy, check_privacy
 from coterie.config.reinforcement_specs import with_learning_defaults
+from coterie.config.run_names import is_run_name
 from coterie.config.support import check_job
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import (
@@ -245,7 +245,7 @@ class Job(JobSection):
     """
 
     name: str
-    """The name of the run. Its folder is `runs/NAME`, or `runs/NAME-2` and so on if that exists."""
+    """The name of the run, in any script. Its folder is `runs/NAME`, or `runs/NAME-2` and so on."""
     task: Annotated[AnySpec, Field(discriminator="kind")] | None = None
     """The model, data and loss. Code is named as `module:function`, and is looked up in `root`
     first."""
@@ -355,7 +355,7 @@ class Job(JobSection):
     @field_validator("name")
     @classmethod
     def _check_name(cls, name: str) -> str:
-        if SLUG.fullmatch(name):
+        if is_run_name(name):
             return name
         raise JobError(f"{name!r} is not a valid name. {NAME_RULE}")
 
@@ -482,7 +482,7 @@ def load_job(path: str | Path, overrides: Sequence[str] = ()) -> Job:
     ...           optimizer="torch.optim:SGD", batch=64, until={"epochs": 3}, root="/tmp")
     >>> with tempfile.TemporaryDirectory() as folder:
     ...     path = Path(folder, "job.yaml")
-    ...     num_chars = path.write_text(dump_job(job))
+    ...     num_chars = path.write_text(dump_job(job), "utf-8")
     ...     load_job(path, ["batch=32", "until.epochs=5"]).until
     {'epochs': 5.0}
     """

@@ -224,6 +224,12 @@ def _construct_int(loader: _Loader, node: yaml.ScalarNode) -> int:
 class _Dumper(yaml.SafeDumper):
     """A dumper whose output means the same in YAML 1.1 and 1.2."""
 
+    def analyze_scalar(self, scalar: str) -> Any:
+        """Write text in any script as it is, unless it has characters that a reader cannot see."""
+        is_visible = all(char.isprintable() or char in "\n\u3000\u200c" for char in scalar)
+        self.allow_unicode = is_visible and scalar.strip("\u3000") == scalar
+        return super().analyze_scalar(scalar)
+
 
 _Loader.yaml_implicit_resolvers = {}  # drop the rules of YAML 1.1
 for _name, _pattern, _first in _RESOLVERS:

@@ -33,11 +33,11 @@ def list_runs(
         return
     with command_output(as_json) as write_output:
         from coterie.runs.folder.overview import overview_of
-        from coterie.runs.log.event_text import format_number
+        from coterie.runs.log.event_text import format_number, padded
 
         found = [overview_of(folder) for folder in runs_in(runs)]
         lines = [
-            f"{each.folder.name:<24}  {each.state:<11}  {each.num_bytes / 1e6:>9,.1f} MB  "
+            f"{padded(each.folder.name, 24)}  {each.state:<11}  {each.num_bytes / 1e6:>9,.1f} MB  "
             f"{time.strftime('%Y-%m-%d %H:%M', time.localtime(each.changed_s))}  "
             + ("best " if each.are_best else "")
             + ", ".join(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -66,11 +68,13 @@ class Settings:
 def to_name(text: str) -> str:
     """Convert a text to a name that is valid for every kind of object.
 
-    >>> to_name("My_Run.2"), to_name("04_own_loop")
-    ('my-run-2', 'run-04-own-loop')
+    >>> to_name("My_Run.2"), to_name("04_own_loop"), to_name("房价")
+    ('my-run-2', 'run-04-own-loop', 'run-63aea422')
     """
     name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
     name = name if name[:1].isalpha() else f"run-{name}".strip("-")
+    if not text.isascii():  # Different runs must not share their objects or their volume.
+        name += f"-{hashlib.sha256(os.fsencode(text)).hexdigest()[:8]}"
     if len(name) > MAX_NAME_LENGTH:
         raise JobError(
             f"The name {name!r} is longer than {MAX_NAME_LENGTH} characters. Choose a shorter one "

@@ -6,8 +6,12 @@ import itertools
 import os
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from coterie.config.run_names import run_name_like
+from coterie.errors import JobError
 
 if TYPE_CHECKING:
     from coterie.data.files.sources import DataSource
@@ -18,6 +22,7 @@ def write_numbered_job(values: dict[str, Any], overrides: Sequence[str]) -> Path
     from coterie.config.job import parse_job
     from coterie.config.overrides import with_overrides
     from coterie.config.template import job_text, write_values
+    from coterie.config.yaml_io import read_yaml
 
     changed = with_overrides(values, overrides)
     name = parse_job(changed, " with --set ".join(("The job", *overrides))).name
@@ -26,7 +31,7 @@ def write_numbered_job(values: dict[str, Any], overrides: Sequence[str]) -> Path
         if not os.path.lexists(path):
             write_values(path, changed, (), "")
             break
-        if path.is_file() and path.read_bytes() == job_text(path.name, changed).encode():
+        if _values_in(path) == read_yaml(job_text(path.name, changed), path.name):
             break
     return path
 
@@ -35,10 +40,23 @@ def job_name(data: Path | DataSource) -> str:
     """Return a valid run name that resembles the name of a file or folder.
 
     >>> job_name(Path("data/My people (2).csv")), job_name(Path("表.csv"))
-    ('My-people-2', 'model')
+    ('My-people-2', '表')
     """
     from coterie.data.files.sources import DataSource
 
     source = DataSource.of(data)
     stem = source.path.resolve().name if source.is_dir() else source.stem
-    return re.sub(r"[^A-Za-z0-9_]+", "-", stem).strip("-_")[:56] or "model"
+    # Releases before 0.13 kept only ASCII. Their jobs keep their names, so that they can resume.
+    former = re.sub(r"[^A-Za-z0-9_]+", "-", stem).strip("-_")[:56] or "model"
+    jobs = (_values_in(path) for path in Path().glob(f"{former}*.yaml"))
+    if stem.isascii() or any(job.get("name") == former and stem in str(job) for job in jobs):
+        return former
+    return run_name_like(stem)
+
+
+def _values_in(path: Path) -> dict[str, Any]:
+    from coterie.config.yaml_io import read_mapping
+
+    with suppress(JobError):
+        return read_mapping(path, "job") if path.is_file() else {}
+    return {}

@@ -16,7 +16,7 @@ from coterie.data.features.column_dates import ORDER_NAMES
 from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.tables.csv_table import MAX_LISTED_COLUMNS, CsvTable, list_columns
 from coterie.errors import JobError
-from coterie.runs.log.event_text import join_some, printable
+from coterie.runs.log.event_text import aligned, join_some, printable
 
 ENCODER_BATCH = 16
 ENCODER_STEPS = 300
@@ -39,9 +39,10 @@ def describe_schema(task: Mapping[str, Any], reasons: Mapping[str, str]) -> list
     for column in columns:
         details = reasons.get(column.name) or _details(column, task.get("pretrained"))
         rows.append((column.name[:40], column.kind, details))
-    width = max(len(name) for name, _, _ in rows)
+    names = aligned([printable(name) for name, _, _ in rows])
     return [
-        f"  {printable(name):{width}}  {kind:8}  {printable(text)}" for name, kind, text in rows
+        f"  {name}  {kind:8}  {printable(text)}"
+        for name, (_, kind, text) in zip(names, rows, strict=True)
     ]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -18,6 +17,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import check_named_code
 from coterie.config.overrides import with_overrides
 from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
+from coterie.config.run_names import script_run_name
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.data.pretrained.base_model import pinned
@@ -164,7 +164,7 @@ def script_job(
     ('choose_trainer', 3, ['--lr', '0.1'])
     """
     data: dict[str, Any] = {
-        "name": re.sub(r"[^A-Za-z0-9_-]", "-", path.stem),
+        "name": script_run_name(path.stem),
         **{key: value for key, value in settings.items() if value is not None},
     }
     num_local = {} if settings.get("agents") is None else {"local": settings["agents"]}

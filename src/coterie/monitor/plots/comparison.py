@@ -18,6 +18,7 @@ from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import follow
 from coterie.runs.log.event_text import (
     BLANK,
+    aligned,
     format_duration,
     format_number,
     join_some,
@@ -135,8 +136,7 @@ def table_lines(runs: Sequence[RunCurves], names: Sequence[str]) -> list[str]:
         ]
         for run in runs
     ]
-    padded = [[cell.ljust(max(map(len, column))) for cell in column] for column in columns]
-    return ["  ".join(row).rstrip() for row in zip(*padded, strict=True)]
+    return ["  ".join(row).rstrip() for row in zip(*map(aligned, columns), strict=True)]
 
 
 def write_csv(runs: Sequence[RunCurves], names: Sequence[str], file: IO[str]) -> None:

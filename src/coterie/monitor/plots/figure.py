@@ -5,11 +5,14 @@ from __future__ import annotations
 import io
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 
 import numpy as np
+from matplotlib import font_manager
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.text import Text
 from matplotlib.ticker import EngFormatter, MaxNLocator
 
 from coterie.errors import JobError
@@ -75,7 +78,31 @@ def draw(runs: Sequence[RunCurves], names: Sequence[str]) -> CurvesFigure:
     legend = figure.legend(lines, labels(runs), loc="outside upper left", frameon=False)
     for text in legend.get_texts():
         text.set_parse_math(False)
+    texts = [text for text in figure.findobj(Text) if not text.get_text().isascii()]
+    if fallbacks := _fallback_fonts("".join(text.get_text() for text in texts)):
+        for text in texts:  # Such fonts often have no bold face.
+            text.set(fontfamily=[*text.get_fontfamily(), *fallbacks], weight="normal")
     return figure
+
+
+def _fallback_fonts(text: str) -> list[str]:
+    """Return installed font families that have the characters which the default font lacks."""
+    families = []
+    default = font_manager.get_font(font_manager.findfont(font_manager.FontProperties()))
+    missing = {ord(char) for char in text if char.isprintable()} - default.get_charmap().keys()
+    # Matplotlib's own list of fonts is a cache, which lacks those that were installed later.
+    for path in sorted(font_manager.findSystemFonts(), key=len) if missing else ():
+        with suppress(OSError, RuntimeError, NotImplementedError):  # damaged, or only bitmaps
+            font = font_manager.get_font(path)
+            is_placeholder = "LastResort" in font.family_name.replace(" ", "")  # It has only boxes.
+            if (found := missing & font.get_charmap().keys()) and not is_placeholder:
+                if font.family_name not in font_manager.get_font_names():
+                    font_manager.fontManager.addfont(path)
+                families.append(font.family_name)
+                missing -= found
+        if not missing:
+            break
+    return families
 
 
 def _draw_curve(row: Sequence[Axes], points: Sequence[Point], unit_s: float, style: str) -> None:

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from rich.cells import cell_len
+
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import format_size
 from coterie.runs.log.plan_text import (
@@ -40,6 +42,21 @@ def printable(value: object) -> str:
     'a b'
     """
     return "".join(letter if letter.isprintable() else " " for letter in str(value))
+
+
+def padded(text: str, width: int) -> str:
+    """Fill a text with spaces to a width in the terminal, where some characters take two cells."""
+    return text + " " * (width - cell_len(text))
+
+
+def aligned(column: Sequence[str]) -> list[str]:
+    """Fill the texts of a column with spaces, so that they are equally wide in the terminal.
+
+    >>> aligned(["class", "北京"])
+    ['class', '北京 ']
+    """
+    width = max(map(cell_len, column), default=0)
+    return [padded(text, width) for text in column]
 
 
 def number_of(event: Event, name: str) -> float | None:

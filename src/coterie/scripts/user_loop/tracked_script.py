@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import math
-import re
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.config.best_metric import best_metric_of, highest_loss_warning
+from coterie.config.run_names import script_run_name
 from coterie.errors import quoted
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, event_fields, keep_if_better
@@ -157,4 +157,4 @@ class TrackedScript(SingleScores):
 
 def script_name() -> str:
     """Return the name of the running script as a valid job name."""
-    return re.sub(r"[^A-Za-z0-9_-]", "-", Path(sys.argv[0] or "script").stem)
+    return script_run_name(Path(sys.argv[0] or "script").stem)

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from rich.cells import cell_len
 from scipy.special import log_softmax
 
 from coterie.config.task_specs import TEST_LOSS
@@ -23,6 +24,7 @@ from coterie.data.metrics import (
     trivial_accuracy,
     trivial_rmse,
 )
+from coterie.runs.log.event_text import aligned, padded
 from coterie.runs.log.shown_metrics import BASELINES, TRIVIAL_ACCURACY, TRIVIAL_RMSE, shown_metrics
 
 MAX_SHOWN_CLASSES = 30
@@ -51,7 +53,7 @@ class Scores:
         for name in BASELINES.keys() & self.metrics.keys():
             values["baseline"] = f"{BASELINES[name]} {self.metrics[name]:.5g}"
         values |= {name: f"{count:,}" for name, count in self.counts.items()}
-        lines = [f"{name:<{max(map(len, values))}}  {text}" for name, text in values.items()]
+        lines = ["  ".join(row) for row in zip(aligned([*values]), values.values(), strict=True)]
         shown = [*self.classes.items()]
         if len(shown) > MAX_SHOWN_CLASSES:
             shown.sort(key=lambda pair: 2 if pair[1].recall is None else pair[1].recall)
@@ -59,9 +61,9 @@ class Scores:
             (name, _ratio(each.precision), _ratio(each.recall), f"{each.samples:,}")
             for name, each in shown[:MAX_SHOWN_CLASSES]
         ]
-        width = max(len(row[0]) for row in rows)
+        width = max(cell_len(row[0]) for row in rows)
         if shown:
-            lines += ["", *(f"{a:<{width}}  {b:>9}  {c:>6}  {d:>7}" for a, b, c, d in rows)]
+            lines += ["", *(f"{padded(a, width)}  {b:>9}  {c:>6}  {d:>7}" for a, b, c, d in rows)]
         if len(shown) > MAX_SHOWN_CLASSES:
             lines.append(f"These have the lowest recall. --json lists all {len(shown):,} classes.")
         return lines
