@@ -250,3 +250,12 @@ def test_reinforcement_tutorial(folder):
     follow(page, "coterie train", "--set until.steps=4")
     assert "return" in follow(page, "coterie evaluate").lower()
     assert runpy.run_path("play.py")["total"] > 20
+
+
+def test_the_chinese_readme_shows_the_commands_of_the_english_one():
+    def commands(name):
+        lines = "".join(blocks(ROOT / name, "sh")).splitlines()
+        return {line.partition("#")[0].strip() for line in lines}
+
+    own = {"coterie train 房价.csv --label 是否成交", "coterie serve 房价"}
+    assert commands("README.zh.md") - commands("README.md") == own
