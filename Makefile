@@ -31,6 +31,9 @@ PARALLEL = -n $(WORKERS) --dist worksteal
 # The tests of a file may share a run, or the state of the emulated GPU.
 BY_FILE = -n $(WORKERS) --dist loadfile
 
+# A quick test that is silent for two minutes hangs. It then prints its stacks and fails.
+END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
+
 # Each part takes less than 30 minutes. `make test-all PARTS="ray oldest"` runs only some of them.
 LONG_CORE := 1 2 3 4
 LONG_LIBRARIES := 1 2 3 4
@@ -47,7 +50,7 @@ demo: $(READY)
 setup: $(READY)
 
 test: $(READY)
-	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick $(END_HANGS)
 
 test-core: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci --rotate
