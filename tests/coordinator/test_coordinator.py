@@ -522,15 +522,13 @@ def test_slow_digests_are_requested_less_often(harness):
     assert 2 <= sum(m.digest for m in h.messages_of(messages.Block, to="a")) <= 3
 
 
-@pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(8)"])
-def test_gpus_and_processors_that_step_alike_round_differently(harness, strategy):
-    h = harness(until={"epochs": 1e4}, strategy=strategy)
-    h.devices = {"a": "cuda 1", "b": "cuda 2"}
-    h.run_until_training()
-    assert h.run.membership.group.devices == ("cuda 1", "cuda 2", "cpu")
+@pytest.mark.parametrize("platform", ["", "another"])
+def test_only_unlike_platforms_are_asked_for_sketches(harness, platform):
+    h = harness(until={"epochs": 1e4}).run_until_training()
+    h.run.membership.members["b"].ready = h.task_ready().model_copy(update={"platform": platform})
     h.run_until(lambda: h.now_s > 20.0)
-    are_compared = any(block.digest for block in h.messages_of(messages.Block, to="a"))
-    assert are_compared == (strategy != "all-reduce")
+    *_, last = (block for block in h.messages_of(messages.Block, to="a") if block.digest)
+    assert last.sketch == bool(platform)
 
 
 def test_members_with_different_digests_form_a_new_group(harness):
@@ -545,7 +543,7 @@ def test_members_with_different_digests_form_a_new_group(harness):
     assert h.messages_of(messages.Membership)[-1].at_once
     h.run_until(lambda: len(h.events_of("decision")) == 2)
     assert h.events_of("decision")[-1]["cause"] == "the agents' parameters differed after round 1"
-    assert h.run.membership.digests == {}
+    assert h.run.membership.checks.replicas == {}
 
 
 def test_digests_of_earlier_groups_are_not_compared(harness):

@@ -36,6 +36,18 @@ def report(first, last, cohort, group_version=1, **fields):
     )
 
 
+@pytest.mark.parametrize(("release", "is_told"), [("5.1.3", False), ("4.57.0", True)])
+def test_another_series_of_a_model_library_gives_a_warning(harness, release, is_told):
+    h = harness()
+    for name, version in (("a", "5.1.0"), ("b", release)):
+        h.send(name, h.hello(name))
+        h.send(name, h.task_ready().model_copy(update={"libraries": {"transformers": version}}))
+    remedies = [
+        "`pip install transformers==5.1.0` on b" in e["text"] for e in h.events_of("warning")
+    ]
+    assert remedies == [True] * is_told
+
+
 @pytest.mark.parametrize(("release", "is_told"), [("2.13.1+cu130", False), ("2.12.1", True)])
 def test_another_torch_series_gives_a_warning(harness, release, is_told):
     h = harness(3)

@@ -13,6 +13,7 @@ from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import report_output
 from coterie.errors import JobError
 from coterie.leases import check_batch
+from coterie.machine.libraries import library_warning
 from coterie.runs.checkpoints.checkpoint import changed_order_warning
 from coterie.runs.log import events
 from coterie.transport.control import messages
@@ -110,6 +111,9 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
         _adopt_task(run, ready)
     member = membership.members[name]
     member.ready = ready
+    libraries = {n: each.ready.libraries for n, each in membership.members.items() if each.ready}
+    if warning := library_warning(name, libraries):
+        run.outbox.log(events.RunWarning(text=warning))
     run.outbox.log(events.Agent(member=name, state="ready", cores=member.hello.cores))
     run.announce_back_off(name)
     machine = (membership.machine_of(name), member.hello.cores)

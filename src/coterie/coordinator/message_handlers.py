@@ -21,6 +21,7 @@ from coterie.coordinator.decisions.measurements import record_report
 from coterie.coordinator.decisions.prediction_errors import record_fluctuation
 from coterie.coordinator.main_process import release_output
 from coterie.coordinator.reconnects import handle_heartbeat
+from coterie.coordinator.rounds.compare_weights import record_digest
 from coterie.coordinator.rounds.evaluate_and_save import (
     find_successor,
     handle_scores,
@@ -35,7 +36,6 @@ from coterie.coordinator.rounds.survey_links import (
     handle_reachability,
 )
 from coterie.coordinator.state.agents import PROBED_FIELDS, address_of
-from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_report import log_final
@@ -244,25 +244,10 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
     record_fluctuation(run, name, report)
     record_report(run, name, report)
     if report.digest is not None and report.group_version == membership.group.version:
-        membership.digest_costs_s[name] = report.digest_s
-        _compare_digests(membership, run.outbox, name, (report.last_round, report.digest))
+        record_digest(run, name, report)
     if name == (SERVER if membership.group.is_asynchronous else membership.group.members[0]):
         ledger = progress.ledger
         run.measurements.throughput.record(run.now_s, ledger.num_samples, ledger.committed)
-
-
-def _compare_digests(
-    membership: GroupMembership, outbox: Outbox, name: str, digest: tuple[int, int]
-) -> None:
-    """Form the group again if the agents' parameters differ. The majority's are kept."""
-    number, value = digest
-    digests = membership.digests.setdefault(number, {})
-    digests[name] = value
-    if len(set(digests.values())) > 1 and not membership.is_aborted:
-        outbox.log(events.Disagreement(round=number, digests=digests))
-        membership.abort(f"the agents' parameters differed after round {number}")
-    for old in [n for n in membership.digests if n < number]:
-        del membership.digests[old]
 
 
 # -- checkpoints ---------------------------------------------------------------------------------

@@ -39,7 +39,7 @@ class Checksums:
     def __init__(self, tensors: Sequence[Tensor], dtype: torch.dtype | None = None) -> None:
         self._num_tensors = len(tensors)
         groups: defaultdict[object, dict[int, Tensor]] = defaultdict(dict)
-        for index, values in enumerate(map(_flat, tensors)):
+        for index, values in enumerate(map(flat_values, tensors)):
             if len(values):
                 groups[values.device, values.dtype][index] = values
         self._num_blocks = [
@@ -73,7 +73,8 @@ def digest_of(
     return int.from_bytes(hashlib.sha256(data).digest()[:7], "big")
 
 
-def _flat(tensor: Tensor) -> Tensor:
+def flat_values(tensor: Tensor) -> Tensor:
+    """Return a tensor's values as a real vector, without a copy where possible."""
     values = tensor.detach().resolve_conj().resolve_neg()
     return (torch.view_as_real(values) if values.is_complex() else values).reshape(-1)
 

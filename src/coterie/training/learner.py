@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.errors import NonFiniteError
 from coterie.machine.less_memory import with_less_memory
+from coterie.machine.libraries import loaded_libraries
 from coterie.machine.precision import slow_dtype, slow_dtype_warning
 from coterie.machine.torch_device import (
     device_for,
@@ -66,6 +67,7 @@ from coterie.training.sample_order import (
 )
 from coterie.training.serialization import check_weights, copy_to_cpu
 from coterie.training.shared_frozen import SharedFrozen, is_shareable, share_frozen
+from coterie.training.sketches import describe_platform
 from coterie.training.user_loop import CountRound, UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import TaskReady
@@ -174,6 +176,8 @@ class ModelLearner:
             counts_steps=self.setup.count_round is not None,
             stable_shares=self.setup.stable_shares,
             fixed_rounds=self._fixed_rounds_cause(),
+            platform=describe_platform(self.trained.device),
+            libraries=loaded_libraries(),
         )
 
     def _fixed_rounds_cause(self) -> Literal["", "hooks", "stream", "falling-rate"]:

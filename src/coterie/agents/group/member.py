@@ -45,6 +45,7 @@ from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.serialization import Concatenation, as_vector, state_parts
+from coterie.training.sketches import sketch_of
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
@@ -121,6 +122,8 @@ class GroupMember:
     trust: Mapping[str, float] = field(default_factory=dict)  # see Block
     streams_gradients: bool = True  # see Block
     digest_round: int = 0  # after this round, all agents report a digest of their parameters
+    sends_sketch: bool = False  # whether they add a sketch to it
+    realign_s: float = 0.0  # see RoundReport
     report_rounds: set[int] = field(default_factory=set)  # after each, all agents report
     get_granted_cores: Callable[[], float | None] = lambda: None
     has_loop_ended: bool = False  # whether the user's own loop has ended
@@ -322,19 +325,29 @@ class GroupMember:
         learner.load_vector(local_params_N)
         return constrained_N
 
-    def digest(self) -> int:
-        """Hash the shared parameters, which must be equal on all agents."""
-        shared = self.layout
+    def shared_names(self) -> tuple[str, ...]:
+        """Return the parameters that must be equal on all agents."""
         if self.strategy is not None and not self.strategy.exchange.has_consensus:
-            return 0  # agents are meant to differ
+            return ()  # agents are meant to differ
         if self._is_only_gpu:
-            return 0  # Nothing is compared with it, and hashing takes memory.
+            return ()  # Nothing is compared with it, and hashing takes memory.
         if self.strategy is not None and self.owned_task is None:  # with owners, all hold all
-            shared = self.strategy.narrowed(self.layout)
+            return self.strategy.narrowed(self.layout).names
+        return self.layout.names
+
+    def digest(self) -> int:
+        """Hash the shared parameters."""
+        return digest_of(self._shared_values(), self.learner.trained.dtype)
+
+    def sketch(self) -> str:
+        """Summarise the shared parameters, so that rounding can be told from divergence."""
+        return sketch_of(self._shared_values())
+
+    def _shared_values(self) -> list[Tensor]:
         trained = self.learner.trained
         values = trained.parameters if self.global_params_N is None else self._global_parts()
         parts = dict(zip(self.layout.names, values, strict=True))
-        return digest_of([parts[name] for name in shared.names], trained.dtype)
+        return [parts[name] for name in self.shared_names()]
 
     def _global_parts(self) -> list[Tensor]:
         if self.global_params_N is None:

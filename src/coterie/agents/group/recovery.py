@@ -15,6 +15,7 @@ import struct
 import sys
 from collections import Counter, OrderedDict
 from dataclasses import replace
+from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
@@ -169,7 +170,8 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
     The agents gather each other's progress. An agent that only missed the result of the newest
     round receives that result. Any other agent that is behind or differs receives the state of an
     up-to-date agent. If the strategy needs equal optimizers, a different optimizer state counts as
-    a difference. A round of an earlier membership stays valid if any agent has computed on it.
+    a difference, but rounding that the last check has accepted does not. A round of an earlier
+    membership stays valid if any agent has computed on it.
     """
     own = _progress_of(member)
     rows = torch.stack((yield effects.AllGather(torch.tensor(own, dtype=torch.int64))))
@@ -182,13 +184,15 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
     member.last_valid_round = max(newest_round, *(each.held_round for each in progress))
     _cancel_invalid_round(member)  # before the script's state is sent
     members = member.membership.members
-    donor_index = _choose_donor(progress, newest_round)
+    current = compress(members, (each.committed_round == newest_round for each in progress))
+    agreeing = [name for name in current if name in member.membership.agreeing]
+    donor_index = members.index(agreeing[0]) if agreeing else _choose_donor(progress, newest_round)
     donor = progress[donor_index]
     donor_name = members[donor_index]
     has_agreement = member.strategy is None or member.strategy.exchange.has_consensus
     has_restored_state = False
     for name, each in zip(members, progress, strict=True):
-        if each.committed_round == newest_round and each.agrees_with(donor):
+        if name in agreeing or (each.committed_round == newest_round and each.agrees_with(donor)):
             continue
         has_missed_result = (
             has_agreement
@@ -302,7 +306,7 @@ def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[Non
     _take_parts(member.learner.weight_views(), own_weights)
     held = {_Entry.of(part): part for part in own_weights}
     (num_parts,) = (yield effects.ReceiveTensor(peer, torch.zeros(1, dtype=torch.int64))).tolist()
-    listing = yield from _receive_bytes(peer, num_parts * _ENTRY.size)
+    listing = yield from receive_bytes(peer, num_parts * _ENTRY.size)
     entries = [_Entry(*fields) for fields in _ENTRY.iter_unpack(listing.numpy().tobytes())]
     zero = torch.zeros(1, dtype=torch.uint8)
     held |= {entry: zero.expand(entry.num_bytes) for entry in entries if entry.digest == _ZEROS}
@@ -312,7 +316,7 @@ def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[Non
     are_wanted[list(places.values())] = 1
     yield effects.SendTensor(peer, are_wanted)
     sizes = [entry.num_bytes for entry in wanted]
-    received = yield from _receive_bytes(peer, sum(sizes), BLOCK_BYTES)
+    received = yield from receive_bytes(peer, sum(sizes), BLOCK_BYTES)
     held |= zip(wanted, torch.split(received, sizes), strict=True)
     if any(_Entry.of(held[entry]) != entry for entry in wanted):
         raise TrainingError(
@@ -323,9 +327,10 @@ def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[Non
     member.copy_peer(Snapshot(**_put_parts(unpack_state(outline.numpy().tobytes()), parts)))
 
 
-def _receive_bytes(
+def receive_bytes(
     peer: str, num_bytes: int, block_bytes: int | None = None
 ) -> effects.EffectGenerator[Tensor]:
+    """Receive bytes that a peer sends at once, or in blocks of this size."""
     data = torch.empty(num_bytes, dtype=torch.uint8)
     for block in torch.split(data, block_bytes or num_bytes):
         block.copy_((yield effects.ReceiveTensor(peer, block)))
@@ -348,7 +353,7 @@ def _take_parts(tree: Any, parts: list[Tensor]) -> Any:
     if type(tree) in (list, tuple):
         return type(tree)(_take_parts(value, parts) for value in tree)
     pieces = tree.vectors if isinstance(tree, Concatenation) else [tree]
-    if not all(map(_is_plain, pieces)) or sum(p.nbytes for p in pieces) < MIN_PART_BYTES:
+    if not all(map(is_plain, pieces)) or sum(p.nbytes for p in pieces) < MIN_PART_BYTES:
         return tree
     first = len(parts)
     parts += (piece.detach().cpu().contiguous().view(-1).view(torch.uint8) for piece in pieces)
@@ -367,7 +372,7 @@ def _put_parts(outline: Any, parts: list[Tensor]) -> Any:
     return outline
 
 
-def _is_plain(value: object) -> bool:
+def is_plain(value: object) -> bool:
     """Return whether a value is a dense tensor whose memory holds exactly its values."""
     if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter):
         return False

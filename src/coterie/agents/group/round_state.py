@@ -253,7 +253,9 @@ class PendingReport:
     gap_s: float = 0.0
     started_at_s: float = 0.0
     digest: int | None = None
+    sketch: str | None = None
     digest_s: float = 0.0
+    realign_s: float = 0.0
     norms: UpdateNorms | None = None
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
@@ -349,7 +351,9 @@ class PendingReport:
             exchange_s=max(0.0, self.exchange_s),
             regroup_gap_s=self.gap_s,
             digest=self.digest,
+            sketch=self.sketch,
             digest_s=self.digest_s,
+            realign_s=self.realign_s,
             norms=self.norms.read() if self.norms else None,
             trained=self.trained,
             excess_cost=self.excess_cost,

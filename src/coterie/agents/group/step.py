@@ -571,7 +571,10 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
     report.add_round(work, member.cohort)
     if work.round == member.digest_round:
         report.digest = member.digest()
+        report.sketch = member.sketch() if member.sends_sketch else None
         report.digest_s = (yield HOST_TIME) - now_s
+        report.realign_s = member.realign_s
+        member.realign_s = 0.0
     is_due = now_s > member.report_due_s(work.round) or work.round in member.report_rounds
     if is_due or report.gap_s:
         yield from member.send_report()

@@ -208,6 +208,7 @@ def _commit(
     if work.round == block.last_round:
         member.clock.open_blocks = [each for each in member.clock.open_blocks if each is not block]
         member.digest_round = work.round if block.order.digest else 0
+        member.sends_sketch = block.order.sketch
     if work.num_steps:
         report.add_compute_time(work.num_samples, work.num_steps, work.compute_s, began_s)
     member.cohort, member.report_rounds = work.shares.cohort, {work.round}

@@ -23,6 +23,7 @@ from coterie.agents.group.fragment_client import (
     take_arrived_answers,
 )
 from coterie.agents.group.member import REPORT_INTERVAL_S, GroupMember
+from coterie.agents.group.realignment import realign
 from coterie.agents.group.recovery import Stopped, handle_interrupt, join_group, wait_for_membership
 from coterie.agents.group.round_state import Contribution, Outcome
 from coterie.agents.group.server_client import pull_params, push_update
@@ -60,6 +61,7 @@ from coterie.transport.control.messages import (
     Membership,
     OfferEpoch,
     ProbeSteps,
+    Realign,
     RunFailed,
     Scores,
     SendState,
@@ -168,6 +170,8 @@ class Worker(GroupMember):
             case FinishSync():
                 yield from finish_sync(self)
                 yield from self.send_report()
+            case Realign():
+                yield from realign(self, order)
             case Evaluate():
                 yield from self._evaluate(order)
             case OfferEpoch():
@@ -234,6 +238,7 @@ class Worker(GroupMember):
         last_round = block.first_round + len(rounds) - 1
         if block.digest:
             self.digest_round = last_round
+            self.sends_sketch = block.sketch
         later_rounds = {n for n in self.report_rounds if n > self.committed_round}
         self.report_rounds = later_rounds | {block.tells}
         for round_number, leases in enumerate(rounds, start=block.first_round):

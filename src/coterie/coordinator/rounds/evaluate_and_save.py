@@ -211,8 +211,11 @@ def _divide_evaluation(run: Run, world: World, first: str) -> dict[str, tuple[in
         return {}
     if run.membership.server.is_used or not strategy.exchange.has_consensus:
         return {}
-    with_data = (d.name for d in world.devices if d.data_s is None or d.name == first)
-    return divide_evaluation(world.subset(tuple(with_data)), *scores.batches, scores.seconds)
+    # The first agent would repeat the batches of a helper whose weights differ in any bit.
+    drifted = run.membership.checks.drifted
+    helpers = {d.name for d in world.devices if d.data_s is None and not drifted & {d.name, first}}
+    names = tuple(d.name for d in world.devices if d.name == first or d.name in helpers)
+    return divide_evaluation(world.subset(names), *scores.batches, scores.seconds)
 
 
 def is_save_due(run: Run) -> bool:

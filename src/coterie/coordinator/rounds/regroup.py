@@ -48,12 +48,12 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
     if run.has_begun:
         run.progress.late_members |= set(present) - set(membership.group.members)
     warn_of_nccl(run, [membership.members[name].hello for name in present])
+    membership.checks.begin_group(membership.up_to_date & {*present} & {*membership.group.members})
     membership.group = _next_group(run, present, at_once, must_sync)
     membership.is_aborted = False
     membership.abort_reported_at_s = None
     membership.broken_pairs.clear()
     membership.group_acks.clear()
-    membership.digests.clear()
     membership.up_to_date.intersection_update(present)
     version = membership.group.version
     membership.recovered_version = version if at_once else membership.recovered_version
@@ -113,6 +113,7 @@ def _next_group(
         strategy=strategy_text if server else "",
         last_issued_round=run.progress.ledger.next_round - 1,
         needs_equal_optimizers=must_sync,
+        agreeing=() if must_sync else tuple(sorted(membership.checks.agreeing)),
         at_once=at_once,
         discards_work=at_once and not _can_finish_round(run, len(members)),
     )

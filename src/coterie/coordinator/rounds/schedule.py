@@ -11,6 +11,11 @@ from coterie.coordinator.decisions.measurements import NUM_AGREEING
 from coterie.coordinator.decisions.replanning import announce_approximation
 from coterie.coordinator.owners import parts_for_shares
 from coterie.coordinator.rounds.balance import balance_block
+from coterie.coordinator.rounds.compare_weights import (
+    is_check_due,
+    may_round_differently,
+    send_realignment,
+)
 from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_ledger
@@ -34,8 +39,6 @@ LOOKAHEAD_S = 0.15  # the next block is issued this long before the current one 
 ALONE_LOOKAHEAD_S = 0.5  # a single agent has no shares to correct
 FIRST_ROUND_S = 5.0  # a shortened first round lets reports correct the shares
 MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that round
-DIGEST_INTERVAL_S = 2.0  # between checks that all agents have the same parameters
-DIGEST_TIME_SHARE = 0.01  # Checks are rarer if they would take more of the slowest agent's time.
 LEDGER_INTERVAL_S = 300.0  # The log needs its blocks only from a logged ledger on.
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
@@ -66,6 +69,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     membership.has_equal_optimizers &= not strategy.has_local_steps
     run.progress.issued_strategy = repr(strategy)
     announce_approximation(run, strategy, len(membership.group.members))
+    is_checked = is_check_due(run)
     block = messages.Block(
         term=membership.group.version,
         first_round=leased.first_round,
@@ -78,7 +82,8 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         epoch_loss=run.progress.epoch_loss,
         epoch_scores=run.epoch_scores,
         trust={name: trust for name, trust in run.planning.trust.items() if name in shares},
-        digest=_is_digest_due(run),
+        digest=is_checked,
+        sketch=is_checked and may_round_differently(run),
         tells=_report_round(run, leased.first_round, leased.last_round),
         parts=leased.parts,
         least=min_samples,
@@ -92,8 +97,9 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
 
 
 def _send_block(run: Run, block: messages.Block) -> None:
-    membership = run.membership
-    membership.last_digest_s = run.now_s if block.digest else membership.last_digest_s
+    if block.digest:
+        run.membership.checks.requested_s = run.now_s
+    send_realignment(run, block.first_round - 1)
     # Logged before it is sent, so that the next coordinator knows it as well.
     run.outbox.log(events.Block(**block.model_dump(include=LOGGED_BLOCK_FIELDS)))
     run.send_to_group(block)
@@ -294,21 +300,6 @@ def max_epochs(run: Run) -> float:
     """Return how many epochs may be issued. For a script, only those that it has started count."""
     limit = run.job.until.get("epochs", math.inf)
     return limit if run.job.script is None else min(limit, run.progress.num_script_epochs)
-
-
-def _is_digest_due(run: Run) -> bool:
-    """Return whether the agents should report a digest of their parameters.
-
-    Digests are not compared if CPUs and GPUs each apply the same gradient, since they round
-    differently.
-    """
-    costs_s = (run.membership.digest_costs_s.get(name, 0) for name in run.membership.group.members)
-    interval_s = max(DIGEST_INTERVAL_S, max(costs_s, default=0) / DIGEST_TIME_SHARE)
-    is_due = run.now_s >= run.membership.last_digest_s + interval_s
-    kinds = {device.partition(" ")[0] for device in run.membership.group.devices}
-    rounds_alike = len(kinds) < 2 or not run.planning.needs_equal_optimizers(run.layout)
-    is_compared = len(run.membership.group.members) > 1 and not run.planning.is_asynchronous
-    return is_due and rounds_alike and is_compared
 
 
 def common_batch(run: Run) -> int | None:

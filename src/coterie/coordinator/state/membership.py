@@ -17,6 +17,7 @@ from coterie.coordinator.state.agents import (
 from coterie.coordinator.state.back_off import BackOff
 from coterie.coordinator.state.link_survey import LinkSurvey
 from coterie.runs.checkpoints.failure_rate import failures_per_s
+from coterie.sync.drift import DriftMonitor, Replica, Verdict
 from coterie.transport.control.messages import SERVER, GroupFormed, Hello, Membership
 from coterie.world import Device
 
@@ -45,6 +46,31 @@ class ServerState:
         """Record that the server is gone, and that a new one is awaited."""
         self.hello = None
         self.awaited_since_s = now_s
+
+
+@dataclass
+class WeightChecks:
+    """The comparisons of the agents' weights, and the copies that undo their drift."""
+
+    monitor: DriftMonitor = field(default_factory=DriftMonitor)
+    replicas: dict[int, dict[str, Replica]] = field(default_factory=dict)  # by round and agent
+    requested_s: float = 0.0  # when the last check was requested
+    costs_s: dict[str, float] = field(default_factory=dict)  # of each agent's last check
+    agreeing: set[str] = field(default_factory=set)  # whose sketches passed the last check
+    drifted: set[str] = field(default_factory=set)  # those of them that differed from the source
+    planned: Verdict | None = None  # the copy to order before the next block
+    realigned_round: int = 0  # after which the last copy took place
+    realigned_s: float = 0.0  # when it was ordered
+    may_realign_s: float = 0.0
+    has_warned_of_rounding: bool = False
+
+    def begin_group(self, remaining: set[str]) -> None:
+        """Drop what belongs to the previous group, of which these agents remain."""
+        self.replicas.clear()
+        self.planned = None
+        self.realigned_round = 0  # Rounds may be issued again.
+        self.agreeing &= remaining
+        self.drifted &= remaining
 
 
 class AgentRegistry:
@@ -144,9 +170,7 @@ class GroupMembership(AgentRegistry):
         self.broken_pairs: list[tuple[str, str]] = []  # that members of the group have reported
         self.fruitless_aborts = (0, 0)  # the samples trained so far, and the aborts since then
         self.recovered_version = 0  # the group of the last recovery, which resolved earlier aborts
-        self.digests: dict[int, dict[str, int]] = {}  # the agents' parameter digests by round
-        self.last_digest_s = 0.0  # when they were requested
-        self.digest_costs_s: dict[str, float] = {}  # the time that each agent's last one took
+        self.checks = WeightChecks()
 
         self.last_pids: dict[str, int] = {}  # for every agent that has ever connected
         self.reported_dead: set[str] = set()

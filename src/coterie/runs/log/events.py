@@ -567,6 +567,19 @@ class Disagreement(Record, kind="disagreement"):
     """The round after which they were compared."""
     digests: Mapping[str, Any]
     """Each agent's digest of its parameters."""
+    members: Sequence[str] = OPTIONAL
+    """The agents that differ from the majority by more than rounding."""
+
+
+class Realignment(Record, kind="realignment"):
+    """Tensors that have drifted apart by rounding are copied from one agent to others."""
+
+    source: str
+    """The agent whose tensors are kept."""
+    members: Sequence[str]
+    """The agents that receive them."""
+    num_tensors: int
+    """The number of parameter tensors."""
 
 
 class Trust(Record, kind="trust"):

@@ -143,6 +143,8 @@ class TaskReady(WireMessage):
     division: BatchDivision | None = None  # of a script, before its first step
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
     fixed_rounds: Literal["", "hooks", "stream", "falling-rate"] = ""  # why it cannot use `Timed`
+    platform: str = ""  # differs between agents that are known to round differently
+    libraries: dict[str, str] = Field(default_factory=dict)  # the versions that built the task
 
 
 class JobRefused(WireMessage):
@@ -240,7 +242,9 @@ class RoundReport(WireMessage):
     compute_timings: tuple[tuple[Count, Count, NonNegative], ...] = ()  # latest (samples, steps, s)
     cores: NonNegative | None = None  # cores at full clock that the machine grants now, if known
     digest: int | None = None  # a digest of the state after the last round, if requested
-    digest_s: NonNegative = 0.0  # the time that it took
+    sketch: str | None = None  # of the same state, if requested; see `sync.drift`
+    digest_s: NonNegative = 0.0  # the time that both took
+    realign_s: NonNegative = 0.0  # the time of the agent's last `Realign`, sent with a digest
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
     cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
     learning_rate: float | None = None  # the first parameter group's rate
@@ -443,6 +447,7 @@ class Membership(WireMessage):
     last_issued_round: int = 0  # A server that started later has not seen this round.
     at_once: bool = False
     discards_work: bool = False  # whether the receiver discards its unfinished rounds
+    agreeing: tuple[str, ...] = ()  # agents whose parameters differed at most by rounding
 
 
 class SetAside(WireMessage):
@@ -462,6 +467,16 @@ class FinishSync(WireMessage):
 
     kind: Literal["finish-sync"] = "finish-sync"
     group_version: int
+
+
+class Realign(WireMessage):
+    """Asks agents to copy tensors that have drifted apart by rounding from `source`."""
+
+    kind: Literal["realign"] = "realign"
+    group_version: int
+    source: str
+    targets: tuple[str, ...]
+    tensors: tuple[Count, ...]  # indices into the shared parameters
 
 
 class Introduction(WireMessage):
@@ -495,6 +510,7 @@ class Block(WireMessage):
     epoch_scores: dict[str, float] = Field(default_factory=dict)  # its metrics, if needed
     trust: dict[str, float] = Field(default_factory=dict)  # sample weights other than 1, by agent
     digest: bool = False  # whether to report a digest of the state after the last round
+    sketch: bool = False  # whether to add a sketch, because agents may round differently
     tells: int = 0  # the round after which all agents report, or 0 for the last
     parts: tuple[EpochPart, ...] = ()  # the owners of positions, if agents hold different data
     least: int = MIN_MEMBER_SAMPLES  # the fewest samples per agent, if others can take them over
@@ -611,7 +627,7 @@ CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLink | Block
     | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
     | PieceRequest | OfferClosed | OfferWeights | SharedValue | SetAside | Introduction
-    | DeliverSigterm,
+    | DeliverSigterm | Realign,
     _BY_KIND,
 ]  # fmt: skip
 
