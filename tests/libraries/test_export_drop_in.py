@@ -14,6 +14,7 @@ from safetensors.torch import load_file, save_file
 
 import coterie
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.hub.repository import Listing, Repository
 from coterie.errors import JobError
 from coterie.llm.export.adapter import check_mergeable, lora_layers_of
 from coterie.llm.models.model import adapter_weights, load_base
@@ -238,8 +239,7 @@ def test_the_licence_of_a_base_on_the_hub_is_downloaded(monkeypatch):
         return snapshot / file
 
     files = ["LICENSE", "pytorch_model.bin", "original/LICENSE"]
-    hub = SimpleNamespace(list_repo_files=lambda name, revision: files)
-    monkeypatch.setattr("huggingface_hub.HfApi", lambda: hub)
+    monkeypatch.setattr(Repository, "_list", lambda self: Listing(COMMIT, files, []))
     monkeypatch.setattr("coterie.data.pretrained.model_files.download_file", download)
     exported("tuned", "--merge")
     assert (OUT / "LICENSE").exists()

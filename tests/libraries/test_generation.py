@@ -239,8 +239,8 @@ def test_an_adapter_that_does_not_fit_its_base_is_refused(adapter):
 def test_hub_names_are_downloaded_at_the_adapter_s_revision(adapter, tmp_path, monkeypatch):
     folders = {("org/tuned", None): "tuned", ("org/base", "abc"): "base"}
     monkeypatch.setattr(
-        "huggingface_hub.snapshot_download",
-        lambda name, revision, **patterns: tmp_path / folders.pop((name, revision)),
+        "coterie.data.pretrained.model_files.complete_snapshot",
+        lambda name, revision, *wanted: tmp_path / folders.pop((name, revision)),
     )
     file = tmp_path / "tuned/adapter_config.json"
     named = {"base_model_name_or_path": "org/base", "revision": "abc"}

@@ -11,7 +11,7 @@ from coterie.data.files import hub_dataset
 from coterie.data.files.sources import DataSource
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError
-from tests.support.llm.hub_datasets import NAME, NEW, OLD
+from tests.support.llm.hub_datasets import NAME, NEW, OLD, constants
 from tests.support.llm.hub_datasets import hub as hub
 
 
@@ -29,6 +29,18 @@ def test_a_job_keeps_its_commit_and_then_needs_no_connection(hub):
     hub_dataset._listing.cache_clear()
     assert (count_rows(task["train"]), hub.requests) == (50, [])
     assert count_rows(f"{NAME}#en") == 25
+
+
+@pytest.mark.parametrize("setting", [("HF_HUB_OFFLINE", True), None], ids=["offline", "outage"])
+def test_a_cached_dataset_opens_without_the_hub(hub, monkeypatch, setting):
+    assert count_rows(f"{NAME}#en") == 50
+    hub_dataset._listing.cache_clear()
+    hub.is_down = True
+    if setting:
+        monkeypatch.setattr(constants, *setting)
+    assert (count_rows(f"{NAME}#en"), hub.clock.now_s) == (50, 0)
+    with pytest.raises(JobError, match="The dataset could not be downloaded"):
+        count_rows(f"{NAME}#de")
 
 
 def test_a_model_is_trained_and_used_on_splits():
@@ -54,7 +66,7 @@ def test_the_validation_split_is_used_unless_a_split_is_named():
         (NAME, "has the configurations en, de"),
         (f"{NAME}#en/test", "no split test, but it has train, validation"),
         (f"{NAME}@v9", "does not have this revision"),
-        ("hf://datasets/shop/other", "is not on the Hub"),
+        ("hf://datasets/shop/other", "nor a repository on the Hugging Face Hub"),
         ("hf://shop/sales", "Write hf://datasets/OWNER/NAME"),
     ],
 )

@@ -165,11 +165,9 @@ def test_a_changed_base_model_is_refused(root: Path) -> None:
 
 
 def test_a_resumed_run_keeps_its_commit(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    import huggingface_hub
-
     for commit in ("a" * 40, "b" * 40):
-        cached = f"snapshots/{commit}/config.json"
-        monkeypatch.setattr(huggingface_hub, "hf_hub_download", lambda *a, _c=cached, **k: _c)
+        cached = Path(f"snapshots/{commit}/config.json")
+        monkeypatch.setattr(base_model, "download_file", lambda *_, path=cached: path)
         assert base_model.pinned(spec(model="org/name"), root).revision == commit
     stored = spec(model="org/name", revision="a" * 40).model_dump()
     assert base_model.pinned(spec(model="org/name"), root, stored).revision == "a" * 40

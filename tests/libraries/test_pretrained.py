@@ -322,8 +322,6 @@ def test_a_truncated_file_is_refused():
 
 
 def test_one_format_of_the_weights_is_downloaded_with_all_tokenizer_files(monkeypatch):
-    from huggingface_hub.utils import filter_repo_objects
-
     wanted = [
         "source.spm",
         "model.safetensors",
@@ -333,11 +331,11 @@ def test_one_format_of_the_weights_is_downloaded_with_all_tokenizer_files(monkey
     ]
     others = ["pytorch_model.bin", "own.py", "onnx/config.json", "model.fp16.safetensors"]
 
-    def snapshot(name, revision, **patterns):
-        assert [*filter_repo_objects(wanted + others, **patterns)] == wanted
+    def snapshot(name, revision, with_weights, is_wanted):
+        assert [*filter(is_wanted, wanted + others)] == wanted
         return name
 
-    monkeypatch.setattr("huggingface_hub.snapshot_download", snapshot)
+    monkeypatch.setattr(model_files, "complete_snapshot", snapshot)
     assert model_files.download.__wrapped__("a/b") == model_files.download_snapshot(
         "a/b", None, True
     )

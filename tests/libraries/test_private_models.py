@@ -83,7 +83,7 @@ def test_a_cached_public_model_is_used(hub):
 def test_the_token_opens_no_model_for_the_run(hub, monkeypatch):
     hub |= {"org/open": "public", "org/gated": "gated"}
     monkeypatch.setattr("huggingface_hub.get_token", lambda: "a token")
-    monkeypatch.setattr(HubFile, "_request", lambda *args: pytest.fail("The token was used."))
+    monkeypatch.setattr(HubFile, "_request", lambda *_, **__: pytest.fail("The token was used."))
     with withholding_models():
         names = ["org/open", "gpt2", "org/gated", "org/private"]
         assert [*filter(is_withheld, names)] == names[2:]

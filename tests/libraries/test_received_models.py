@@ -80,7 +80,7 @@ def test_an_image_model_is_received():
 def test_a_silent_hub_is_not_awaited_for_the_layers_of_a_split_model(monkeypatch):
     is_over = threading.Event()
     monkeypatch.setattr(weights_hub, "PROBE_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(weights_hub.HubFile, "_request", lambda *args: is_over.wait(60))
+    monkeypatch.setattr(weights_hub.HubFile, "_request", lambda *_, **__: is_over.wait(60))
     assert not weights_hub.HubFile("org/base", COMMIT, "model.safetensors").is_reachable()
     is_over.set()
 

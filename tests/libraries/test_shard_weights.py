@@ -8,10 +8,15 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import save_file
 
+from coterie.data.pretrained import weights_cache
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.received_models import models_from
-from coterie.data.pretrained.weights import ModelSource, cached_tensors, open_weights
+from coterie.data.pretrained.weights import ModelSource, cached_tensors, fetch_weights, open_weights
+from coterie.data.pretrained.weights_cache import CachedTensor, group_neighbours
+from coterie.data.pretrained.weights_files import TensorInfo
+from coterie.data.pretrained.weights_hub import HubFile
 from coterie.errors import CheckpointError, JobError
 from coterie.stages import weights as service
 from coterie.stages.pool import in_process_agent
@@ -70,12 +75,60 @@ def test_a_mirror_without_ranges_sends_whole_files(hub, model):
     assert torch.equal(weights.read(NAMES[1]), model.get_parameter(NAMES[1]))
 
 
-@pytest.mark.parametrize("num_broken", [0, 1, 3], ids=["direct", "retried", "relayed"])
-def test_an_agent_gets_its_weights_despite_broken_downloads(hub, model, num_broken):
+@pytest.mark.parametrize(
+    "faults",
+    [[], [None, "cut"], [None, *[503] * 15], [503]],
+    ids=["direct", "resumed", "given up", "relayed"],
+)
+def test_an_agent_gets_its_weights_despite_broken_downloads(hub, model, faults):
     open_weights(source := ModelSource.named("org/base"))
-    hub.num_broken = num_broken
+    hub.faults[".safetensors"] = faults
     assert provide(source, NAMES) == 2 * TENSOR_BYTES
     assert all(torch.equal(cached(source, name), model.get_parameter(name)) for name in NAMES)
+
+
+@pytest.mark.parametrize("can_agent_download", [True, False])
+def test_the_experts_of_a_shard_share_requests(hub, monkeypatch, can_agent_download):
+    experts = {
+        f"model.layers.{layer}.experts.{expert}.{part}": torch.randn(16, 16).to(dtype)
+        for layer in range(12)
+        for expert in range(4)
+        for part, dtype in {"weight": torch.bfloat16, "scale": torch.float32}.items()
+    }
+    shutil.rmtree("base")
+    Path("base").mkdir()
+    save_file(experts, "base/model.safetensors")
+    monkeypatch.setattr(weights_cache, "MAX_GAP_BYTES", 1000)
+    monkeypatch.setattr(HubFile, "is_reachable", lambda file: can_agent_download)
+    weights = open_weights(source := ModelSource("org/base", COMMIT))
+    hub.requests.clear()
+    hub.sent_bytes = 0
+    names = [name for name in experts if int(name.split(".")[2]) < 6]
+    assert provide(source, names) == hub.sent_bytes
+    assert all(torch.equal(weights.read(name), experts[name]) for name in names)
+    # Each type has its own part of the file, in which layers 10 and 11 lie between 1 and 2.
+    assert len(hub.requests) == 4
+
+
+def test_small_gaps_are_skipped_within_a_request(hub, model):
+    shutil.rmtree("base")
+    model.save_pretrained("base")
+    weights = open_weights(ModelSource.named("org/base"))
+    hub.requests.clear()
+    fetch_weights(weights, NAMES)
+    assert all(torch.equal(weights.read(name), model.get_parameter(name)) for name in NAMES)
+    assert len(hub.requests) == 1
+
+
+def test_the_layers_of_a_large_mixture_of_experts_stay_far_below_the_rate_limit():
+    info = TensorInfo(torch.bfloat16, (768, 2048))
+    tensors = [
+        CachedTensor(
+            str(n), info, Path(), HubFile("a/b", COMMIT, str(n // 1200)), n % 1200 * info.num_bytes
+        )
+        for n in range(19_200)
+    ]
+    assert len(group_neighbours(tensors)) == 16 * 15  # files of 3.8 GB
 
 
 def test_an_agent_beside_the_folder_copies_nothing():

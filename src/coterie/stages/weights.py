@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import chain
 from typing import TYPE_CHECKING
 
 from coterie.data.pretrained.model_cache import DISK_REMEDY
 from coterie.data.pretrained.weights import (
     ModelSource,
     cached_tensors,
+    fetch_weights,
     local_weights,
     open_weights,
     tensor_listing,
 )
-from coterie.data.pretrained.weights_cache import CachedTensor
+from coterie.data.pretrained.weights_cache import CachedTensor, fetch_tensors
 from coterie.data.pretrained.weights_files import TensorPlace
 from coterie.errors import JobError
 from coterie.machine.byte_ranges import ByteRange
@@ -29,9 +28,7 @@ from coterie.transport.fetch.progress import TransferProgress, check_free_space
 if TYPE_CHECKING:
     from coterie.stages.pool import RemoteAgent
 
-# Each tensor is a request to the Hub. Small ones share round trips, and large ones take the memory.
-NUM_DOWNLOADS = 8
-SMALL_TENSOR_BYTES = 4 << 20
+PATIENCE_S = 60.0  # After this long without progress, an agent asks the coordinator instead.
 
 
 class WeightsService:
@@ -71,16 +68,8 @@ def _download(source: ModelSource, names: list[str]) -> list[str]:
     if (origin := tensors[names[0]].origin) is not None and origin.is_reachable():
         check_free_space(source.cache.folder, num_bytes, what, DISK_REMEDY)
         progress = TransferProgress(what, num_bytes)
-
-        def fetch(name: str) -> int:
-            tensors[name].fetch()
-            return tensors[name].info.num_bytes
-
-        small = [name for name in names if tensors[name].info.num_bytes <= SMALL_TENSOR_BYTES]
-        large = sorted(set(names) - set(small))
-        with suppress(JobError), ThreadPoolExecutor(NUM_DOWNLOADS) as threads:
-            for fetched_bytes in chain(threads.map(fetch, small), map(fetch, large)):
-                progress.add(fetched_bytes)
+        with suppress(JobError):
+            fetch_tensors((tensors[name] for name in names), progress.add, PATIENCE_S)
     return [name for name in names if tensors[name].is_present]
 
 
@@ -103,6 +92,7 @@ async def provide_weights(
         request = Message({"source": source.to_json(), "names": on_hub})
         for name in (await agent.call("weights.download", request)).values["names"]:
             del places[name]
+    await in_background(lambda: fetch_weights(weights, places))
     files = {
         source.cache.path(name).name: [ByteRange(file, start, info.num_bytes)]
         for name, (info, file, start) in places.items()

@@ -9,6 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from coterie.data.files import hub_dataset
+from tests.support.llm.hub_weights import virtual_clock
 
 constants = pytest.importorskip("huggingface_hub.constants")
 NAME, OLD, NEW = "hf://datasets/shop/sales", "a" * 40, "b" * 40
@@ -42,7 +43,7 @@ class Hub(BaseHTTPRequestHandler):
         info = {"id": "shop/sales", "sha": commit, "siblings": siblings}
         body = files.get(file) or json.dumps(info | {"cardData": {"configs": CONFIGS}}).encode()
         error = "RepoNotFound" if not found else "" if files else "RevisionNotFound"
-        self.send_response(404 if error else 200)
+        self.send_response(503 if self.server.is_down else 404 if error else 200)
         self.send_header("X-Error-Code", error)
         self.send_header("X-Repo-Commit", commit)
         self.send_header("ETag", hashlib.sha256(body).hexdigest())
@@ -58,6 +59,8 @@ class Hub(BaseHTTPRequestHandler):
 def hub(tmp_path, monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
         server.main, server.requests = OLD, []
+        server.is_down = False
+        server.clock = virtual_clock(monkeypatch)
         endpoint = f"http://127.0.0.1:{server.server_port}"
         template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, endpoint)
         settings = {

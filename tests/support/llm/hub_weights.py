@@ -1,12 +1,18 @@
-"""A local stand-in for the Hub that serves weights."""
+"""A local stand-in for the Hub that serves a model, and fails on request."""
 
 from __future__ import annotations
 
+import hashlib
+import json
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+
+from coterie.data.pretrained.hub import retries
 
 constants = pytest.importorskip("huggingface_hub.constants")
 
@@ -14,39 +20,81 @@ COMMIT = "c" * 40
 
 
 class HubHandler(BaseHTTPRequestHandler):
-    """Serves the folder `base` as the model org/base."""
+    """Serves the folder `base` as the model org/base.
+
+    `faults` maps a part of "METHOD PATH" to what happens to the next such requests: a status, a
+    status with headers, "cut" after half of the body, "drop" or "silence" instead of a response,
+    or None for nothing.
+    """
 
     def do_GET(self):
-        hub, path = self.server, Path("base", self.path.rpartition("/")[2])
-        data, status = (path.read_bytes(), 200) if path.is_file() else (b"", 404)
-        headers = {"X-Repo-Commit": COMMIT, "ETag": path.name, "X-Error-Code": "EntryNotFound"}
-        if (span := self.headers.get("Range", "").removeprefix("bytes=")) and hub.has_ranges:
-            first, last = map(int, span.split("-"))
-            headers["Content-Range"] = f"bytes {span}/{len(data)}"
-            data, status = data[first : last + 1], 206
+        hub = self.server
+        hub.requests.append(request := f"{self.command} {self.path}")
+        fault = next((f.pop(0) for part, f in hub.faults.items() if f and part in request), None)
+        if fault == "silence":
+            self.rfile.read()  # until the client gives up
+        if fault in ("drop", "silence"):
+            return
+        status, headers, data = self._listing() if "/api/" in self.path else self._file()
+        if isinstance(fault, int | tuple):
+            status, headers = (fault, {}) if isinstance(fault, int) else fault
+            data = b""
         self.send_response(status)
         for key, value in {**headers, "Content-Length": len(data)}.items():
             self.send_header(key, value)
         self.end_headers()
         if self.command == "GET":
+            data = data[: len(data) // 2] if fault == "cut" else data
             hub.sent_bytes += len(data)
-            hub.num_broken -= 1
-            self.wfile.write(data[:-1] if hub.num_broken >= 0 else data)
+            self.wfile.write(data)
 
     do_HEAD = do_GET
+
+    def _listing(self):
+        if "/tree/" in self.path:
+            return 404, {"X-Error-Code": "EntryNotFound"}, b""
+        siblings = [{"rfilename": path.name} for path in Path("base").iterdir()]
+        return 200, {}, json.dumps({"id": "org/base", "sha": COMMIT, "siblings": siblings}).encode()
+
+    def _file(self):
+        path = Path("base", self.path.rpartition("/")[2])
+        if not path.is_file():
+            return 404, {"X-Repo-Commit": COMMIT, "X-Error-Code": "EntryNotFound"}, b""
+        data = path.read_bytes()
+        headers = {"X-Repo-Commit": COMMIT, "ETag": hashlib.sha256(data).hexdigest()}
+        span = self.headers.get("Range", "").removeprefix("bytes=")
+        if not (span and self.server.has_ranges):
+            return 200, headers, data
+        first, last = map(int, span.split("-"))
+        return 206, headers | {"Content-Range": f"bytes {span}/{len(data)}"}, data[first : last + 1]
 
     def log_message(self, *args):
         """Keep the output clean."""
 
 
+def virtual_clock(monkeypatch):
+    """Make the waits between attempts take no time, and return the clock that counts them."""
+    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s, time=time.time)
+    clock.sleep = lambda wait_s: setattr(clock, "now_s", clock.now_s + wait_s)
+    monkeypatch.setattr(retries, "time", clock)
+    monkeypatch.setattr(retries, "hub_has_responded", threading.Event())
+    monkeypatch.setattr("huggingface_hub.utils._http.time", clock)
+    return clock
+
+
+def use_endpoint(endpoint, monkeypatch):
+    """Do what setting HF_ENDPOINT does before `huggingface_hub` is imported."""
+    template = endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+    monkeypatch.setattr(constants, "ENDPOINT", endpoint)
+    monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+
+
 @pytest.fixture
 def hub(monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), HubHandler) as server:
-        server.sent_bytes, server.num_broken, server.has_ranges = 0, 0, True
-        endpoint = f"http://127.0.0.1:{server.server_port}"
-        template = endpoint + "/{repo_id}/resolve/{revision}/{filename}"
-        monkeypatch.setattr(constants, "ENDPOINT", endpoint)
-        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        vars(server).update(sent_bytes=0, has_ranges=True, requests=[], faults={})
+        server.clock = virtual_clock(monkeypatch)
+        use_endpoint(f"http://127.0.0.1:{server.server_port}", monkeypatch)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)

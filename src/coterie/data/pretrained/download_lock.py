@@ -22,16 +22,16 @@ MAX_SILENT_POLLS = 30
 
 
 @contextmanager
-def download_lock(folder: Path) -> Iterator[None]:
+def download_lock(folder: Path, variable: str = "HF_ASSETS_CACHE") -> Iterator[None]:
     """Hold a folder's lock, and show those who wait for it that this process is alive.
 
     Raises JobError if its holder is suspended or gone. The lock cannot be taken from such a holder,
-    because it might continue to write.
+    because it might continue to write. The error suggests the `variable` that moves the folder.
     """
     lock = transfer_lock(folder)
     holder = folder.with_suffix(".holder")
     released = threading.Event()
-    _acquire(lock, holder, folder)
+    _acquire(lock, holder, folder, variable)
     thread = threading.Thread(target=_touch_until, args=(holder, released), daemon=True)
     try:
         with suppress(OSError):  # The download explains what is wrong with the disk.
@@ -51,7 +51,7 @@ def _touch_until(holder: Path, released: threading.Event) -> None:
             os.utime(holder)
 
 
-def _acquire(lock: BaseFileLock, holder: Path, folder: Path) -> None:
+def _acquire(lock: BaseFileLock, holder: Path, folder: Path, variable: str) -> None:
     seen: tuple[str, int] | None = None
     num_silent = 0
     while num_silent < MAX_SILENT_POLLS:
@@ -65,7 +65,7 @@ def _acquire(lock: BaseFileLock, holder: Path, folder: Path) -> None:
     raise JobError(
         f"Cannot download into {folder}, because {_sign_of_life(holder)[0]} has locked it and has "
         f"not responded for {MAX_SILENT_POLLS * POLL_S:.0f} s. Resume or end that process, or set "
-        "HF_ASSETS_CACHE to another folder."
+        f"{variable} to another folder."
     )
 
 

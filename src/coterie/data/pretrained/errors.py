@@ -6,22 +6,10 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from coterie.data.pretrained.hub.failures import classify
 from coterie.errors import CoterieError, JobError, quoted
 
 Mismatch = tuple[str, Sequence[int], Sequence[int]]  # a name, its stored shape and the expected one
-
-# For exceptions of `huggingface_hub`, by class name: the problem and the remedy.
-_HUB_PROBLEMS = {
-    "GatedRepoError": "is gated. Accept its terms on its page on the Hugging Face Hub, and set "
-    "HF_TOKEN to an access token of your account.",
-    "RevisionNotFoundError": "does not have the requested revision. Check `revision` in the job.",
-    "RepositoryNotFoundError": "is neither a folder nor a model on the Hugging Face Hub. Check its "
-    "name. For a private model, set HF_TOKEN to an access token.",
-    "HFValidationError": "is neither a folder nor a valid name on the Hugging Face Hub. Check the "
-    "path.",
-    "LocalEntryNotFoundError": "is not in the cache, and could not be downloaded from the Hugging "
-    "Face Hub. Check its name and your connection. For a gated or private model, set HF_TOKEN.",
-}
 
 
 @contextmanager
@@ -33,16 +21,15 @@ def pretrained_errors(source: str | Path) -> Iterator[None]:
         yield
     except CoterieError:
         raise
-    except (OSError, ValueError, ImportError, SafetensorError) as error:
-        raise JobError(f"The model {source} {_problem(error)}") from error
+    except Exception as error:
+        if failure := classify(error):
+            raise failure.error(f"The model {source}") from error
+        if isinstance(error, OSError | ValueError | ImportError | SafetensorError):
+            raise JobError(f"The model {source} {_problem(error)}") from error
+        raise
 
 
 def _problem(error: BaseException) -> str:
-    cause: BaseException | None = error
-    while cause is not None:
-        if problem := _HUB_PROBLEMS.get(type(cause).__name__):
-            return problem
-        cause = cause.__cause__
     if "trust_remote_code" in str(error):
         return (
             "needs to run its own Python code. If you have read that code and trust it, allow it "

@@ -8,6 +8,9 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.hub.failures import DownloadError
+from coterie.data.pretrained.hub.repository import Repository
 from coterie.data.pretrained.model_files import download_file, is_hub_name
 from coterie.errors import JobError
 
@@ -68,10 +71,9 @@ def ask_for_file(place: str | Path, names: Iterable[str], problem: str = "") -> 
 def repository_files(repository: str) -> list[str]:
     """Return the names of a repository's files, or none if the Hub cannot be reached."""
     try:
-        from huggingface_hub import HfApi
-
-        return list(HfApi().list_repo_files(repository))
-    except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
+        with pretrained_errors(repository):
+            return Repository(repository).listing(is_needed=False).files
+    except JobError:
         return []
 
 
@@ -93,6 +95,8 @@ def _part_names(name: str) -> list[str]:
 def _download(repository: str, name: str) -> Path:
     try:
         return download_file(repository, None, name)
+    except DownloadError:
+        raise
     except JobError as error:
         if name not in (names := repository_files(repository)):
             ask_for_file(repository, names, f"has no file {name}")

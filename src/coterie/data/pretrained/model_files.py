@@ -5,13 +5,17 @@ from __future__ import annotations
 import functools
 import json
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.hub.failures import classify
+from coterie.data.pretrained.hub.repository import Repository
+from coterie.data.pretrained.hub.retries import in_parallel
 from coterie.data.pretrained.private_models import refuse_withheld
 from coterie.errors import JobError, quoted
 
@@ -37,6 +41,8 @@ COMPANION_FILES = re.compile(
     r"|(tokenizer|tiktoken|spiece|spm(_char)?|sentencepiece(\.bpe)?)\.model|(source|target)\.spm"
     rf"|(chat_template|{TEMPLATES}/.*)\.jinja"
 )
+# Apart from those, such files are usually reports of training. A model opens offline without them.
+OTHER_TEXTS = re.compile(r"(?!.*(config|modules|index))[^/]*\.(json|txt)")
 # Repositories often hold their weights in several formats, of which only one is needed.
 HUB_WEIGHTS = (
     *(SINGLE_FILE, "model*-of-*.safetensors", "model[-_]*.safetensors"),
@@ -157,12 +163,7 @@ def is_hub_name(name: str) -> bool:
 
 def cached_file(name: str, revision: str | None, file: str) -> Path | None:
     """Return a model's file in the Hub cache, or None, without using the network."""
-    with suppress(ImportError, ValueError):
-        from huggingface_hub import try_to_load_from_cache
-
-        if isinstance(path := try_to_load_from_cache(name, file, revision=revision), str):
-            return Path(path)
-    return None
+    return Repository(name, revision).cached(file)
 
 
 def cached_snapshot(name: str, revision: str | None) -> Path | None:
@@ -181,19 +182,16 @@ def hub_origin(folder: Path) -> tuple[str, str] | None:
 def download_file(name: str, revision: str | None, file: str) -> Path:
     """Return a model's file in the Hub cache, downloading it if necessary."""
     require_package("transformers", f"the model {name}")
-    from huggingface_hub import hf_hub_download
-
     refuse_withheld(name)
     with pretrained_errors(name):
-        return Path(hf_hub_download(name, file, revision=revision))
+        return Repository(name, revision).download(file)
 
 
 @functools.cache
 def download(name: str, revision: str | None = None) -> Path:
     """Return a model's folder in the Hub cache. Each process downloads it at most once."""
     require_package("transformers", f"the Hugging Face model {name}")
-    with pretrained_errors(name):
-        return _download(name, revision, with_weights=True)
+    return _download(name, revision, with_weights=True)
 
 
 def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Path | None:
@@ -203,7 +201,7 @@ def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Pa
 
         utils.disable_progress_bars()  # The output of a coordinator is shown as an error.
         return _download(name, revision, with_weights)
-    except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
+    except (ImportError, JobError):
         return cached_snapshot(name, revision)
 
 
@@ -211,24 +209,63 @@ def download_companions(
     name: str, revision: str | None, patterns: Collection[str]
 ) -> tuple[Path, bool]:
     """Download a model's small files. Return its folder, and whether the cache has all of them."""
-    from huggingface_hub import HfApi
-
     folder = download_file(name, revision, CONFIG_FILE).parent
     try:
-        for file in HfApi().list_repo_files(name, revision=revision):
+        with pretrained_errors(name):
+            files = Repository(name, folder.name).listing(is_needed=False).files
+        for file in files:
             if any(PurePosixPath("/", file).match(f"/{pattern}") for pattern in patterns):
-                download_file(name, revision, file)
-    except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
+                download_file(name, folder.name, file)
+    except JobError:
         return folder, False
     return folder, True
 
 
-def _download(name: str, revision: str | None, with_weights: bool) -> Path:
-    from huggingface_hub import snapshot_download
-
+def complete_snapshot(
+    name: str, revision: str | None, with_weights: bool, is_wanted: Callable[[str], bool]
+) -> Path:
+    """Download the wanted files of a model, and return its folder. Raise JobError on failure."""
     refuse_withheld(name)
+    repository = Repository(name, revision)
+    usable = _usable_snapshot(name, revision, with_weights)
+    with pretrained_errors(name):
+        try:
+            listing = repository.listing(is_needed=usable is None)
+        except Exception as error:
+            if usable is None or classify(error) is None:
+                raise
+            return usable
+        fetch = functools.partial(_fetch, repository.at(listing.commit))
+        in_parallel(fetch, [*filter(is_wanted, listing.files)])
+    repository.remember(listing.commit)
+    return repository.snapshot(listing.commit)
+
+
+def _fetch(repository: Repository, file: str) -> None:
+    is_needed = not OTHER_TEXTS.fullmatch(file) or bool(COMPANION_FILES.fullmatch(file))
+    try:
+        repository.download(file, is_needed)
+    except Exception as error:
+        if is_needed or classify(error) is None:
+            raise
+
+
+def _usable_snapshot(name: str, revision: str | None, with_weights: bool) -> Path | None:
+    """Return the folder of a model that another program may have downloaded completely."""
+    found = cached_file(name, revision, CONFIG_FILE) or cached_file(name, revision, ADAPTER_FILE)
+    if found is None:
+        return None
+    names = [path.name for path in found.parent.iterdir() if path.exists()]
+    if with_weights:
+        return found.parent if has_all_weights(found.parent, names) else None
+    return found.parent if any(map(COMPANION_FILES.fullmatch, names)) else None
+
+
+def _download(name: str, revision: str | None, with_weights: bool) -> Path:
     wanted = [*(f"*.{suffix}" for suffix in TEXT_SUFFIXES), *(HUB_WEIGHTS * with_weights)]
-    folder = snapshot_download(
-        name, revision=revision, allow_patterns=wanted, ignore_patterns=list(OTHER_FORMATS)
-    )
-    return Path(folder)
+
+    def is_wanted(file: str) -> bool:
+        matches = functools.partial(fnmatchcase, file)
+        return any(map(matches, wanted)) and not any(map(matches, OTHER_FORMATS))
+
+    return complete_snapshot(name, revision, with_weights, is_wanted)

@@ -6,7 +6,7 @@ import copy
 import functools
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -14,9 +14,10 @@ from typing import Any
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.base_model import check_unchanged, locate, pinned
+from coterie.data.pretrained.hub.retries import in_parallel
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.model_files import INDEX_FILE, SINGLE_FILE, indexed_files, weight_files
-from coterie.data.pretrained.weights_cache import CachedTensor, WeightsCache
+from coterie.data.pretrained.weights_cache import CachedTensor, WeightsCache, fetch_tensors
 from coterie.data.pretrained.weights_files import (
     DTYPE_NAMES,
     DTYPES,
@@ -130,6 +131,12 @@ def open_weights(source: ModelSource) -> TensorFiles:
     return TensorFiles({name: TensorPlace(each.info, each, 0) for name, each in tensors.items()})
 
 
+def fetch_weights(weights: TensorFiles, names: Iterable[str]) -> None:
+    """Download tensors that are about to be read, in far fewer requests than one by one."""
+    files = (weights.places[name].file for name in names)
+    fetch_tensors(file for file in files if isinstance(file, CachedTensor))
+
+
 def local_weights(source: ModelSource) -> TensorFiles | None:
     """Open a model's whole files if this machine has them all, and otherwise return None."""
     if source.files is None:
@@ -159,7 +166,7 @@ def tensor_listing(source: ModelSource) -> dict[str, Any]:
         return listing
     if source.files is None:
         files = hub_files(source.name, source.commit)
-        weights = TensorFiles.joined([TensorFiles.parse(file) for file in files])
+        weights = TensorFiles.joined(in_parallel(TensorFiles.parse, files))
     elif (local := local_weights(source)) is not None:
         weights = local
     else:

@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from coterie.data.pretrained.hub.retries import PATIENCE_S, in_parallel
 from coterie.data.pretrained.model_cache import DISK_REMEDY, LAYERS, cache_folder, mark_used
 from coterie.data.pretrained.received_models import has_joined_run
-from coterie.data.pretrained.weights_files import TensorInfo, TensorPlace
+from coterie.data.pretrained.weights_files import TensorInfo
 from coterie.data.pretrained.weights_hub import HubFile
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
 from coterie.machine.byte_ranges import LocalFile
 
-REQUEST_BYTES = 32 << 20
+REQUEST_BYTES = 256 << 20  # Larger tensors get a request each.
+MAX_GAP_BYTES = 1 << 20  # Unwanted bytes of this size cost about as much time as a request.
 ABANDONED_AFTER_S = 3600.0
 
 
@@ -36,6 +38,11 @@ class CachedTensor:
     origin_start: int
 
     @property
+    def span(self) -> range:
+        """Its positions in the file on the Hub."""
+        return range(self.origin_start, self.origin_start + self.info.num_bytes)
+
+    @property
     def is_present(self) -> bool:
         """Whether the tensor can be read without a network."""
         return self._has_own_file or self._whole_file is not None or not self.info.num_bytes
@@ -48,26 +55,63 @@ class CachedTensor:
     def _whole_file(self) -> Path | None:
         return self.origin.cached_path() if self.origin else None
 
-    def fetch(self) -> None:
-        """Download the tensor unless it is present, or raise JobError."""
-        if self.is_present:
-            return
-        if self.origin is None:
-            raise JobError(
-                f"This machine does not have the weight {self.name}, because the model's files or "
-                f"the cache {self.path.parent} have changed. Run the command again."
-            )
-        remote = TensorPlace(self.info, self.origin, self.origin_start)
-        with cache_file(self.path) as file:
-            file.writelines(remote.blocks(REQUEST_BYTES))
-
     def read_into(self, start: int, buffer: memoryview) -> None:
         """Fill the buffer with the tensor's bytes from `start` on."""
-        self.fetch()
+        fetch_tensors([self])
         if (whole := self._whole_file) is not None:
             LocalFile.open(whole).read_into(self.origin_start + start, buffer)
         else:
             LocalFile.open(self.path).read_into(start, buffer)
+
+
+def fetch_tensors(
+    tensors: Iterable[CachedTensor],
+    on_fetched: Callable[[int], None] = lambda num_bytes: None,
+    patience_s: float = PATIENCE_S,
+) -> None:
+    """Download those tensors that are not present, or raise JobError."""
+    groups = group_neighbours(each for each in tensors if not each.is_present)
+    in_parallel(lambda group: _fetch_group(group, on_fetched, patience_s), groups)
+
+
+def group_neighbours(tensors: Iterable[CachedTensor]) -> list[list[CachedTensor]]:
+    """Group the tensors that one request can fetch, because the Hub limits their number."""
+    groups: list[list[CachedTensor]] = []
+    for each in sorted(tensors, key=lambda each: (str(each.origin), each.origin_start)):
+        if (
+            groups
+            and each.origin == groups[-1][0].origin
+            and 0 <= each.span.start - groups[-1][-1].span.stop <= MAX_GAP_BYTES
+            and each.span.stop - groups[-1][0].span.start <= REQUEST_BYTES
+        ):
+            groups[-1].append(each)
+        else:
+            groups.append([each])
+    return groups
+
+
+def _fetch_group(
+    group: Sequence[CachedTensor], on_fetched: Callable[[int], None], patience_s: float
+) -> None:
+    first = group[0]
+    if first.origin is None:
+        raise JobError(
+            f"This machine does not have the weight {first.name}, because the model's files or "
+            f"the cache {first.path.parent} have changed. Run the command again."
+        )
+    position = first.span.start
+    chunk = memoryview(b"")
+    with closing(first.origin.chunks(range(position, group[-1].span.stop), patience_s)) as chunks:
+        for tensor in group:
+            with cache_file(tensor.path) as file:
+                while position < tensor.span.stop:
+                    chunk = chunk or memoryview(next(chunks))
+                    used = chunk[: tensor.span.stop - position]
+                    file.write(used[max(0, tensor.span.start - position) :])
+                    position += len(used)
+                    chunk = chunk[len(used) :]
+            on_fetched(tensor.info.num_bytes)
+        next(chunks, None)  # The connection is reused only if its response was read to the end.
 
 
 class WeightsCache:

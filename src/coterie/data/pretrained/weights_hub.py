@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Generator
 from contextlib import suppress
 from dataclasses import dataclass
-from http import HTTPStatus
 from pathlib import Path
 
+from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.hub.failures import DownloadError
+from coterie.data.pretrained.hub.repository import Repository
+from coterie.data.pretrained.hub.retries import PATIENCE_S
+from coterie.data.pretrained.hub.streams import NoRanges, stream
 from coterie.data.pretrained.model_files import (
     INDEX_FILE,
     SINGLE_FILE,
@@ -16,11 +21,11 @@ from coterie.data.pretrained.model_files import (
     indexed_files,
 )
 from coterie.data.pretrained.private_models import is_withheld, refuse_withheld
-from coterie.errors import JobError, quoted
-from coterie.machine.byte_ranges import LocalFile
+from coterie.errors import JobError
+from coterie.machine.byte_ranges import ByteRange, LocalFile
 
-MAX_TRIES = 3
 PROBE_TIMEOUT_S = 3.0
+BLOCK_BYTES = 4 << 20
 
 
 @dataclass(frozen=True)
@@ -50,7 +55,8 @@ class HubFile:
 
         def probe() -> None:
             with suppress(Exception):
-                self._request(0, memoryview(bytearray(1)))
+                with suppress(NoRanges):
+                    list(self._request(range(1), patience_s=0))
                 has_responded.set()
 
         thread = threading.Thread(target=probe, daemon=True)
@@ -60,48 +66,27 @@ class HubFile:
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         """Fill the buffer with the bytes from `start` on, or raise JobError."""
+        for chunk in self.chunks(range(start, start + len(buffer))):
+            buffer[: len(chunk)] = chunk
+            buffer = buffer[len(chunk) :]
+
+    def chunks(self, span: range, patience_s: float = PATIENCE_S) -> Generator[bytes]:
+        """Yield the bytes at these positions, which take one request. Raise JobError on failure."""
         refuse_withheld(self.model)
-        path = self.cached_path()
-        if path is not None or not self._request_with_retries(start, buffer):
-            LocalFile.open(path or self.download()).read_into(start, buffer)
+        if (path := self.cached_path()) is None:
+            # A mirror without ranges has to send the whole file.
+            with pretrained_errors(self.model), suppress(NoRanges):
+                for chunk in self._request(span, patience_s):
+                    span = span[len(chunk) :]
+                    yield chunk
+                return
+        file = LocalFile.open(path or self.download())
+        for start in span[::BLOCK_BYTES]:
+            yield ByteRange(file, start, min(BLOCK_BYTES, span.stop - start)).read()
 
-    def _request_with_retries(self, start: int, buffer: memoryview) -> bool:
-        failure = None
-        for _ in range(MAX_TRIES):
-            try:
-                return self._request(start, buffer)
-            except Exception as error:  # The Hub's HTTP library differs between its versions.
-                failure = error
-        assert failure is not None
-        raise JobError(
-            f"{self} could not be downloaded ({quoted(failure):.200}). Check your connection, and "
-            "that the model has safetensors weights. For a gated or private model, set HF_TOKEN."
-        ) from failure
-
-    def _request(self, start: int, buffer: memoryview) -> bool:
-        """Request a range, and return False if the server offers only the whole file."""
-        from huggingface_hub import constants, hf_hub_url, utils
-
-        span = f"{start}-{start + len(buffer) - 1}"
-        wanted = {"Range": f"bytes={span}", "Accept-Encoding": "identity"}
-        with utils.http_stream_backoff(
-            "GET",
-            hf_hub_url(self.model, self.name, revision=self.commit),
-            headers=utils.build_hf_headers() | wanted,
-            timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT,
-            follow_redirects=True,
-            max_retries=1,
-        ) as response:
-            utils.hf_raise_for_status(response)
-            is_range = response.headers.get("Content-Range", "").startswith(f"bytes {span}/")
-            if response.status_code != HTTPStatus.PARTIAL_CONTENT or not is_range:
-                return False
-            for chunk in response.iter_bytes():
-                buffer[: len(chunk)] = chunk
-                buffer = buffer[len(chunk) :]
-        if len(buffer):
-            raise ConnectionError("the response ended early")
-        return True
+    def _request(self, span: range, patience_s: float) -> Generator[bytes]:
+        url = Repository(self.model, self.commit).url(self.name)
+        return stream(url, span, str(self), patience_s)
 
 
 def hub_files(model: str, commit: str | None) -> list[HubFile]:
@@ -111,6 +96,8 @@ def hub_files(model: str, commit: str | None) -> list[HubFile]:
         return [single]
     try:
         index = HubFile(model, commit, INDEX_FILE).download()
+    except DownloadError:
+        raise
     except JobError:  # Small models have no index. Other causes recur when the file is read.
         return [single]
     return [HubFile(model, commit, name) for name in indexed_files(index)]

@@ -17,10 +17,10 @@ from coterie.data.pretrained.errors import (
     adapter_mismatch,
     check_weights,
     contradiction,
-    pretrained_errors,
 )
 from coterie.data.pretrained.loading import load_config, without_progress_bars, without_warnings
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
+from coterie.data.pretrained.prefetch import load_patiently, prefetch
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
 
@@ -85,12 +85,15 @@ def read_model(model_class: Any, source: str | Path, **options: Any) -> tuple[An
     """Return a model and the loading report of transformers. The caller must check the weights."""
     options = {"use_safetensors": True, "trust_remote_code": False, **options}
     name = None if "state_dict" in options else str(source)
+    options |= {"output_loading_info": True, "ignore_mismatched_sizes": True}
+    if name is not None:
+        prefetch(name, options.get("revision"), True, options["trust_remote_code"])
     # The caller decides whether a missing weight matters.
     quiet = without_warnings(_logger.name, "LOAD REPORT", "both are absent")
-    with pretrained_errors(source), without_progress_bars(), quiet, fork_random_state():
+    with without_progress_bars(), quiet, fork_random_state():
         try:
-            model, report = model_class.from_pretrained(
-                name, output_loading_info=True, ignore_mismatched_sizes=True, **options
+            model, report = load_patiently(
+                lambda: model_class.from_pretrained(name, **options), source
             )
         except RuntimeError as error:
             if "conversion of the weights" not in str(error):

@@ -21,7 +21,7 @@ from coterie.data.pretrained.model_files import (
     download_companions,
     hub_origin,
 )
-from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.data.pretrained.weights import ModelSource, fetch_weights, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import JobError
 from coterie.llm.export.adapter import (
@@ -172,6 +172,7 @@ class _Trained:
         pretrained = open_weights(self.base)
         if not self.is_loaded:
             check_stored(model, pretrained.index)
+        fetch_weights(pretrained, pretrained.index)
         writer = ModelWriter(model, pretrained, self._changes())
         dtypes = {info.dtype for info in writer.write(folder).values()}
         copy_companions(self.base_files, folder)

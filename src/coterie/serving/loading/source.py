@@ -10,6 +10,7 @@ from coterie.config.job import Job, load_run_job
 from coterie.config.task_specs import AnySpec, SeparateSpec
 from coterie.config.user_code import called_names
 from coterie.data.pretrained.gguf_files import ask_for_file, is_gguf, model_name, repository_files
+from coterie.data.pretrained.hub.failures import DownloadError
 from coterie.data.pretrained.model_cache import NAME_FILE
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download, is_hub_name
 from coterie.errors import JobError
@@ -65,6 +66,8 @@ class Source:
     def _of_hub(cls, name: str) -> Source:
         try:
             found = cls(download(name), name.rpartition("/")[2])
+        except DownloadError:
+            raise
         except JobError as error:
             raise JobError(f"{name!r} is neither a run folder nor a run's name. {error}") from error
         if not any(found.path.rglob(f"*{WEIGHTS_SUFFIX}")):

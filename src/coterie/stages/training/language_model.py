@@ -16,7 +16,7 @@ from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import TEST_LOSS
-from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.data.pretrained.weights import ModelSource, fetch_weights, open_weights
 from coterie.errors import JobError
 from coterie.llm.models.size import trained_layout
 from coterie.llm.models.skeleton import empty_model
@@ -54,10 +54,12 @@ class PretrainedSplit:
         model = empty_model(self.source)
         weights = open_weights(self.source)
         state = model.state_dict(keep_vars=True)
-        for group in stored_groups(model, weights.index):
-            if not state[group.target].requires_grad:
-                for name, values in group.load(model, weights.read).items():
-                    yield name, values.to(state[name].dtype)
+        groups = stored_groups(model, weights.index)
+        frozen = [group for group in groups if not state[group.target].requires_grad]
+        fetch_weights(weights, (name for group in frozen for name in group.sources))
+        for group in frozen:
+            for name, values in group.load(model, weights.read).items():
+                yield name, values.to(state[name].dtype)
 
     async def provide(self, agent: RemoteAgent, shard: Shard) -> Mapping[str, Any]:
         """Give an agent the pretrained weights that it lacks, and describe the model."""

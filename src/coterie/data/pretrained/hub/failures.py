@@ -1,0 +1,165 @@
+"""Classifies the errors of a download by their types and statuses.
+
+Types are compared by name, because the Hub's HTTP library differs between its versions.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
+from ssl import SSLCertVerificationError
+from typing import Any
+
+from coterie.errors import JobError, quoted
+
+MIRROR = "set HF_ENDPOINT to a mirror of the Hub"
+FAILED = "could not be downloaded, because"
+_TEMPORARY_STATUSES = {408, 425, 429, *range(500, 600)} - {501, 505}
+_UNCONNECTED = {"ConnectError", "ConnectTimeout", "ProxyError"}
+_INTERRUPTED = {"TimeoutException", "NetworkError", "RemoteProtocolError", "ShortResponse"}
+_PERMANENT = {
+    "GatedRepoError": "is gated. Accept its terms on its page on the Hugging Face Hub, and set "
+    "HF_TOKEN to an access token of your account.",
+    "RevisionNotFoundError": "does not have this revision. Check `revision` in the job, or the "
+    "part after the @.",
+    "RepositoryNotFoundError": "is neither a folder nor a repository on the Hugging Face Hub. "
+    "Check its name. If it is private, set HF_TOKEN to an access token.",
+    "DisabledRepoError": "has been disabled on the Hugging Face Hub. Choose another one.",
+    "HFValidationError": "is neither a folder nor a valid name on the Hugging Face Hub. Check the "
+    "path.",
+    "OfflineModeIsEnabled": f"{FAILED} HF_HUB_OFFLINE is set, and it is not in the cache. Check "
+    "its name, or unset that variable.",
+    "FileMetadataError": f"{FAILED} the response did not come from the Hub. Log in to your network "
+    f"if it asks for that, check your proxy, or {MIRROR}.",
+    "UnsupportedProtocol": f"{FAILED} the Hub's address is not valid. HF_ENDPOINT must begin with "
+    "https:// or http://.",
+}
+
+
+class DownloadError(JobError):
+    """A download has failed because of the network, the server or the disk, not its name."""
+
+
+class ShortResponse(Exception):
+    """A response has ended before its last byte."""
+
+
+@dataclass(frozen=True)
+class Failure:
+    """Why a download has failed."""
+
+    problem: str  # It follows the name of what was wanted, and ends with the remedy.
+    is_temporary: bool = False
+    is_unconnected: bool = False
+    is_disk_full: bool = False
+    wait_s: float = 0.0  # as the server demands
+
+    def error(self, subject: str) -> JobError:
+        """Return the error for the user."""
+        kind = DownloadError if self.is_temporary or self.is_disk_full else JobError
+        return kind(f"{subject} {self.problem}")
+
+
+def classify(error: BaseException | None) -> Failure | None:
+    """Return what an error or its causes say about a download, or None if they are unrelated."""
+    fallback = None
+    while error is not None:
+        if failure := _classify_one(error):
+            return failure
+        if "LocalEntryNotFoundError" in _type_names(error):  # It has no cause in offline mode.
+            fallback = Failure(_PERMANENT["OfflineModeIsEnabled"])
+        error = error.__cause__
+    return fallback
+
+
+def _classify_one(error: BaseException) -> Failure | None:
+    names = _type_names(error)
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return Failure(
+            f"{FAILED} the disk is full ({error.strerror}). Free some space, or set HF_HOME to a "
+            "folder on another disk.",
+            is_disk_full=True,
+        )
+    if known := [name for name in names if name in _PERMANENT]:
+        return Failure(_PERMANENT[known[0]])
+    if "HfHubHTTPError" in names:
+        return _of_response(vars(error)["response"])
+    if _UNCONNECTED.intersection(names):
+        if _is_untrusted(error):
+            return Failure(
+                f"{FAILED} the server's certificate is not trusted. If your network inspects "
+                f"connections, set SSL_CERT_FILE to its certificate, or {MIRROR}."
+            )
+        return Failure(
+            f"{FAILED} the Hub cannot be reached ({quoted(error):.200}). Check your connection, "
+            f"or {MIRROR}.",
+            is_temporary=True,
+            is_unconnected=True,
+        )
+    if _INTERRUPTED.intersection(names):
+        return Failure(
+            f"{FAILED} the connection keeps failing ({quoted(error):.200}). Run the command again "
+            f"to continue the download, or {MIRROR}.",
+            is_temporary=True,
+        )
+    return None
+
+
+def _of_response(response: Any) -> Failure:
+    status = response.status_code
+    wait_s = demanded_wait_s(response.headers)
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
+        when = f"in {wait_s:.0f} s" if wait_s else "later"
+        problem = (
+            f"{FAILED} the Hub's rate limit was reached. Try again {when}, set HF_TOKEN to an "
+            f"access token for a higher limit, or {MIRROR}."
+        )
+    elif status in _TEMPORARY_STATUSES:
+        problem = f"{FAILED} the Hub responds with status {status}. Try again later, or {MIRROR}."
+    elif status == HTTPStatus.NOT_FOUND:
+        file = response.url.path.rpartition("/")[2]
+        problem = f"{FAILED} the Hub does not have {file} (status 404). Check the name."
+    else:
+        problem = (
+            f"{FAILED} the request was refused with status {status}. Check the name, that HF_TOKEN "
+            f"is valid and may read it, and your proxy, or {MIRROR}."
+        )
+    return Failure(problem, is_temporary=status in _TEMPORARY_STATUSES, wait_s=wait_s)
+
+
+def demanded_wait_s(headers: Mapping[str, str]) -> float:
+    """Return how long a response asks its client to wait.
+
+    >>> demanded_wait_s({"Retry-After": "7"}), demanded_wait_s({"Retry-After": "soon"})
+    (7.0, 0.0)
+    >>> demanded_wait_s({"RateLimit": '"api";r=20;t=90, "resolvers";r=0;t=55'})
+    55.0
+    """
+    waits_s = [0.0]
+    for limit in headers.get("RateLimit", "").split(","):
+        values = dict(re.findall(r";\s*([rt])\s*=\s*([0-9]+)", limit))
+        if values.get("r") == "0":
+            waits_s.append(float(values.get("t", 0)))
+    if (after := headers.get("Retry-After", "").strip()).isdecimal():
+        waits_s.append(float(after))
+    else:
+        with suppress(ValueError, OverflowError):
+            waits_s.append(parsedate_to_datetime(after).timestamp() - time.time())
+    return max(waits_s)
+
+
+def _is_untrusted(error: BaseException | None) -> bool:
+    # The HTTP library hides the cause, which remains as the context.
+    while error is not None and not isinstance(error, SSLCertVerificationError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
+def _type_names(error: BaseException) -> list[str]:
+    return [each.__name__ for each in type(error).__mro__]
