@@ -46,7 +46,7 @@ class FederationConnection:
         self._client = GuestClient(endpoint, key, messages.max_message_bytes(0))
         self._client.locator.tell = lambda text: None  # `_on_handshake` reports an outage.
         self._greeting: FederationMessage = AskTerms()
-        self._is_connected = self._was_connected = False
+        self.is_connected = self._was_connected = False
 
     def ask_terms(self) -> tuple[str, Terms]:
         """Return this guest's name and the federation's terms, or raise JoinError."""
@@ -86,7 +86,7 @@ class FederationConnection:
         while self._was_connected or absent_s < CONNECT_TIMEOUT_S:
             received = self._client.receive(POLL_S)
             if received is None and while_waiting:
-                while_waiting(self._is_connected)
+                while_waiting(self.is_connected)
             elif received is None:
                 absent_s += POLL_S
                 if self._client.locator.is_gone:
@@ -126,10 +126,10 @@ class FederationConnection:
 
     def _on_handshake(self, result: Handshake) -> None:
         if result is Handshake.ACCEPTED:
-            self._is_connected = self._was_connected = True
+            self.is_connected = self._was_connected = True
             self.send(self._greeting)
-        elif result is Handshake.DISCONNECTED and self._is_connected:
-            self._is_connected = False
+        elif result is Handshake.DISCONNECTED and self.is_connected:
+            self.is_connected = False
             self._say("The connection was lost. Reconnecting.")
         elif result is Handshake.KEY_REFUSED or (
             result is Handshake.WRONG_LISTENER and not self._was_connected

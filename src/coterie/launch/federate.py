@@ -24,6 +24,7 @@ from coterie.launch.train import (
     reference_to,
     start_with_options,
 )
+from coterie.machine.keep_awake import keep_awake
 from coterie.machine.terminal import outliving_terminal
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.run_folder import RunRefused, open_run_folder
@@ -126,6 +127,7 @@ def launch_federation(
     return run_federation(owner, link, runs, resume, show)
 
 
+@keep_awake()
 @outliving_terminal()
 def run_federation(
     owner: OwnerAgent, link: GuestLink, runs: Path, resume: Path | None, show: EventCallback

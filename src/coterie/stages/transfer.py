@@ -20,6 +20,7 @@ from coterie.data.pretrained import model_cache
 from coterie.data.pretrained.download_lock import download_lock
 from coterie.machine.atomic_file import replace_file
 from coterie.machine.byte_ranges import ByteRange
+from coterie.machine.keep_awake import keep_awake
 from coterie.stages.wire import Message
 from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.files import block_hash
@@ -37,7 +38,7 @@ async def send_files(
     agent: RemoteAgent, command: str, model: str, files: Files, **values: Any
 ) -> Message:
     """Run a command that receives files of a model, and return its response."""
-    with agent.offers.open() as blocks:
+    with keep_awake(), agent.offers.open() as blocks:
         described = await in_background(lambda: {n: blocks.add_ranges(files[n]) for n in files})
         listing = WeightsListing(model=model, files=described, shows_progress=not agent.is_local)
         return await agent.call(command, Message({**values, "files": listing.model_dump_json()}))
@@ -99,7 +100,8 @@ async def in_background(function: Callable[[], Result]) -> Result:
 
     def run() -> None:
         try:
-            result.set_result(function())
+            with keep_awake():
+                result.set_result(function())
         except Exception as error:
             result.set_exception(error)
 

@@ -27,6 +27,7 @@ import torch
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.activity_meter import ActivityMeter
 from coterie.machine.device_failure import has_device_failed
+from coterie.machine.keep_awake import note_request
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
@@ -160,6 +161,7 @@ class StageWorker:
         return [failure, *without_tensors(output)]
 
     async def _queue(self, name: str, priority: float, parts: Parts) -> list[Any]:
+        note_request()
         response: Future[Any] = Future()
         self._waiting.put((priority, next(self._arrivals), name, parts, response))
         self._thread.submit(self._run_next)

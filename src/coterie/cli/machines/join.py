@@ -22,6 +22,7 @@ from coterie.errors import JobError, JoinError
 from coterie.machine.addresses import address_towards, parse_join_address
 from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
 from coterie.machine.devices import announce_device, visible_gpus
+from coterie.machine.keep_awake import keep_awake
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import granted_cores
 from coterie.machine.terminal import outliving_terminal
@@ -437,7 +438,8 @@ def _take_part(
     if options.edge:
         agreed.write(folder)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    run.take_part(connection)
+    with keep_awake(lambda: connection.is_connected):
+        run.take_part(connection)
 
 
 def _find_terms(

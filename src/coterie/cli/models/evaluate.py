@@ -21,6 +21,7 @@ from coterie.cli.output import (
 )
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
+from coterie.machine.keep_awake import keep_awake
 
 Report = tuple[dict[str, Any], list[str]]  # as JSON data and as lines
 EPISODE_OPTIONS = ("episodes", "render", "seed")
@@ -93,7 +94,7 @@ def evaluate(
         coterie evaluate people new.csv
         coterie evaluate cartpole --episodes 100 --render pole.gif
     """
-    with command_output(as_json) as write_output:
+    with command_output(as_json) as write_output, keep_awake():
         warn_if_newer_run(run, runs)
         if not files:
             options.reject(FILE_OPTIONS, "if a labelled file is given")

@@ -16,6 +16,7 @@ from coterie.cli.protect_inputs import check_outputs, recording_reads
 from coterie.config.chat_options import DEFAULT_OPTIONS
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
+from coterie.machine.keep_awake import keep_awake
 
 if TYPE_CHECKING:
     from coterie.serving.loading.open import OpenedModel
@@ -73,7 +74,7 @@ def predict(
         coterie predict digits new.csv --out predictions.csv
         coterie predict people new.csv --id customer
     """
-    with command_output(as_json) as write_output:
+    with command_output(as_json) as write_output, keep_awake():
         from coterie.serving.outputs.predictions import (
             as_csv,
             as_json_values,
@@ -205,7 +206,7 @@ def export(
 
         coterie export digits --to onnx
     """
-    with command_output(as_json) as write_output:
+    with command_output(as_json) as write_output, keep_awake():
         if to is ExportFormat.HUGGINGFACE:
             write_output(*_export_folder(source, options, out, runs, merge))
             return

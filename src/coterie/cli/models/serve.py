@@ -31,6 +31,7 @@ from coterie.launch.inference.on_agents import OWN_AGENTS
 from coterie.launch.inference.settings import DRAFT_NEEDS_LANGUAGE_MODEL
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.interfaces import reachable_endpoint
+from coterie.machine.keep_awake import has_requests, keep_awake
 from coterie.runs.folder.find_run import is_run
 
 if TYPE_CHECKING:
@@ -140,6 +141,7 @@ def _serve_inviting(session: ServeSession, source: sources.Source) -> None:
         _serve(replace(session, pairing_server=server), source)
 
 
+@keep_awake(has_requests)
 def _serve(session: ServeSession, source: sources.Source) -> None:
     options = session.options
     if options.engine == "ray":

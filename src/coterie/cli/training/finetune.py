@@ -28,6 +28,7 @@ from coterie.launch.display.screens import showing_run
 from coterie.launch.finetuning import Finetuning, write_job
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.start.early_imports import fork_server
+from coterie.machine.keep_awake import keep_awake
 from coterie.machine.terminal import outliving_terminal
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
@@ -227,7 +228,7 @@ def finetune(
         coterie finetune models/base problems.jsonl --reward number
     """
     imports = fork_server("language_model") if options.forks_agents else nullcontext()
-    with command_output(as_json) as write_output, imports:
+    with command_output(as_json) as write_output, imports, keep_awake():
         if options.dry_run and (options.resume or options.resume_from or options.dashboard):
             raise JobError(
                 "--dry-run starts no run to resume or to show. Remove one of the options."

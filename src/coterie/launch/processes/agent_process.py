@@ -56,6 +56,7 @@ from coterie.launch.processes.agent_presence import AgentPresence
 from coterie.launch.processes.full_disk import is_disk_full, wait_for_space
 from coterie.machine.addresses import address_towards, format_host_port
 from coterie.machine.cpu_quota import make_cores_reader
+from coterie.machine.keep_awake import keep_awake
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.open_files import flush_open_files
 from coterie.machine.parent_process import ProcessWatchdog
@@ -202,9 +203,10 @@ def _join_once(
             transports.file_sender.staging_folder = Path(welcome.staging_folder)
         restart = partial(_restart, settings, welcome, root)
         joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart))
-        if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
-            return _host_ranks(parsed, joined, forwarder, rest_s), False
-        return _train(job, joined, settings, rest_s, learner)
+        with keep_awake(lambda: client.is_connected):
+            if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
+                return _host_ranks(parsed, joined, forwarder, rest_s), False
+            return _train(job, joined, settings, rest_s, learner)
     except (JoinError, OSError) as error:
         if client.should_rejoin:
             return client.stop_reason, True

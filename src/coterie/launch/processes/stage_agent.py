@@ -15,6 +15,7 @@ from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.config.installed import require_package
 from coterie.errors import EXIT_FAILED
 from coterie.machine.event_loop import run_with_sockets
+from coterie.machine.keep_awake import has_requests, keep_awake
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_import import import_torch
@@ -82,7 +83,8 @@ async def _respond(name: str, start: AgentStart, worker: StageWorker) -> bool:
     about = f"{start.offer['pool_id']} {os.getpid()} {secrets.token_hex(8)}".encode()
     answerer = CallAnswerer(start.offer["address"], start.key, name, [about], start.forwarder)
     worker.watch(partial(_exit_after_hang, name))
-    await answerer.run(worker.respond)
+    with keep_awake((lambda: answerer.is_connected) if start.offer.get("trains") else has_requests):
+        await answerer.run(worker.respond)
     return answerer.should_rejoin
 
 

@@ -30,6 +30,7 @@ from coterie.launch.start.coordinator_supervisor import supervise_run
 from coterie.launch.start.early_imports import fork_server_for, stop_fork_server
 from coterie.launch.start.script_mode import pin_script_mode
 from coterie.machine.devices import announce_device, may_use_gpu, visible_gpus
+from coterie.machine.keep_awake import keep_awake
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.terminal import outliving_terminal
 from coterie.machine.torch_import import import_torch, reuse_freed_memory
@@ -61,6 +62,7 @@ Setups = Mapping[str, "LearnerSetup"]  # by task
 
 
 @outliving_terminal()
+@keep_awake()
 def launch(
     job: Job, runs: Path, resume: Path | None, show: EventCallback, setups: Setups | None = None
 ) -> RunResult:

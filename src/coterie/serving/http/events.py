@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import orjson
 
+from coterie.machine.keep_awake import note_request
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.response import (
     GENERATION_PATHS,
@@ -64,6 +65,8 @@ async def send_with_events(
     send: Send,
 ) -> None:
     """Respond to a request. The scope of a request for generated text gets an `Emit`."""
+    if scope["method"] == "POST":  # Health checks and metrics do not keep a machine awake.
+        note_request()
     if EMIT in scope or not scope["path"].rstrip("/").endswith(GENERATION_PATHS):
         await send_or_refuse(respond(scope, receive), scope, figures, receive, send)
         return

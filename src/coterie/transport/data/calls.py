@@ -226,6 +226,11 @@ class CallAnswerer:
         self._dealer: zmq.asyncio.Socket = self._dialer.socket
         self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the server can be reached."""
+        return self._dialer.is_connected
+
     async def run(self, answer: Answer) -> None:
         """Respond until the server ends. Raise JoinError if it refuses the key or is lost."""
         loops = [asyncio.create_task(work) for work in (self._introduce(), self._receive(answer))]

@@ -25,6 +25,7 @@ from coterie.data.pretrained.hub.streams import NoRanges, stream
 from coterie.data.pretrained.model_cache import cache_folder
 from coterie.errors import format_size
 from coterie.machine.atomic_file import atomic_write, replace_file
+from coterie.machine.keep_awake import keep_awake
 
 COMMIT = re.compile("[0-9a-f]{40}")
 ETAG = re.compile("[0-9a-f]{40}|[0-9a-f]{64}")
@@ -181,6 +182,7 @@ def _fill(blob: Path, url: str, num_bytes: int, what: str) -> None:
     is_hidden = num_bytes < MIN_SHOWN_BYTES or None  # None hides it only outside a terminal.
     shown = {"desc": what.rpartition("/")[2], "unit": "B", "unit_scale": True, "disable": is_hidden}
     with (
+        keep_awake(),
         draft.open("ab") as file,
         tqdm(total=num_bytes, initial=start, leave=False, **shown) as bar,
         closing(stream(url, range(start, num_bytes), what, is_end=True)) as chunks,
