@@ -40,8 +40,8 @@ class TokenCaches:
         else:
             del self.tokens[key], self.capacities[key], self.snapshots[key]
 
-    def step(self) -> Batch:
-        batch = self.scheduler.schedule()
+    def step(self, num_in_flight: int = 1) -> Batch:
+        batch = self.scheduler.schedule(num_in_flight)
         for change in batch.changes:
             self.apply(change)
         for layout, total_bytes in self.scheduler.budgets:
@@ -76,6 +76,52 @@ def test_a_long_prompt_is_read_in_chunks_while_others_decode():
     caches, _ = started([1] * 3, [2] * 20, max_batch_tokens=10)
     batches = [sizes(caches.step()) for _ in range(4)]
     assert batches == [{0: 3, 1: 7}, {0: 1, 1: 9}, {0: 1, 1: 4}, {0: 1, 1: 1}]
+
+
+def num_steps_to_respond(caches: TokenCaches, sequence: Sequence, num_in_flight: int = 1) -> int:
+    caches.scheduler.add(sequence)
+    for number in range(1, 100):
+        caches.step(num_in_flight)
+        if len(sequence.tokens) > sequence.num_prompt:
+            caches.scheduler.remove(sequence)
+            return number
+    raise AssertionError("The sequence has starved.")
+
+
+@pytest.mark.parametrize("num_in_flight", [1, 3])
+@pytest.mark.parametrize("cache_tokens", [10_000, 1600])  # 1600 holds only one long prompt.
+def test_a_short_prompt_overtakes_long_ones(cache_tokens, num_in_flight):
+    caches, _ = started(*([n] * 1300 for n in range(3)), cache_tokens=cache_tokens)
+    caches.step(num_in_flight)
+    assert num_steps_to_respond(caches, Sequence(3, [7] * 30), num_in_flight) == 1
+
+
+def test_a_cached_history_does_not_count_as_long():
+    caches, _ = started(cache_tokens=10_000)
+    num_steps_to_respond(caches, chat := Sequence(0, [1] * 3000))
+    caches.scheduler.add(Sequence(1, [2] * 2000))
+    caches.step()
+    assert num_steps_to_respond(caches, Sequence(2, [*chat.tokens, 7, 7])) == 1
+
+
+@pytest.mark.parametrize("num_in_flight", [1, 3])
+@pytest.mark.parametrize("limits", [{}, {"max_running": 2}, {"cache_tokens": 1408}])
+def test_short_prompts_do_not_starve_long_ones(limits, num_in_flight):
+    caches, long = started([0] * 1280, [1] * 1280, **{"cache_tokens": 10_000, **limits})
+    scheduler = caches.scheduler
+    for step in range(22):  # Alone, each takes 5 steps.
+        for number in range(2 + 3 * step, 5 + 3 * step):
+            scheduler.add(Sequence(number, [number] * 100))
+        assert sum(sizes(caches.step(num_in_flight)).values()) <= scheduler.max_batch_tokens
+        for sequence in [each for each in scheduler.running if len(each.tokens) > each.num_prompt]:
+            scheduler.remove(sequence)
+    assert [len(each.tokens) for each in long] == [1281, 1281]
+
+
+def test_a_shorter_prompt_waits_for_a_prefix_that_it_can_copy():
+    caches, _ = started([1] * 1024 + [2] * 3000, cache_tokens=10_000)
+    assert num_steps_to_respond(caches, short := Sequence(1, [1] * 1024 + [3] * 9)) == 5
+    assert short.num_reused == 1024
 
 
 def test_the_next_turn_of_a_chat_takes_over_the_cache():

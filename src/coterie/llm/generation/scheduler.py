@@ -1,9 +1,12 @@
 """Decides which tokens the model computes next, and which KV caches it keeps.
 
 Each batch holds one token of every request that is decoding, and is then filled with chunks of
-prompts, so that a long prompt delays the other responses only briefly. Every sequence has its own
-cache, which grows in blocks. The cache of a finished sequence stays until its memory is needed, and
-a new sequence starts from a copy of the longest prefix that any cache holds.
+prompts. Half of that room belongs to the oldest prompt, and shorter ones go first in the other
+half, so a long prompt neither blocks a short one nor starves.
+
+Every sequence has its own cache, which grows in blocks. The cache of a finished sequence stays
+until its memory is needed, and a new sequence starts from a copy of the longest prefix that any
+cache holds.
 
 Recurrent and sliding-window layers overwrite their state, so their caches can return only to the
 prefixes at which a snapshot was taken.
@@ -17,9 +20,12 @@ The scheduler never sees a tensor. A `Batch` is plain data that tells a runner a
 from __future__ import annotations
 
 import math
+from bisect import insort
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import islice
+from operator import attrgetter
 from typing import NamedTuple
 
 from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
@@ -33,13 +39,16 @@ SNAPSHOT_INTERVAL_TOKENS = 64
 # A response keeps two snapshots, because the template may also trim the text before the newer one.
 RESPONSE_SNAPSHOTS = 2
 MAX_SCORED_TOKENS = 128  # of one batch, because the logits of each can take a megabyte
+MAX_COMPARED = 256  # the waiting sequences among which the shortest is chosen
+
+_ARRIVAL = attrgetter("id")
 
 
 @dataclass(eq=False)
 class Sequence:
     """The tokens of a prompt and its response so far, and the state of their cache."""
 
-    id: int
+    id: int  # grows in the order of arrival
     tokens: list[int]
     num_computed: int = 0  # the leading tokens whose keys and values are in the cache
     num_reused: int = 0  # those of them that were copied from another cache
@@ -52,6 +61,7 @@ class Sequence:
     stops: tuple[int, ...] = ()  # the positions in the prompt at which to take a snapshot
     draft: tuple[int, ...] = ()  # the unverified tokens that the cache has after `num_computed`
     may_draft: bool = True
+    num_uncached: int | None = None  # while it waits; estimated once, because that is costly
 
     def __post_init__(self) -> None:
         self.num_prompt = len(self.tokens)
@@ -148,7 +158,7 @@ class Batch(NamedTuple):
 
 @dataclass
 class Scheduler:
-    """Schedules sequences in order of arrival. No sequence may be longer than `cache_tokens`."""
+    """Schedules sequences, none of which may be longer than `cache_tokens`."""
 
     cache_tokens: int
     max_running: int = 32
@@ -157,7 +167,7 @@ class Scheduler:
     # One for each runner that computes the batches. A cache that is being copied is not counted.
     # By default, all caches together have room for `cache_tokens`.
     budgets: tuple[CacheBudget, ...] = ()
-    has_one_client: bool = False  # If so, prefixes are reused token by token.
+    has_one_client: bool = False  # If so, prefixes are reused token by token, and none overtakes.
 
     waiting: deque[Sequence] = field(default_factory=deque, init=False)
     running: list[Sequence] = field(default_factory=list, init=False)  # the oldest first
@@ -174,8 +184,9 @@ class Scheduler:
         self._rewind_tokens = min(limits, default=None)
 
     def add(self, sequence: Sequence) -> None:
-        """Put a sequence at the end of the queue."""
-        self.waiting.append(sequence)
+        """Put a sequence into the queue."""
+        sequence.num_uncached = None
+        insort(self.waiting, sequence, key=_ARRIVAL)
 
     def schedule(self, num_in_flight: int = 1) -> Batch:
         """Return the next batch, which is empty if every sequence awaits its sampled token.
@@ -186,10 +197,15 @@ class Scheduler:
         for sequence in self.running:
             self._keep_accepted(sequence)
         self._grow_caches()
-        self._admit_waiting()
-        max_chunks = math.ceil(len(self.running) / num_in_flight)
-        if not (chunks := self._choose_chunks()[:max_chunks]):
+        while len(self.running) < self.max_running and (admitted := self._next_to_start()):
+            self.waiting.remove(admitted)
+            self._start(admitted)
+        if not (chunks := self._choose_chunks()):
             return Batch((), ())
+        max_chunks = math.ceil(len(self.running) / num_in_flight)
+        # A prompt that continues would also displace the shorter ones from the next batch.
+        if all(chunk.needs_logits for chunk in chunks[:max_chunks]):
+            chunks = chunks[:max_chunks]
         batch = Batch(tuple(self._changes), chunks)
         self._changes.clear()
         return batch
@@ -255,17 +271,48 @@ class Scheduler:
     def _preempt(self, sequence: Sequence) -> None:
         """Free a sequence's cache. It is computed again when there is room."""
         self._release(sequence)
-        self.waiting.appendleft(sequence)
+        self.add(sequence)
 
-    def _admit_waiting(self) -> None:
-        """Start waiting sequences while the batch and the memory have room for them."""
-        while self.waiting and len(self.running) < self.max_running:
-            if sum(each.num_pending for each in self.running) >= self.max_batch_tokens:
-                return
-            capacities = [self._capacity_for(self.waiting[0]), *(e.capacity for e in self.running)]
-            if any(sum(map(layout.num_bytes, capacities)) > room for layout, room in self.budgets):
-                return
-            self._start(self.waiting.popleft())
+    def _next_to_start(self) -> Sequence | None:
+        """Return the oldest waiting sequence, or the shortest while older ones hold that up."""
+        if not self.waiting:
+            return None
+        first = self.waiting[0]
+        older = [each for each in self.running if each.id < first.id]
+        if not self._fill_batch(older) and self._has_room(first, older):
+            # Nothing overtakes it any more, so those that already have will make room.
+            return first if self._has_room(first, self.running) else None
+        if self.has_one_client:
+            return None
+        unread = [each for each in self.running if each.num_pending > 1]
+        candidates = [
+            each
+            for each in islice(self.waiting, MAX_COMPARED)
+            if not any(self._will_copy(each, other) for other in unread)
+        ]
+        if not candidates:
+            return None
+        shortest = min(candidates, key=self._num_uncached)
+        ahead = [e for e in self.running if e.num_pending <= self._num_uncached(shortest)]
+        can_start = not self._fill_batch(ahead) and self._has_room(shortest, self.running)
+        return shortest if can_start else None
+
+    def _fill_batch(self, sequences: list[Sequence]) -> bool:
+        return sum(each.num_pending for each in sequences) >= self.max_batch_tokens
+
+    def _has_room(self, sequence: Sequence, others: list[Sequence]) -> bool:
+        capacities = [self._capacity_for(sequence), *(each.capacity for each in others)]
+        return all(sum(map(layout.num_bytes, capacities)) <= room for layout, room in self.budgets)
+
+    def _will_copy(self, sequence: Sequence, other: Sequence) -> bool:
+        """Check whether another prompt is about to compute a whole batch of this one's tokens."""
+        part = slice(other.num_computed, other.num_computed + self.max_batch_tokens)
+        return len(sequence.tokens) >= part.stop and sequence.tokens[part] == other.tokens[part]
+
+    def _num_uncached(self, sequence: Sequence) -> int:
+        if sequence.num_uncached is None:
+            sequence.num_uncached = len(sequence.tokens) - self.longest_prefix(sequence)[1]
+        return sequence.num_uncached
 
     def _start(self, sequence: Sequence) -> None:
         """Give a sequence its cache, with the longest prefix that has been computed already."""
@@ -276,7 +323,7 @@ class Scheduler:
         is_finished = source in self.finished
         if is_finished:
             self.finished.remove(source)  # It must not be evicted before it has been copied.
-        self.running.append(sequence)
+        insort(self.running, sequence, key=_ARRIVAL)
         self._make_room(spared=source)
         self._allocate(sequence, source, sequence.num_reused)
         if is_finished:
@@ -340,25 +387,36 @@ class Scheduler:
     def _choose_chunks(self) -> tuple[Chunk, ...]:
         """Take one token from each sequence that is decoding, and fill the batch with prompts."""
         chunks: list[Chunk] = []
-        budget = self.max_batch_tokens
         max_scored = MAX_SCORED_TOKENS
-        pending = [each for each in self.running if each.num_pending]
-        for sequence in sorted(pending, key=lambda each: each.num_pending > 1):
-            if budget <= 0:
-                break
+        for sequence, share in self._divide_batch().items():
             start, num_pending = sequence.num_computed, sequence.num_pending
             limits = [stop - start for stop in sequence.stops if stop > start]
             if start < sequence.num_targets:
                 limits.append(max_scored)
-            size = min(num_pending, budget, *limits) if self._shares(sequence) else num_pending
+            size = min([share, *limits]) if self._shares(sequence) else num_pending
             if size <= 0:
                 continue
             tokens = tuple(sequence.tokens[start : start + size])
             targets = sequence.tokens[start + 1 : min(start + size, sequence.num_targets) + 1]
             chunks.append(Chunk(sequence.id, start, tokens, size == num_pending, tuple(targets)))
-            budget = budget - size
             max_scored = max_scored - len(targets)
         return tuple(chunks)
+
+    def _divide_batch(self) -> dict[Sequence, int]:
+        """Return the most tokens that each sequence may compute, with the prompts last."""
+        decoding = [each for each in self.running if each.num_pending == 1]
+        shares = dict.fromkeys(decoding[: self.max_batch_tokens], 1)
+        prompts = [each for each in self.running if each.num_pending > 1]
+        shares |= dict.fromkeys(prompts, 0)
+        room = max(0, self.max_batch_tokens - len(decoding))
+        for oldest in prompts[:1]:
+            shares[oldest] = min(oldest.num_pending, math.ceil(room / 2))
+            room -= shares[oldest]
+        for sequence in sorted(prompts, key=lambda each: each.num_pending):
+            more = min(sequence.num_pending - shares[sequence], room)
+            shares[sequence] += more
+            room -= more
+        return {sequence: share for sequence, share in shares.items() if share}
 
     def _capacity_for(self, sequence: Sequence) -> int:
         num_blocks = math.ceil(len(sequence.tokens) / self.block_tokens)
