@@ -187,13 +187,13 @@ def test_commands_and_their_options_are_frozen() -> None:
         "chat": [
             *("source", "message", "--image"),
             *(*MODEL, "--agents", "--memory", "--stages", "--bits", "--speculation", "--draft"),
-            *("--system", "--temperature", "--max-tokens", "--seed"),
+            *("--context", "--system", "--temperature", "--max-tokens", "--seed"),
             *("--runs", "--json"),
         ],
         "export": ["source", "--to", *MODEL, "--out", "--runs", "--json", "--merge"],
         "serve": [
             *("source", *MODEL, "--agents", "--memory", "--stages", "--bits"),
-            *("--speculation", "--draft"),
+            *("--speculation", "--draft", "--context"),
             *("--port", "--host", "--name", "--token-file", "--allow-origin", "--tls-cert"),
             *("--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas"),
             *("--invite", "--listen", "--keys", "--ship", "--engine", "--ray-address", "--wait"),

@@ -123,6 +123,7 @@ MOVED = {
     ),
     ("api", "launch"): "options",
     ("cli.machines", "launch.display"): "invite_codes",
+    ("serving.http.generation", "llm.chat"): "history",
 }
 RENAMED = {
     "agents.process": "launch.agent_process",

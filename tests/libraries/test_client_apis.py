@@ -14,12 +14,13 @@ from functools import partial
 import pytest
 import torch
 
-from coterie.llm.generation import sampling
+from coterie.errors import JobError
+from coterie.llm.chat.history import warn_once
+from coterie.llm.generation import engine, sampling
 from coterie.llm.generation.engine_thread import EngineThread
 from coterie.serving.http.access import Access
-from coterie.serving.http.app import ServingApp
+from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.body import BodyReader
-from coterie.serving.http.generation.chat import warn_once
 from coterie.serving.http.generation.writer import Identity
 from coterie.serving.loading.open import open_model
 from coterie.serving.replicas.front import FrontApp
@@ -33,6 +34,7 @@ openai = pytest.importorskip("openai")
 CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"
 COMPLETIONS = "/v1/completions"
 HELLO = [{"role": "user", "content": "Hi"}]
+BEGUN = [*HELLO, {"role": "assistant", "content": "It is"}]
 SCHEMA = {
     "type": "object",
     "properties": {"city": {"enum": ["Paris"]}},
@@ -254,6 +256,107 @@ def test_a_conversation_goes_on_after_a_malformed_call(post, prompts):
     assert "invalid_json" in prompts[0]
 
 
+def test_all_apis_continue_the_last_response(post, prompts, script):
+    script(" Paris.")
+    assert post(CHAT, messages=BEGUN).json["choices"][0]["message"]["content"] == " Paris."
+    assert post(RESPONSES, input=BEGUN).json["output"][0]["content"][0]["text"] == " Paris."
+    assert post(MESSAGES, messages=BEGUN).json["content"] == [{"type": "text", "text": " Paris."}]
+    assert {each.rpartition("<|start|>")[2] for each in prompts} == {"assistant<|answer|>It is"}
+
+
+def test_reasoning_without_an_answer_is_continued(post, script):
+    script(" No.</think>Paris")
+    begun = {"role": "assistant", "content": None, "reasoning_content": "Lyon?"}
+    message = post(CHAT, messages=[*HELLO, begun]).json["choices"][0]["message"]
+    assert (message["reasoning_content"], message["content"]) == (" No.", "Paris")
+
+
+def test_a_request_can_ask_for_a_new_response_after_the_last(post, prompts):
+    post(CHAT, messages=BEGUN, continue_final_message=False)
+    post(CHAT, messages=BEGUN, add_generation_prompt=True)
+    post(CHAT, messages=BEGUN, response_format={"type": "json_object"})
+    post(RESPONSES, input=[*HELLO, {**BEGUN[1], "status": "completed"}])
+    assert [each.endswith("It is<|end|><|start|>assistant<|answer|>") for each in prompts] == [
+        True
+    ] * 4
+
+
+@pytest.mark.usefixtures("_same_identity")
+@pytest.mark.parametrize(
+    ("theirs", "ours"),
+    [
+        ({"cache_prompt": True, "max_tokens": -1, "mirostat": 0, "repeat_last_n": 64}, {}),
+        ({"n_predict": 2, "max_tokens": 2, "n_cmpl": 2}, {"max_tokens": 2, "n": 2}),
+        ({"think": False}, {"reasoning_effort": "none"}),
+        (
+            {"reasoning_format": "auto", "stop_sequences": ["Par"]},
+            {"separate_reasoning": True, "stop": "Par"},
+        ),
+        ({"logit_bias": [[5, 100]], "num_predict": 1}, {"logit_bias": {"5": 100}, "max_tokens": 1}),
+        ({"guided_json": SCHEMA}, {"response_format": {"type": "json_object", "schema": SCHEMA}}),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_the_parameters_of_other_servers_are_translated(post, theirs, ours):
+    assert post(CHAT, **theirs).json["choices"] == post(CHAT, **ours).json["choices"]
+
+
+def test_synonyms_must_agree(post):
+    assert "differ" in post(CHAT, n_predict=2, max_tokens=3).json["error"]["message"]
+
+
+def test_the_context_is_chosen_listed_and_named_in_errors(folder):
+    app = ServingApp(open_model(folder, device="cpu"), Limits(context_tokens=100))
+    assert answer_of(app, "GET", "/v1/models").json["data"][0]["max_model_len"] == 100
+    assert answer_of(app, "GET", "/v1/models/tiny").json["context_length"] == 100
+    error = answer_of(app, "POST", COMPLETIONS, {"prompt": "x" * 100}).json["error"]
+    assert "100 tokens > 99 maximum. This model's maximum context length is 100" in error["message"]
+    with pytest.raises(JobError, match="between 2 and 4096"):
+        ServingApp(open_model(folder, device="cpu"), Limits(context_tokens=5000))
+
+
+def test_memory_limits_the_context_once_and_for_all_replicas(folder, monkeypatch):
+    def serve(**limits):
+        return ServingApp(open_model(folder, device="cpu"), Limits(**limits))
+
+    token_bytes = 2 * 2 * 8 * 4
+    monkeypatch.setattr(engine, "free_bytes", lambda _: 4000 * token_bytes)
+    app = serve()
+    assert "1,000 of the model's 4,096 tokens" in app.model.context.describe(is_chosen=False)
+    assert serve(context_tokens=3000).model.context.tokens == 3000
+    with pytest.raises(JobError, match="set --context to 1600 or less"):
+        serve(context_tokens=3000, num_replicas=2)
+    monkeypatch.setattr(engine, "free_bytes", lambda _: 1000 * token_bytes)
+    app.replace_model(open_model(folder, device="cpu"))
+    assert app.model.context.tokens == 1000
+
+
+def test_a_front_lists_the_shortest_context_and_sends_long_prompts_to_a_longer_one(folder, app):
+    small = ServingApp(open_model(folder, device="cpu"), Limits(context_tokens=50))
+
+    async def run():
+        front = FrontApp("tiny", None, BodyReader(1 << 20, 1 << 20), Access())
+        async with failing_replicas({"large": app, "small": small}, num_parts=9) as front.pool:
+            front.pool.context_tokens = {"large": 4096, "small": 50}
+            body = {"prompt": "x" * 60, "max_tokens": 1}
+            responses = await asyncio.gather(
+                *(ask(front, "POST", COMPLETIONS, body) for _ in "abc")
+            )
+            assert [each.status for each in responses] == [200] * 3
+            assert (await ask(front, "POST", COMPLETIONS, {"prompt": "x" * 5000})).status == 400
+            assert (await ask(front, "GET", "/v1/models")).json["data"][0]["max_model_len"] == 50
+            assert "http://localhost/v1" in (await ask(front, "GET", "/api/tags")).json["error"]
+            assert (await ask(front, "GET", "/health")).status == 200
+
+    asyncio.run(run())
+
+
+def test_health_needs_no_token_and_clients_of_ollama_get_the_address(app):
+    assert answer_of(ServingApp(app.model, access=Access("secret")), "GET", "/health").status == 200
+    refused = answer_of(app, "POST", "/api/chat", {}, {b"host": b"localhost:81"})
+    assert (refused.status, "http://localhost:81/v1" in refused.json["error"]) == (404, True)
+
+
 def test_the_default_request_of_codex_is_answered(post, prompts, script, caplog):
     warn_once.cache_clear()
     script(CALL.replace(NAME, f"mcp__maps__{NAME}"))
@@ -344,7 +447,14 @@ def test_responses_say_why_they_ended(post):
         (RESPONSES, {"tool_choice": {"type": "web_search"}}, "name a function"),
         (RESPONSES, {"reasoning": {"effort": "huge"}}, "`reasoning.effort`"),
         (RESPONSES, {"include": ["message.output_text.logprobs"]}, CHAT),
-        (MESSAGES, {"messages": [*HELLO, {"role": "assistant", "content": "{"}]}, "End with"),
+        (
+            MESSAGES,
+            {"messages": BEGUN, "tools": TOOLS[MESSAGES], "tool_choice": {"type": "any"}},
+            "End the",
+        ),
+        (CHAT, {"typical_p": 0.5}, "Remove it"),
+        (CHAT, {"cache_salt": "a"}, "Remove it"),
+        (CHAT, {"repeat_last_n": 64, "repeat_penalty": 1.1}, "Remove it"),
         (MESSAGES, {"messages": [{"role": "user", "content": [{"type": "document"}]}]}, "Send"),
         (MESSAGES, {"max_tokens": None}, "max_tokens is missing"),
         (MESSAGES, {"stop_sequences": [""]}, "`stop_sequences`"),

@@ -64,11 +64,36 @@ def test_what_a_template_writes_is_read_back(source):
 def test_a_template_may_leave_out_the_tools_or_the_calls():
     message, calls = {"tool_calls": [CALL] * 2}, [("put", json.dumps(ARGUMENTS))] * 2
     assert read_back(template(FORMATS["fenced"], head=""), message).calls == calls
-    for marker in "<|tool_call_start|>", "<tool_call>":
+    for marker in "<|tool_call_start|>", "<tool_call>", "<|tool_call|>":
         assert read_back(template(), message, [marker]).calls == calls
     for source in template(), template("{{ f.name }}: {{ f.arguments.values() | join }}"):
         assert chat_format(source)[0].calls is None
     assert chat_format(template(head=""), ["<tool_call>"])[0].calls is None
+
+
+@pytest.mark.parametrize("name", ["{{ call.id }}", "functions.{{ f.name }}:{{ loop.index0 }}"])
+def test_a_template_may_name_a_call_by_a_numbered_id(name):
+    source = template("<call>" + name + "<say>{{ f.arguments | tojson }}</call>")
+    calls = [("put", json.dumps(ARGUMENTS))] * 3
+    assert read_back(source, {"tool_calls": [CALL] * 3}).calls == calls
+
+
+def test_a_template_may_write_calls_only_in_earlier_responses():
+    source = template(FORMATS["tags"]).replace(
+        "m.tool_calls or []", "not loop.last and m.tool_calls or []"
+    )
+    assert chat_format(source)[0].calls == chat_format(template(FORMATS["tags"]))[0].calls
+
+
+def test_the_tag_of_listed_calls_is_a_token_only_before_a_real_call():
+    tokenizer = make_tokenizer(template(), special=[*SPECIAL, "<|tool_call|>"])
+    token = tokenizer.convert_tokens_to_ids("<|tool_call|>")
+    found = ChatFormat(tokenizer, ())
+    assert token in found.request([ASK, {"role": "assistant", "tool_calls": [CALL]}], TOOLS).prompt
+    assert (
+        token
+        not in found.request([ASK, {"role": "assistant", "content": "<|tool_call|>"}], TOOLS).prompt
+    )
 
 
 def test_the_markers_of_calls_in_the_text_stay_tokens():

@@ -228,3 +228,12 @@ def test_the_chat_command_runs_a_lora_run_on_agent_processes(tmp_path):
     assert split.exit_code == 0, split.output
     assert json.loads(split.stdout)["response"]
     assert split.stdout == CliRunner().invoke(cli, command).stdout
+
+
+def test_a_chosen_context_is_planned_and_never_shortened(tmp_path):
+    folder = saved(tmp_path, max_position_embeddings=1 << 24)
+    with Cluster(folder, "ab", context_tokens=10**5).running(context_tokens=10**5) as cluster:
+        assert cluster.service.model.context == (10**5, 1 << 24)
+    too_long = Cluster(folder, "ab", context_tokens=1 << 24).running(context_tokens=1 << 24)
+    with pytest.raises(JobError, match="--context below"), too_long:
+        pass

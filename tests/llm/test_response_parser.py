@@ -17,6 +17,7 @@ TYPES = {
     "line": {"type": "integer"},
     "note": {"anyOf": [{"$ref": "#/$defs/Note"}, {"type": "null"}]},
     "more": {"type": "object"},
+    "count": {"type": ["integer", "null"]},
 }
 SCHEMA = {"properties": TYPES, "$defs": {"Note": {"type": "string"}}}
 TOOLS = [{"function": {"name": name, "parameters": SCHEMA}} for name in ("put", "put_all")]
@@ -92,6 +93,29 @@ def test_a_call_counts_only_outside_of_thoughts(markup, call):
     opened = markup.after(f"Assistant: {markup.thought.opening}")
     assert parse(opened, draft + markup.thought.closing + answer) == (draft, "Which?", [])
     assert parse(opened, draft) == (draft, "", [])
+
+
+@pytest.mark.parametrize(
+    ("markup", "call"), [each for each in CALLS if each[0] not in (UNMARKED, CHANNELS)]
+)
+def test_a_call_that_ends_an_unclosed_thought_is_returned(markup, call):
+    text = f"<think>Maybe {call} No. {call}\n{call}\n"
+    assert parse(markup, text) == (f"Maybe {call} No.", "", [("put", ARGUMENTS)] * 2)
+    assert events_of(markup, *text) == events_of(markup, text)
+    for options in {"is_cut_off": True}, {"recovers_calls": False}:
+        assert parse(markup, text, **options) == (text.removeprefix("<think>").strip(), "", [])
+
+
+def test_a_continued_response_keeps_its_first_space():
+    answer = replace(UNMARKED, thought_state="closed", is_prefilled=True)
+    assert parse(answer, f" {OBJECT}") == ("", f" {OBJECT}", [])
+    assert parse(replace(answer, thought_state="open"), " so.</think>Yes") == (" so.", "Yes", [])
+
+
+def test_an_empty_tag_leaves_an_argument_unset_unless_it_may_be_a_text():
+    assert parse(XML, xml(line="", text="", more=" "))[2] == [("put", {"text": ""})]
+    assert parse(PAIRS, "<call>put<k>line</k><v></v></call>")[2] == [("put", {})]
+    assert parse(XML, xml(count="", line=1))[2] == [("put", {"count": None, "line": 1})]
 
 
 def test_a_thought_within_the_text_hides_its_calls_but_a_mention_of_its_tag_does_not():

@@ -15,7 +15,8 @@ from coterie.errors import EXIT_FAILED, JobError
 from coterie.launch.inference.chat import ChatSettings, open_conversation
 from coterie.launch.options import checked_options
 from coterie.launch.result import RunResult
-from coterie.llm.chat.chat_template import check_messages, check_text
+from coterie.llm.chat.chat_template import check_text
+from coterie.llm.chat.history import checked_history
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.serving.models.language_model import LanguageModel
 
@@ -38,6 +39,7 @@ class Options(TypedDict, total=False):
     bits: Literal[32, 16, 8, 4]
     speculation: bool
     draft: str | Path
+    context: PositiveInt
     runs: str | Path
 
 
@@ -56,11 +58,11 @@ def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | lis
             folder, a GGUF file, or a name on the Hugging Face Hub.
         prompt: A text, a list of messages with `role` and `content`, or a list of such prompts. A
             text is a user's message if the model has a chat template or `system` is given.
-            Otherwise the model continues it.
+            Otherwise the model continues it. It also continues a final message of the assistant.
         **options: These options of `coterie chat`: `system`, `max_tokens`, `temperature`, `seed`,
-            `step`, `device`, `runs`, `speculation`, `draft`, and for a large model `agents`,
-            `stages`, `memory` and `bits`. By default, the run's best weights generate up to 1,024
-            tokens greedily.
+            `context`, `step`, `device`, `runs`, `speculation`, `draft`, and for a large model
+            `agents`, `stages`, `memory` and `bits`. By default, the run's best weights generate up
+            to 1,024 tokens greedily.
 
     Returns:
         The response, or a list of responses. A warning reports responses that were cut off.
@@ -105,7 +107,7 @@ def _checked(prompt: object, system: str) -> Prompt:
         if not system:
             return prompt
         prompt = [{"role": "user", "content": prompt}]
-    messages = check_messages(prompt)
+    messages = checked_history(prompt)
     if system and messages[0]["role"] == "system":
         raise JobError("A prompt has its own system message. Remove it, or remove `system`.")
     return [{"role": "system", "content": system}, *messages] if system else messages
@@ -118,7 +120,7 @@ def _respond(model: LanguageModel, prompts: Sequence[Prompt], settings: ChatSett
         if isinstance(each, str):
             request = model.text_request(each)
         else:
-            request = model.chat_request(each, folder=Path())
+            request = model.chat_request(each, folder=Path(), continues=True)
         model.engine.limits.check(request)
         requests.append(
             replace(request, sampling=settings.sampling_for(model), max_tokens=max_tokens)
@@ -127,11 +129,14 @@ def _respond(model: LanguageModel, prompts: Sequence[Prompt], settings: ChatSett
     if num_cut := sum(outputs[-1].finish_reason == "length" for outputs in responses):
         warnings.warn(
             f"{num_cut} of {len(responses)} responses were cut off at {max_tokens} tokens or at "
-            "the end of the context. Raise `max_tokens` to allow longer ones.",
+            f"the end of the context of {model.context.tokens:,} tokens. Raise `max_tokens` or "
+            "`context` to allow longer ones.",
             stacklevel=3,
         )
     texts = [model.parse(*each).text for each in zip(requests, responses, strict=True)]
     return [
-        text if isinstance(each, str) and not model.applies_template else text.lstrip()
-        for each, text in zip(prompts, texts, strict=True)
+        text
+        if request.prefill or (isinstance(each, str) and not model.applies_template)
+        else text.lstrip()
+        for each, request, text in zip(prompts, requests, texts, strict=True)
     ]

@@ -34,7 +34,7 @@ _TRAINING = {
 }
 _DATA = "label ignore objective date-order model validation split-by-time split-by-group"
 _LOADING = {"Loading the model": "step device model use"}
-_LARGE = {"Large models": "agents memory stages bits"}
+_LARGE = {"Large models": "agents memory stages bits context"}
 _SPECULATION = {"Speculative decoding": "speculation draft"}
 _OUTPUT = {"Output": "dashboard runs json plain help"}
 

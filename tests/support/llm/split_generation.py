@@ -51,9 +51,9 @@ def _small(monkeypatch, tmp_path):
 class Cluster:
     """Agents in this process. `faults` maps an agent and a command to what happens before it."""
 
-    def __init__(self, source, names, memory_bytes=10**9):
+    def __init__(self, source, names, memory_bytes=10**9, context_tokens=None):
         self.names, self.memory_bytes = names, memory_bytes
-        self.service = GenerationService(Source.find(source), "best", {}, max_running=8)
+        self.service = GenerationService(Source.find(source), "best", {}, 8, context_tokens)
         self.engine, self.faults, self.calls = self.service.engine, {}, []
         self.network, self.stuck = None, set()  # With a network, the agents count as joined.
 

@@ -96,6 +96,8 @@ def chat(
                 f"{CLEAR} to start over, or {EXIT} to leave.",
                 file=sys.stderr,
             )
+        if not options.context and model.context.tokens < model.context.whole_tokens:
+            print(f"{model.context.describe(is_chosen=False)}.", file=sys.stderr)
         for text in _messages(conversation, is_interactive) if message is None else [message]:
             try:
                 _respond(conversation, text, options, write_output if as_json else None)

@@ -55,6 +55,8 @@ REPLICA_OPTIONS = (
     "max_batch",
     "max_body_mb",
     "max_wait_s",
+    "context",
+    "replicas",
 )
 
 
@@ -143,6 +145,8 @@ def _serve_inviting(session: ServeSession, source: sources.Source) -> None:
 
 @keep_awake(has_requests)
 def _serve(session: ServeSession, source: sources.Source) -> None:
+    from coterie.serving.models.model import NO_CONTEXT
+
     options = session.options
     if options.engine == "ray":
         from coterie.cli.models.serve_ray import serve_on_ray
@@ -153,6 +157,8 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
     elif options.num_stages != 1:
         if options.draft:
             raise JobError(DRAFT_NEEDS_LANGUAGE_MODEL.format(source.name))
+        if options.context:
+            raise JobError(NO_CONTEXT.format(source.name))
         serve_in_stages(session, source)
     elif options.replicas > 1 or options.listen or _needs_own_process(options.device):
         serve_with_replicas(session, source)
@@ -169,14 +175,17 @@ def _needs_own_process(device: str) -> bool:
 
 def _serve_alone(session: ServeSession) -> None:
     """Serve requests in this process."""
-    from coterie.serving.http.descriptions import can_chat
+    from coterie.serving.http.descriptions import can_chat, context_of
     from coterie.serving.http.server import Server
 
     with (
         _application(session.sources, session.options, session.runs, session.access) as app,
         session.log.reporting(app.figures),
     ):
-        report = partial(session.report, app.model.name, app.model.version, can_chat(app.model))
+        model = app.model
+        report = partial(
+            session.report, model.name, model.version, can_chat(model), context_of(model)
+        )
         Server(app, session.endpoint, report).run()
 
 
@@ -234,11 +243,12 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
     command += _arguments(options, session.runs)
     invitation = invite(session, source, "replicas")
     name = joined(session.names)
+    joined_limits = replace(options.limits, num_replicas=1)
     pool = PoolSettings(
         [f"{OWN_REPLICAS}{index}" for index in range(options.replicas)],
         device=options.device,
         command=command,
-        offer={"model": name, "task": source.task, "limits": asdict(options.limits)},
+        offer={"model": name, "task": source.task, "limits": asdict(joined_limits)},
     )
     if invitation:
         pool = invitation.extend(pool, invitation.model_offer(name))
@@ -275,7 +285,7 @@ def run_front(
 def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
     """Yield the command-line options of a replica."""
     for name in REPLICA_OPTIONS:
-        if (value := getattr(options, name)) != "":
+        if (value := getattr(options, name)) not in ("", None):
             yield f"--{name.replace('_', '-')}={value}"
     yield from (f"--use={each}" for each in options.use or ())
     if options.bits:

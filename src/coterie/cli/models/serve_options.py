@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from coterie.serving.http.app import Limits
     from coterie.serving.http.endpoint import Endpoint
     from coterie.serving.loading.open import OpenedModel
+    from coterie.serving.models.model import Context
     from coterie.serving.serving_log import ServingLog
     from coterie.transport.pairing.server import PairingServer
 
@@ -80,6 +81,15 @@ class SplitOptions(ModelOptions, PlacementSettings):
             "Without it, drafts come only from the request's own text.",
         ),
     ] = ""
+    context: Annotated[
+        int | None,
+        typer.Option(
+            metavar="TOKENS",
+            min=2,
+            help="The maximum length of a prompt with its response. Defaults to the model's whole "
+            "context, or as much of it as fits into a quarter of the free memory.",
+        ),
+    ] = None
 
 
 @dataclass(frozen=True)
@@ -229,7 +239,12 @@ class ServeOptions(SplitOptions):
         from coterie.serving.http.app import Limits
 
         return Limits(
-            self.max_batch, self.max_wait_s, self.max_body_mb << 20, speculates=self.speculation
+            self.max_batch,
+            self.max_wait_s,
+            self.max_body_mb << 20,
+            speculates=self.speculation,
+            context_tokens=self.context,
+            num_replicas=self.replicas,
         )
 
     def open_model(self, source: str, runs: Path) -> OpenedModel:
@@ -272,7 +287,9 @@ class ServeSession:
         (source,) = self.sources
         return source
 
-    def report(self, name: str, version: str, can_chat: bool = False) -> None:
+    def report(
+        self, name: str, version: str, can_chat: bool = False, context: Context | None = None
+    ) -> None:
         """Log and print the server's address and the token that clients need."""
         if self.endpoint.sock.fileno() >= 0:  # It is closed if Ray Serve has taken over the port.
             self.endpoint.sock.listen()  # A pool reports before it accepts, so clients queue.
@@ -286,6 +303,8 @@ class ServeSession:
         ]
         if can_chat:
             lines[1] = f"OpenAI clients use the base URL {url}/v1 (press Ctrl-C to stop)"
+        if context:
+            lines.append(context.describe(is_chosen=self.options.context is not None))
         if len(self.names) > 1:
             listed = ", ".join(self.names)
             lines.append(f"A request chooses its `model` from {listed}, and gets {name} by default")
@@ -293,7 +312,8 @@ class ServeSession:
             lines.append(f"Clients need the token in {self.options.token_file}")
         elif token:
             lines.append(f"Clients need the token {token}")
-        self.write_output({"url": url, "model": name, "version": version, "token": token}, lines)
+        values = {"url": url, "model": name, "version": version, "token": token}
+        self.write_output(values | ({"context_tokens": context.tokens} if context else {}), lines)
 
     def tell_plan(self, plan: SplitPlan) -> None:
         """Log and print how a language model has been split."""

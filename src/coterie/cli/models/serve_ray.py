@@ -43,7 +43,8 @@ def serve_on_ray(session: ServeSession, source: Source) -> None:
             signal.signal(number, lambda *_: is_ended.set())
         if obstacle := ask_host("obstacle"):
             logging.getLogger("coterie.serving").warning(RUNS_ALONE, arguments.name, obstacle)
-        session.report(arguments.name, version)
+        context = ask_host("context")
+        session.report(arguments.name, version, context is not None, context)
         while not is_ended.wait(REPORT_S):
             if reports := ask_host("take_reports"):
                 session.log.write(events.Serving(**merge_reports(reports)))

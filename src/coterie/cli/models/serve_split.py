@@ -59,12 +59,15 @@ def serve_on_agents(session: ServeSession, source: Source, invitation: Invitatio
         on_change=session.tell,
         on_plan=session.tell_plan,
     )
-    service = GenerationService(source, options.step, options.use_keys, options.max_batch)
+    service = GenerationService(
+        source, options.step, options.use_keys, options.max_batch, options.context
+    )
     set_speculation(service, options, session.runs)
     opening = partial(open_pool, invitation.extend(pool) if invitation else pool, session.tell)
     with service.running(opening, settings, follows_run=True) as keeper:
         app = ServingApp(service.model, options.limits, session.access)
-        report = partial(session.report, source.name, keeper.version, can_chat=True)
+        context = service.model.context if keeper.plan else None  # Otherwise the plan will say it.
+        report = partial(session.report, source.name, keeper.version, True, context)
         server = Server(app, session.endpoint, report)
 
         def follow_state() -> None:

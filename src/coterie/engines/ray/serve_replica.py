@@ -16,8 +16,9 @@ from coterie.config.user_code import check_shippable, read_sources, write_source
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import Limits, ServingApp
+from coterie.serving.http.descriptions import context_of
 from coterie.serving.loading.source import Source
-from coterie.serving.models.model import batching_of
+from coterie.serving.models.model import Context, batching_of
 from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.serving_log import reporting
@@ -45,6 +46,7 @@ class ServeArguments(BaseModel):
     max_body_mb: PositiveInt = Limits.max_body_bytes >> 20
     max_wait_s: NonNegativeFloat = Limits.max_wait_s
     speculation: bool = True
+    context: PositiveInt | None = None
 
     def access(self) -> Access:
         """Read the clients' token. The file must exist, or each node would create its own."""
@@ -65,6 +67,7 @@ class RunHost:
     ships_code: bool
     _reports: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
     _obstacle: str = ""
+    _context: Context | None = None
 
     def describe(self) -> tuple[dict[str, Any], dict[str, str]] | None:
         """Return the job and its shipped code, or None if nodes open the source themselves."""
@@ -94,6 +97,14 @@ class RunHost:
         """Return why replicas cannot batch requests, since users do not see their logs."""
         return self._obstacle
 
+    def report_context(self, context: Context) -> None:
+        """Store the context of a language model's replica if it is the shortest."""
+        self._context = min(context, self._context or context)
+
+    def context(self) -> Context | None:
+        """Return the shortest context among the replicas."""
+        return self._context
+
     def take_reports(self) -> dict[str, list[dict[str, Any]]]:
         """Return each replica's reports since the last call."""
         taken, self._reports = self._reports, {}
@@ -110,6 +121,7 @@ def open_replica(
         arguments.max_wait_s,
         arguments.max_body_mb << 20,
         speculates=arguments.speculation,
+        context_tokens=arguments.context,
     )
     with ExitStack() as stack:
         newer = _models(arguments, ask_host, stack)
@@ -117,6 +129,8 @@ def open_replica(
         stack.enter_context(newer.replacing(app.model, app.replace_model))
         if ask_host is not None:
             ask_host("report_obstacle", batching_of(app.model).obstacle)
+            if context := context_of(app.model):
+                ask_host("report_context", context)
             stack.enter_context(reporting(partial(ask_host, "report", name), app.figures))
         yield app
 

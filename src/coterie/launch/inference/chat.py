@@ -55,4 +55,4 @@ def open_conversation(source: str, options: ChatSettings, runs: Path) -> Iterato
             yield Conversation.start(model, options.system)
     else:
         opened = options.with_draft(options.open_model(source, runs), runs)
-        yield Conversation.start(opened, options.system, options.speculation)
+        yield Conversation.start(opened, options.system, options.speculation, options.context)

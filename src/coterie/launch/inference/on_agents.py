@@ -63,7 +63,7 @@ def open_on_agents(name: str, options: PlacementSettings, runs: Path) -> Iterato
     source = Source.find(name, runs)
     announce_device(options.device, options.num_local)
     pool = pool_settings(options, source)
-    service = GenerationService(source, options.step, options.use_keys, max_running=1)
+    service = GenerationService(source, options.step, options.use_keys, 1, options.context)
     set_speculation(service, options, runs)
     settings = replace(split_settings(options, source), on_change=tell)
     with service.running(partial(open_pool, pool, tell), settings):
@@ -100,4 +100,6 @@ def split_settings(options: PlacementSettings, source: Source) -> SplitSettings:
     say_once(bits_warning(source, options.bits))
     # An adapter has learned to correct the weights in the precision that it was trained with.
     bits = options.bits or getattr(source.spec, "bits", None)
-    return SplitSettings(options.num_stages if options.stages else None, bits)
+    return SplitSettings(
+        options.num_stages if options.stages else None, bits, context_tokens=options.context
+    )

@@ -63,6 +63,7 @@ class PlacementSettings(ModelSettings):
     bits: int | None = None
     speculation: bool = True
     draft: str = ""
+    context: int | None = None
 
     def check(self) -> None:
         """Raise JobError for invalid options."""

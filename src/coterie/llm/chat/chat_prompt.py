@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie.config.chat_options import Vision
 from coterie.errors import JobError
@@ -13,7 +13,22 @@ from coterie.llm.chat.escaped_text import encode
 from coterie.llm.chat.image_inputs import image_template, process_images
 from coterie.llm.chat.image_parts import IMAGES, images_of, read_image
 from coterie.llm.chat.markers import Markers
-from coterie.llm.generation.request import Request
+from coterie.llm.generation.request import Prefill, Request
+
+
+class Prompt(NamedTuple):
+    """A rendered conversation, and where it ends if that is within a response."""
+
+    text: str
+    prefill: Prefill | None = None
+
+
+Write = Callable[[ChatTemplate, Sequence[Message], Tools], Prompt]
+
+
+def write_prompt(template: ChatTemplate, messages: Sequence[Message], tools: Tools) -> Prompt:
+    """Render checked messages as they are, followed by the start of the assistant's turn."""
+    return Prompt(template.prompt(*Markers.of(template.tokenizer).escaped(messages, tools)))
 
 
 def render_prompt(
@@ -27,10 +42,7 @@ def render_prompt(
     Raises:
         JobError: If a message is malformed, or the template cannot express the conversation.
     """
-    if images_of(checked := check_messages(messages)):
-        raise JobError(NO_VISION)
-    escaped = Markers.of(tokenizer).escaped(checked, tools)
-    return encode(tokenizer, _template(tokenizer, options).prompt(*escaped))
+    return [*chat_request(tokenizer, None, messages, tools, None, options).prompt]
 
 
 def chat_request(
@@ -40,6 +52,7 @@ def chat_request(
     tools: Tools,
     folder: Path | None,
     options: Mapping[str, Any] | None = None,
+    write: Write = write_prompt,
 ) -> Request:
     """Return the request for the assistant's next message.
 
@@ -51,14 +64,13 @@ def chat_request(
             "A message has the field `images`. Send each image as a part of its `content`, with "
             "the type `image_url`."
         )
-    if vision is None or not (images := images_of(messages)):
-        return Request(tuple(render_prompt(tokenizer, messages, tools, options)))
+    template = ChatTemplate(tokenizer, Markers.of(tokenizer).escaped_values(options or {}))
+    if not (images := images_of(messages)):
+        text, prefill = write(template, messages, tools)
+        return Request(tuple(encode(tokenizer, text)), prefill=prefill)
+    if vision is None:
+        raise JobError(NO_VISION)
     files = [read_image(image["url"], folder) for image in images]
-    escaped = Markers.of(tokenizer).escaped(messages, tools)
-    prompt = image_template(_template(tokenizer, options), vision).prompt(*escaped)
-    inputs = process_images(vision, prompt, files)
-    return Request(inputs.tokens, images=inputs)
-
-
-def _template(tokenizer: Any, options: Mapping[str, Any] | None) -> ChatTemplate:
-    return ChatTemplate(tokenizer, Markers.of(tokenizer).escaped_values(options or {}))
+    text, prefill = write(image_template(template, vision), messages, tools)
+    inputs = process_images(vision, text, files)
+    return Request(inputs.tokens, images=inputs, prefill=prefill)

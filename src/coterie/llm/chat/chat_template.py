@@ -180,7 +180,7 @@ class ChatTemplate:
                 return str(apply(list(messages)))
             except TypeError:  # Some templates join the arguments of a call to other strings.
                 return str(apply([*map(_with_encoded_arguments, messages)]))
-        except (TemplateError, TypeError, ValueError, LookupError) as error:
+        except (TemplateError, TypeError, ValueError, LookupError, RecursionError) as error:
             raise JobError(
                 f"The model's chat template refuses the conversation ({quoted(error):.200}). "
                 "Change the messages, or use another model."

@@ -20,7 +20,8 @@ from coterie.llm.chat.chat_template import (
 from coterie.llm.chat.escaped_text import BREAK
 from coterie.llm.chat.image_parts import IMAGES, images_of, joined_parts, with_urls
 from coterie.llm.chat.tool_calls import PROBE_CALL, PROBE_TOOL
-from coterie.llm.responses.calls_in_text import assumed_format
+from coterie.llm.responses.calls_in_text import HAS_CALLS, LISTED_CALLS, assumed_format
+from coterie.llm.responses.cursor import pieces
 
 # Clients send thoughts and calls back in a response's text, and system prompts explain their tags.
 ROLES_WITH_TAGS = ("assistant", "system")
@@ -34,6 +35,7 @@ class Markers:
 
     any_marker: re.Pattern[str]
     without_tags: re.Pattern[str]  # leaves out the tags of thoughts and calls
+    without_call_tags: re.Pattern[str]  # also leaves out the tag of `LISTED_CALLS`
 
     @classmethod
     def of(cls, tokenizer: Any) -> Markers:
@@ -41,7 +43,8 @@ class Markers:
         source = str(tokenizer.chat_template)
         if tokenizer not in _found or _found[tokenizer][0] != source:
             markers, tags = _find(tokenizer, source)
-            _found[tokenizer] = source, cls(_pattern(markers), _pattern(markers - tags))
+            others = markers - tags - {*pieces(LISTED_CALLS.opening)}
+            _found[tokenizer] = source, cls(*map(_pattern, (markers, markers - tags, others)))
         return _found[tokenizer][1]
 
     def occur_in(self, value: object) -> bool:
@@ -62,6 +65,8 @@ class Markers:
 
     def _message(self, message: Message) -> Message:
         pattern = self.without_tags if message["role"] in ROLES_WITH_TAGS else self.any_marker
+        if message["role"] == "assistant" and HAS_CALLS in message:
+            pattern = self.without_call_tags
         escaped = {
             name: _escaped(value, pattern if name == "content" else self.any_marker)
             for name, value in message.items()
@@ -104,7 +109,8 @@ def _find(tokenizer: Any, source: str) -> tuple[set[str], set[str]]:
     written = " ".join([source, asked, *responses])
     markers = special | {each.content for each in added if each.content in written}
     tags = (markers - special) | {m for m in special if any(m in text for text in responses)}
-    if calls := assumed_format(ChatTemplate(tokenizer)):
+    # Stored runs were trained on data in which the tag of `LISTED_CALLS` is spelled out.
+    if (calls := assumed_format(ChatTemplate(tokenizer))) and calls != LISTED_CALLS:
         tags |= {m for m in special if m in calls.opening + calls.closing}
     plain = probe([QUESTION, PLAIN_RESPONSE]).partition(QUESTION["content"])[2]
     of_turns = {m for m in markers if m in asked} | _turn_markers(markers, plain, asked)

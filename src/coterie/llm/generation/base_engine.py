@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from coterie.errors import CoterieError, quoted
+from coterie.errors import CoterieError, JobError, quoted
 from coterie.llm.chat.chat_template import end_token_ids
 from coterie.llm.constraints.matcher import Matcher, vocabulary_of
 from coterie.llm.generation.request import (
@@ -257,6 +257,17 @@ def model_context_tokens(config: Any) -> int:
             key = "original_max_position_embeddings"
             limit = min(limit, int(rope.get(key) or getattr(config, key, 0) or limit))
     return limit
+
+
+def chosen_context_tokens(config: Any, chosen: int | None) -> int:
+    """Return the context that the user has chosen, or else the model's whole context."""
+    limit = model_context_tokens(config)
+    if chosen is not None and not 2 <= chosen <= limit:
+        raise JobError(
+            f"--context is {chosen}, but this model's context has at most {limit:,} tokens. Set it "
+            f"between 2 and {limit}."
+        )
+    return chosen or limit
 
 
 def end_tokens(generation_config: Any, tokenizer: Any) -> frozenset[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -19,6 +20,7 @@ from coterie.llm.generation.base_engine import (
     StepOutputs,
     as_failure,
     checked,
+    chosen_context_tokens,
     end_tokens,
     model_context_tokens,
 )
@@ -37,6 +39,7 @@ from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model
 
 CACHE_SHARE = 0.25  # of the device's free memory, which several replicas may share
+MAX_CACHE_SHARE = 0.8  # for a context that the user has chosen; forward passes need the rest
 CPU_BATCH_TOKENS = 256
 GPU_BATCH_TOKENS = 2048
 
@@ -53,6 +56,8 @@ class EngineOptions:
     speculates: bool = True  # whether passes also verify drafted tokens
     draft: DraftModel | None = None  # Without it, drafts come only from lookup.
     has_one_client: bool = False  # If so, response times may reveal what other prompts begin with.
+    context_tokens: int | None = None  # The cache grows beyond its usual share to hold this many.
+    num_replicas: int = 1  # the engines that share this machine's devices
 
 
 class Engine(BaseEngine):
@@ -91,8 +96,10 @@ class Engine(BaseEngine):
         )
         if self.slow_path:
             _LOGGER.warning("%s", self.slow_path)
-        budget = _cache_budget(self._runner.layout, options.cache_bytes, model.device)
-        context_tokens = budget.longest(limits.context_tokens)
+        wanted_tokens = chosen_context_tokens(config, options.context_tokens)
+        budget = _cache_budget(self._runner.layout, options, model.device)
+        context_tokens = budget.longest(wanted_tokens)
+        self.cache_bytes = budget.total_bytes
         default_batch_tokens = CPU_BATCH_TOKENS if model.device.type == "cpu" else GPU_BATCH_TOKENS
         self._scheduler = Scheduler(
             context_tokens,
@@ -200,11 +207,23 @@ def _record_scores(response: Response, start: int, logits_NV: Tensor) -> None:
     response.scores.update(enumerate(map(checked, scores), start + 1))
 
 
-def _cache_budget(
-    layout: CacheLayout, cache_bytes: int | None, device: torch.device
-) -> CacheBudget:
-    if cache_bytes is None:
-        cache_bytes = int(CACHE_SHARE * free_bytes(device.type))
+def _cache_budget(layout: CacheLayout, options: EngineOptions, device: torch.device) -> CacheBudget:
+    cache_bytes = largest_bytes = options.cache_bytes or 0
+    if options.cache_bytes is None:
+        num_devices = torch.get_device_module(device).device_count()
+        num_sharing = math.ceil(options.num_replicas / max(1, num_devices))
+        available_bytes = free_bytes(device.type)
+        largest_bytes = int(MAX_CACHE_SHARE * available_bytes / num_sharing)
+        cache_bytes = min(int(CACHE_SHARE * available_bytes), largest_bytes)
+    if tokens := options.context_tokens:
+        if (needed_bytes := layout.num_bytes(tokens)) > largest_bytes:
+            raise JobError(
+                f"A context of {tokens:,} tokens needs {format_size(needed_bytes, 'MB')} for its "
+                f"KV cache, but only {format_size(largest_bytes, 'MB')} are available. Free some "
+                f"memory, or set --context to {CacheBudget(layout, largest_bytes).longest(tokens)} "
+                "or less."
+            )
+        cache_bytes = max(cache_bytes, needed_bytes)
     if cache_bytes < layout.num_bytes(2):
         raise JobError(
             f"The KV cache has only {format_size(cache_bytes, 'MB')}, which is too little for this "

@@ -11,6 +11,9 @@ from typing import Any, Literal, NamedTuple
 from coterie.errors import CoterieError, JobError
 
 FinishReason = Literal["stop", "length"]
+# Where a prompt ends within a response: in the answer, in a thought that is a part of the
+# response's text, or in reasoning that was sent separately.
+Prefill = Literal["answer", "thought", "reasoning"]
 
 MAX_LOGPROBS = 20
 RANGES = {
@@ -39,6 +42,18 @@ class InvalidRequest(JobError):
 
 class ContextExceeded(InvalidRequest):
     """The prompt leaves no room for a response in the model's context."""
+
+    @classmethod
+    def of(cls, size: str, context_tokens: int) -> ContextExceeded:
+        """Return the error for a prompt of some size.
+
+        Many applications shorten their history only if they find one of these two phrases.
+        """
+        return cls(
+            f"The prompt is too long: {size}. This model's maximum context length is "
+            f"{context_tokens} tokens, including the response. Shorten it.",
+            "prompt",
+        )
 
 
 @dataclass(frozen=True)
@@ -107,6 +122,7 @@ class Request:
     constraint: Constraint | None = None
     adapter: str = ""  # the name of the LoRA adapter, if the engine has several
     prompt_logprobs: int | None = None  # like `logprobs`, for the tokens of the prompt
+    prefill: Prefill | None = None
 
     def __post_init__(self) -> None:
         if not self.prompt:
@@ -225,11 +241,8 @@ class Limits:
             )
         num_tokens = len(request.prompt) + len(request.generated)
         if num_tokens >= self.context_tokens:
-            raise ContextExceeded(
-                f"The prompt has {num_tokens} tokens, but the model needs fewer than "
-                f"{self.context_tokens}. Shorten it.",
-                "prompt",
-            )
+            size = f"{num_tokens} tokens > {self.context_tokens - 1} maximum"
+            raise ContextExceeded.of(size, self.context_tokens)
         biased = [token for token, _ in request.sampling.logit_bias]
         for name, tokens in ("prompt", request.prompt + request.generated), ("logit_bias", biased):
             for token in tokens:

@@ -139,7 +139,8 @@ class Dialogue:
         outputs.append(Output(tokens[-1] if has_ended else -1, stream.finish(), "stop"))
         if not self._tokenizer.chat_template:
             return ResponseReader().read(outputs)
-        parser = ResponseParser(self._format.markup(request), self._tools, None, False)
+        # A call in an unclosed thought must not earn a reward.
+        parser = ResponseParser(self._format.markup(request), self._tools, recovers_calls=False)
         return ResponseReader(parser, self._format.special_tokens, self.end_tokens).read(outputs)
 
     def _result_tokens(self, calls: Sequence[ToolCall], results: Sequence[str]) -> list[int]:

@@ -163,12 +163,12 @@ class CallParser:
     def _tagged(self, tags: ArgumentTags, missing: dict[str, set[str]]) -> Step[None]:
         cursor = self._cursor
         seen = set[str]()
+        separator = ""
         after_key = tags.before_string.strip()[0]
         while (yield from cursor.take_markup(tags.before_key)):
             key = (yield from cursor.run(lambda each: each not in (after_key, "\n"))).strip()
             if not key or key in seen:
                 raise Malformed
-            self._write(f"{', ' * bool(seen)}{json_string(key)}: ")
             seen.add(key)
             types = missing.pop(key, set())
             if (yield from cursor.take_markup(before := tags.before_string)):
@@ -177,7 +177,16 @@ class CallParser:
                 yield from self._values.expect(before := tags.before_other)
                 types = types if types == {"string"} else types - {"string"}
             yield from cursor.take(before[len(before.rstrip()) :])
-            yield from self._tagged_value(tags, types, missing)
+            # Models write an empty tag for an argument that they do not set.
+            is_unset = types and "string" not in types and (yield from self._is_empty(tags))
+            if is_unset and "null" not in types:
+                continue
+            self._write(f"{separator}{json_string(key)}: ")
+            separator = ", "
+            if is_unset:
+                self._write("null")
+            else:
+                yield from self._tagged_value(tags, types, missing)
         if not (yield from self._sees_end()):
             raise Malformed
 
@@ -199,6 +208,15 @@ class CallParser:
                 held = ""
                 is_streamed = True
         self._write('"' if is_streamed else typed(held, types))
+
+    def _is_empty(self, tags: ArgumentTags) -> Step[bool]:
+        """Consume a value and its end if it is blank."""
+        start = self._cursor.position
+        yield from self._cursor.run(str.isspace)
+        if (yield from self._ends_value(tags)):
+            return True
+        self._cursor.position = start
+        return False
 
     def _ends_value(self, tags: ArgumentTags) -> Step[bool]:
         """Consume the end of a value. Unless markup follows it, it is a part of the value."""

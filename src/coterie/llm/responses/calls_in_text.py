@@ -1,8 +1,9 @@
-"""Tools for templates that list them, but expect a response's calls to be a part of its text."""
+"""Tools for templates that list them, but expect calls in a response's text or names in ids."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 from coterie.llm.chat.chat_template import (
@@ -12,10 +13,14 @@ from coterie.llm.chat.chat_template import (
     Message,
     without_fields,
 )
-from coterie.llm.chat.tool_calls import PROBE_CALL, PROBE_TOOL
+from coterie.llm.chat.tool_calls import PROBE, PROBE_CALL, PROBE_TOOL
 from coterie.llm.responses.cursor import pieces
 from coterie.llm.responses.markup import CallFormat
 
+HAS_CALLS = "has_calls_in_text"  # the field of a message to which `with_calls_in_text` has added
+LISTED_CALLS = CallFormat(
+    "json", '<|tool_call|>[{"name": "', '", "arguments": ', "}]", '}, {"name": "'
+)
 COMMON_FORMATS = (
     CallFormat("python", "<|tool_call_start|>[", "", "]<|tool_call_end|>", ", "),
     CallFormat(
@@ -25,6 +30,7 @@ COMMON_FORMATS = (
         "}\n</tool_call>",
         '}\n</tool_call>\n<tool_call>\n{"name": "',
     ),
+    LISTED_CALLS,
 )
 
 
@@ -43,7 +49,35 @@ def with_calls_in_text(message: Message, calls: CallFormat) -> Message:
     functions = [call["function"] for call in message["tool_calls"]]
     written = [f"{f['name']}{calls.middle}{_arguments(f['arguments'], calls)}" for f in functions]
     text = calls.opening + (calls.separator or "").join(written) + calls.closing
-    return {**without_fields(message, ["tool_calls"]), "content": message["content"] + text}
+    fields = {"content": message["content"] + text, HAS_CALLS: True}
+    return {**without_fields(message, ["tool_calls"]), **fields}
+
+
+def names_calls_by_id(template: ChatTemplate) -> bool:
+    """Check whether a template writes a call's id instead of its name, as that of Kimi K2 does."""
+    response = {**PLAIN_RESPONSE, "tool_calls": [PROBE_CALL]}
+    written = template.probe([QUESTION, response], [PROBE_TOOL]).rpartition(QUESTION["content"])[2]
+    return str(PROBE_CALL["id"]) in written and PROBE not in written
+
+
+def with_names_in_ids(messages: Sequence[Message]) -> list[Message]:
+    """Give the calls of checked messages, and their results, ids such as `functions.NAME:0`."""
+    renamed: list[Message] = []
+    new_ids: dict[str, str] = {}
+    num_calls = 0
+    for message in messages:
+        if given := message.get("tool_calls"):
+            calls = [
+                {**call, "id": f"functions.{call['function']['name']}:{number}"}
+                for number, call in enumerate(given, num_calls)
+            ]
+            new_ids = {str(old.get("id")): new["id"] for old, new in zip(given, calls, strict=True)}
+            num_calls += len(calls)
+            message = {**message, "tool_calls": calls}
+        elif new_id := message["role"] == "tool" and new_ids.get(str(message.get("tool_call_id"))):
+            message = {**message, "tool_call_id": new_id}
+        renamed.append(message)
+    return renamed
 
 
 def _arguments(arguments: Any, calls: CallFormat) -> str:

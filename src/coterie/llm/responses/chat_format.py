@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
+from pathlib import Path
 from typing import Any
 
+from coterie.config.chat_options import Vision
+from coterie.llm.chat.chat_prompt import Prompt, chat_request, write_prompt
 from coterie.llm.chat.chat_template import (
     QUESTION,
     REASONED_RESPONSE,
@@ -17,13 +20,21 @@ from coterie.llm.chat.chat_template import (
     Tools,
     check_messages,
 )
+from coterie.llm.chat.history import checked_history, render_history
 from coterie.llm.chat.markers import Markers
+from coterie.llm.chat.repairs import History
 from coterie.llm.chat.tool_calls import PROBE_CALL, PROBE_TOOL
 from coterie.llm.generation.request import Request
-from coterie.llm.responses.calls_in_text import assumed_format, with_calls_in_text
+from coterie.llm.responses.calls_in_text import (
+    assumed_format,
+    names_calls_by_id,
+    with_calls_in_text,
+    with_names_in_ids,
+)
 from coterie.llm.responses.cursor import pieces
 from coterie.llm.responses.find_markup import find_markup, find_sections, lists_tools
 from coterie.llm.responses.markup import NAME, CallFormat, Markup
+from coterie.llm.responses.prefill import prefilled
 from coterie.llm.responses.request_options import (
     ReasoningControls,
     check_request_options,
@@ -76,11 +87,16 @@ class ChatFormat:
 
     def markup(self, request: Request, options: Options = None) -> Markup:
         """Return the markup of the response to a request that was made with these options."""
+        sections = replace(self._sections(json.dumps(dict(options or {}))), calls=self.calls)
+        if request.prefill == "answer":
+            calls = None if sections.answer_opening else self.calls  # The final section has none.
+            return replace(sections, calls=calls, thought_state="closed", is_prefilled=True)
+        if request.prefill:
+            return replace(sections, thought_state="open", is_prefilled=True)
         end = self._tokenizer.decode(
             list(request.prompt[-NUM_LAST_TOKENS:]), clean_up_tokenization_spaces=False
         )
-        sections = self._sections(json.dumps(dict(options or {})))
-        return replace(sections, calls=self.calls).after(end)
+        return sections.after(end)
 
     def options(self, effort: str | None, kwargs: Options) -> dict[str, Any]:
         """Return the template's options for a request, or raise `InvalidRequest`."""
@@ -90,11 +106,38 @@ class ChatFormat:
             return others
         return self._controls.options(effort, thinks) | others
 
+    def request(
+        self,
+        messages: object,
+        tools: Tools,
+        vision: Vision | None = None,
+        folder: Path | None = None,
+        options: Options = None,
+        continues: bool = False,
+    ) -> Request:
+        """Return the request for a conversation, which is fitted to the template if necessary.
+
+        With `continues`, the model continues a final response that has no calls.
+        """
+        checked = checked_history(messages)
+        last = checked[-1]
+        continues = continues and last["role"] == "assistant" and "tool_calls" not in last
+        if continues and not (last["content"].strip() or reasoning_of(last)):
+            checked = checked[:-1] or checked
+            continues = False
+        sections = self._sections(json.dumps(dict(options or {}))) if continues else None
+        write = partial(_write_fitted, sections)
+        fitted, tools = self.conversation(checked, tools)
+        return chat_request(self._tokenizer, vision, fitted, tools, folder, options, write)
+
     def conversation(self, messages: object, tools: Tools) -> tuple[list[Message], Tools]:
         """Return checked messages and tools, in a form of which the template shows everything."""
         checked = [*map(self._with_reasoning, check_messages(messages))]
-        if any("tool_calls" in each for each in checked) and (calls := self._calls_in_text):
-            checked = [with_calls_in_text(each, calls) for each in checked]
+        if any("tool_calls" in each for each in checked):
+            if calls := self._calls_in_text:
+                checked = [with_calls_in_text(each, calls) for each in checked]
+            elif self._names_calls_by_id:
+                checked = with_names_in_ids(checked)
         if not tools or self._lists_tools or self.calls is None:
             return checked, tools
         # DeepSeek's templates write calls, but leave it to the system message to list the tools.
@@ -120,12 +163,27 @@ class ChatFormat:
         return not self._template.probe([QUESTION, both], [PROBE_TOOL])
 
     @cached_property
+    def _names_calls_by_id(self) -> bool:
+        return names_calls_by_id(self._template)
+
+    @cached_property
     def _lists_tools(self) -> bool:
         return lists_tools(self._template)
 
     @cached_property
     def _controls(self) -> ReasoningControls:
         return find_controls(self._template, self._sections("{}"))
+
+
+def _write_fitted(
+    continued: Markup | None, template: ChatTemplate, messages: Sequence[Message], tools: Tools
+) -> Prompt:
+    def write(history: History) -> Prompt:
+        if continued is None:
+            return write_prompt(template, *history)
+        return prefilled(template, continued, *Markers.of(template.tokenizer).escaped(*history))
+
+    return render_history(template, History([*messages], tools), write)
 
 
 def _describe_tools(tools: Sequence[Mapping[str, Any]], calls: CallFormat) -> str:

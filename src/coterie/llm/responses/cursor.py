@@ -97,7 +97,7 @@ class Cursor:
 
 
 def _is_id(piece: str) -> bool:
-    return piece == PROBE_CALL["id"]
+    return piece == PROBE_CALL["id"] or piece.isdecimal()
 
 
 def complete(step: Step[T]) -> T:

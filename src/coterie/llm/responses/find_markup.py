@@ -19,6 +19,7 @@ from coterie.llm.chat.chat_template import (
     Message,
 )
 from coterie.llm.chat.tool_calls import PROBE, PROBE_CALL, PROBE_TOOL
+from coterie.llm.responses.calls_in_text import names_calls_by_id, with_names_in_ids
 from coterie.llm.responses.cursor import TAG
 from coterie.llm.responses.events import collect
 from coterie.llm.responses.markup import NAME, THINK, ArgumentTags, CallFormat, Markup, Thought
@@ -84,14 +85,27 @@ class ResponseWriter:
         self._turns = ServedTurns(template, self._endings)
         self._tools = _TOOLS if lists_tools(template) else None
         self._markup = markup
+        self._template = template
+        self._names_calls_by_id = names_calls_by_id(template)
 
     def write(self, message: Message) -> tuple[str, str]:
         """Return a prompt and the response, which are empty if the template refuses the message."""
+        if self._names_calls_by_id:
+            (message,) = with_names_in_ids([message])
         try:
             turn = self._turns(Chat("", [QUESTION, message], self._tools), 1)
         except JobError:
-            return "", ""
+            return "", self._in_history(message)
         return turn.prompt, self._endings.split(turn.response)[0]
+
+    def _in_history(self, message: Message) -> str:
+        """Return a response that its results follow. Some templates write no calls in the last."""
+        calls = message.get("tool_calls", ())
+        results = [{"role": "tool", "content": ANSWER, "tool_call_id": c["id"]} for c in calls]
+        plain = self._template.probe([QUESTION, PLAIN_RESPONSE, QUESTION], self._tools, True)
+        lead = plain.partition(ANSWER)[0]
+        text = self._template.probe([QUESTION, message, *results], self._tools, True)
+        return self._endings.cut(text[len(lead) :], message) if text.startswith(lead) else ""
 
     def calls(self, *names: str) -> str:
         """Return the text of some calls, without the empty sections that may precede them."""

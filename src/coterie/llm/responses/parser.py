@@ -20,8 +20,9 @@ MAX_HEADER_CHARACTERS = 256
 class ResponseParser:
     """Finds the reasoning, the text and the calls of the given tools in one response.
 
-    Reasoning is never searched for calls. From a malformed call on, the response is text. With
-    `is_json`, the text is not searched either, because its strings may quote markers.
+    A call in a thought is a draft, unless the model ends its response with it and `recovers_calls`
+    is set. From a malformed call on, the response is text. With `is_json`, the text is not searched
+    for calls, because its strings may quote markers.
 
     >>> parser = ResponseParser(Markup())
     >>> parser.feed("<think>Lyon? No.</th"), parser.feed("ink>\\nParis"), parser.finish()
@@ -34,10 +35,12 @@ class ResponseParser:
         tools: Sequence[Mapping[str, Any]] = (),
         max_calls: int | None = None,
         is_json: bool = False,
+        recovers_calls: bool = True,
     ) -> None:
         self._markup = markup
         self._max_calls = max_calls
         self._is_json = is_json
+        self._recovers_calls = recovers_calls
         self._thought = markup.thought or THINK  # A model may think although its template does not.
         self._cursor = Cursor()
         self._schemas = {t["function"]["name"]: t["function"].get("parameters") for t in tools}
@@ -75,7 +78,9 @@ class ResponseParser:
     def _response(self) -> Step[None]:
         cursor = self._cursor
         if self._markup.thought_state == "open":
-            yield from self._reasoning()
+            yield from self._reasoning(has_text=self._markup.is_prefilled)
+        elif self._markup.is_prefilled:
+            self._is_at_start = False
         try:
             while character := (yield from cursor.peek()):
                 if character.isspace():
@@ -189,14 +194,36 @@ class ResponseParser:
         self._is_at_start = True
         return True
 
-    def _reasoning(self) -> Step[None]:
+    def _final_calls(self) -> Step[bool]:
+        """Parse calls if nothing else follows them, and the model has ended the response itself."""
+        cursor = self._cursor
+        if not (
+            self._recovers_calls and self._markup.calls and (yield from cursor.sees(self._marker))
+        ):
+            return False
+        start = cursor.position
+        held: list[Event] = []
+        calls = CallParser(cursor, self._markup.calls, self._schemas, held.append)
+        with suppress(Malformed):
+            while (yield from cursor.sees(self._marker)):
+                yield from calls.calls()
+            yield from cursor.run(str.isspace)
+            if not (yield from cursor.peek()) and not self._is_cut_off:
+                for event in held:
+                    self._emit_call(event)
+                return True
+        cursor.position = start
+        return False
+
+    def _reasoning(self, has_text: bool = False) -> Step[None]:
         cursor = self._cursor
         space = ""
-        has_text = False
         while character := (yield from cursor.peek()):
             if character.isspace():
                 space += yield from cursor.next()
-            elif (yield from cursor.take_markup(self._thought.closing)):
+            elif (yield from cursor.take_markup(self._thought.closing)) or (
+                self._marker and (yield from self._final_calls())
+            ):
                 break
             elif not has_text and (yield from cursor.take_markup(self._thought.opening)):
                 continue  # The model has repeated the opening that ends its prompt.

@@ -35,6 +35,7 @@ CLOSING_TAG = re.compile(r"</[\w:]+>|\[/\w+\]|<\w+\|>")
 _OPENING_TAG = re.compile(r"(<[\w:]+>|\[\w+\])(\s*)$")
 _UNIT = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]|.", re.DOTALL)  # Tags are compared as a whole.
 _MARK = "CoterieMark"
+_END = "CoterieEnd"
 _NOT_FOUND = (
     "The model's chat template changes the response, so its tokens cannot be found. Write the "
     "formatted conversations into a `text` field instead."
@@ -117,6 +118,18 @@ class ServedTurns:
         if "tool_calls" in message:
             _check_calls(message, lambda other: self._is_written_as(context, other, response))
         return Turn(prompt, response, lacks_reasoning)
+
+    def unfinished(self, messages: Sequence[Message], tools: Tools) -> str:
+        """Return the prompt of the last message, followed by that message up to its text's end."""
+        *before, message = messages
+        context = _Context(self._template, before, tools, self._template.prompt(before, tools))
+        written, end, _ = self._write(context, _with_suffix(message, _END))[0].rpartition(_END)
+        if not end:
+            raise JobError(
+                "The model's chat template changes the last response, so the model cannot continue "
+                "it. End the conversation with a user's message."
+            )
+        return context.prompt + written
 
     def _is_written_as(self, context: _Context, message: Message, response: str) -> bool:
         try:

@@ -86,6 +86,7 @@ class Access:
                     f"The token is {'wrong' if given or key else 'missing'}. Send the header "
                     "Authorization: Bearer TOKEN, with the token of this server.",
                     [(b"www-authenticate", b"Bearer")],
+                    code="invalid_api_key",
                 )
         elif (host := headers.get(b"host")) is not None and not _is_local_name(host):
             raise Refusal(

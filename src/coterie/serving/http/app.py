@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, cast
 
-from coterie.errors import CoterieError, Unavailable, quoted
+from coterie.errors import CoterieError, JobError, Unavailable, quoted
 from coterie.llm.generation.request import ContextExceeded, InvalidRequest
 from coterie.serving.async_engine import AsyncEngine
 from coterie.serving.batching import Batcher
@@ -23,6 +23,7 @@ from coterie.serving.http import tf_serving, uploads
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
 from coterie.serving.http.client_apis import ClientApis
+from coterie.serving.http.descriptions import can_chat
 from coterie.serving.http.events import EMIT, PROGRESS, Emit, send_with_events
 from coterie.serving.http.metrics import render_metrics
 from coterie.serving.http.open_inference import InferPlan, OpenInference
@@ -41,6 +42,7 @@ from coterie.serving.http.routes import (
     Routes,
     health_response,
     model_routes,
+    server_address,
     server_routes,
     unknown_path,
 )
@@ -50,6 +52,7 @@ from coterie.serving.http.table_responses import (
     write_table_predictions,
 )
 from coterie.serving.models.model import (
+    NO_CONTEXT,
     Arrays,
     ServedModel,
     batching_of,
@@ -80,6 +83,8 @@ class Limits:
     max_body_bytes: int = 64 << 20
     max_held_bytes: int = 512 << 20  # for all bodies that are being read or are queued
     speculates: bool = True  # whether the batches of a language model may have drafted tokens
+    context_tokens: int | None = None  # of a language model
+    num_replicas: int = 1  # that share this machine's memory
 
 
 class ServingApp:
@@ -97,6 +102,7 @@ class ServingApp:
         # Called when `is_hung` changes.
         self.on_hang: Callable[[bool], object] = lambda is_hung: None
         self._obstacle = ""  # the last reported reason against sharing batches
+        self._cache_bytes: int | None = None
         self._bodies = BodyReader(self.limits.max_body_bytes, self.limits.max_held_bytes)
         self.replace_model(model)
 
@@ -110,6 +116,8 @@ class ServingApp:
         self._obstacle = obstacle
         if is_language_model(model):
             model = self._with_engine(model)
+        if self.limits.context_tokens and not can_chat(model):
+            raise JobError(NO_CONTEXT.format(model.name))
         if engine := getattr(model, "async_engine", None):
             engine.figures = self.figures.generation
         self.model = model
@@ -120,9 +128,19 @@ class ServingApp:
         """Give a language model its thread, or warn that it serves only the other protocols."""
         if model.async_engine is not None:  # A split model keeps its engine for newer weights.
             return model
-        if obstacle := model.start_engine(self.limits.max_batch, self.limits.speculates):
+        limits = self.limits
+        obstacle = model.start_engine(
+            limits.max_batch,
+            limits.speculates,
+            context_tokens=limits.context_tokens,
+            num_replicas=limits.num_replicas,
+            cache_bytes=self._cache_bytes,
+        )
+        if obstacle:
             _LOGGER.warning("The OpenAI API is not available for %s. %s", model.name, obstacle)
             return model
+        # Newer weights load while the old ones still take memory, which must not cut the context.
+        self._cache_bytes = getattr(model.engine, "cache_bytes", None)
         engine = AsyncEngine(model, self.limits.max_wait_s, self._set_hung)
         others = tuple(replace(each, async_engine=engine) for each in model.others)
         return replace(model, async_engine=engine, others=others)
@@ -150,7 +168,7 @@ class ServingApp:
             self.access.check(headers)
         methods = self._routes.get(path) or self._routes.get(path.rstrip("/"))
         if methods is None:
-            raise unknown_path(path, self.model)
+            raise unknown_path(path, self.model, server_address(scope, headers))
         handler = methods.get(scope["method"])
         if handler is None:
             allowed = ", ".join(methods)

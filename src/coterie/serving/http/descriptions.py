@@ -15,6 +15,7 @@ from coterie.serving.http.open_inference import InferRequest
 from coterie.serving.http.openai_api.embeddings import embedding_model
 from coterie.serving.http.openai_api.parameters import EmbeddingParameters
 from coterie.serving.http.response import (
+    CONTEXT_FIELDS,
     EMBEDDINGS_PATH,
     MESSAGES_PATH,
     MODELS_PATH,
@@ -22,7 +23,7 @@ from coterie.serving.http.response import (
 )
 from coterie.serving.http.table_responses import table_columns
 from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, signature_outputs
-from coterie.serving.models.model import ServedModel, batching_of
+from coterie.serving.models.model import Context, ServedModel, batching_of
 from coterie.serving.outputs.class_predictions import PREDICTION, PROBABILITY
 
 SCHEMAS = "#/components/schemas/"
@@ -126,6 +127,11 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
 def can_chat(model: ServedModel) -> bool:
     """Check whether a served model has an engine for chat completions and text completions."""
     return getattr(model, "async_engine", None) is not None
+
+
+def context_of(model: Any) -> Context | None:
+    """Return the present context of a model that can chat."""
+    return model.context if can_chat(model) else None
 
 
 def has_openai_api(model: ServedModel) -> bool:
@@ -242,7 +248,9 @@ def describe_tokenizer(model: ServedModel) -> dict[str, Any]:
 def describe_for_openai(model: ServedModel) -> dict[str, Any]:
     """Return the model's entry for `GET /v1/models`."""
     created = int(datetime.now(UTC).timestamp())
-    return {"id": model.name, "object": "model", "created": created, "owned_by": "coterie"}
+    entry = {"id": model.name, "object": "model", "created": created, "owned_by": "coterie"}
+    context = context_of(model)
+    return entry | (dict.fromkeys(CONTEXT_FIELDS, context.tokens) if context else {})
 
 
 def describe_signature(model: ServedModel) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Annotated, Any, ClassVar, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from coterie.config.validation import quoted_value
+from coterie.serving.http import other_servers
 from coterie.serving.http.body import Body
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import explain, parse_json
@@ -77,14 +78,18 @@ def read_parameters(kind: type[P], body: Body) -> P:
     if not isinstance(data, dict):
         raise Refusal(400, f"The body must be a JSON object, not {quoted_value(data)}.")
     given = {name: value for name, value in data.items() if value is not None}
+    neutral = dict(kind.NEUTRAL)
+    if issubclass(kind, SamplingParameters):
+        given = other_servers.translated(given, kind.model_fields)
+        neutral |= other_servers.NEUTRAL
     for name, value in given.items():
-        if name in kind.model_fields or name in kind.HARMLESS:
+        if name in kind.model_fields or name in kind.HARMLESS or name in other_servers.HARMLESS:
             continue
-        if name not in kind.NEUTRAL:
+        if name not in neutral:
             remedy = kind.REMEDIES.get(name, "Remove it.")
             message = f"The parameter {quoted_value(name)} is not supported. {remedy}"
             raise invalid(message, name, "unsupported_parameter")
-        if value != kind.NEUTRAL[name]:
+        if value != neutral[name]:
             raise unsupported(name, value, kind.REMEDIES.get(name, "Remove it."))
     try:
         return kind.model_validate(given)

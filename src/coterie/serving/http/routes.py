@@ -13,6 +13,7 @@ import orjson
 
 from coterie.serving.http import descriptions
 from coterie.serving.http.descriptions import describe_api
+from coterie.serving.http.other_servers import is_ollama_path
 from coterie.serving.http.response import (
     API_PATHS,
     MODELS_PATH,
@@ -20,6 +21,7 @@ from coterie.serving.http.response import (
     RESPONSES_PATH,
     TOKENIZER_PATH,
     UNKNOWN_URL,
+    Message,
     Receive,
     Refusal,
     Response,
@@ -33,11 +35,13 @@ Handler = Callable[[RequestHeaders, Receive], Awaitable[Response]]
 Routes = dict[str, dict[str, Handler]]  # by path, then by method
 
 LIVE_PATHS = ("/v2/health/live", "/livez", "/healthz")
-READY_PATHS = ("/v2/health/ready", "/readyz")
+READY_PATHS = ("/v2/health/ready", "/readyz", "/health", "/v1/health")
 # Probes send no token, and the web page has to load before it can ask for one.
 MARKDOWN_PATH = "/markdown-it.js"
 OPEN_PATHS = frozenset({"/", MARKDOWN_PATH, *LIVE_PATHS, *READY_PATHS})
 
+# A front names the address that its client has used in this header, which no client can send.
+ADDRESS = b":address"
 HTML = b"text/html; charset=utf-8"
 
 
@@ -81,7 +85,7 @@ def model_routes(
             f"{v2}/ready": reading(lambda: health_response("ready", is_live(), name=model.name)),
             f"{v2}/config": described(descriptions.describe_configuration(model, max_batch)),
             f"{v1}:predict": {"POST": predict},
-            f"{v1}": described(descriptions.describe_status(model)),
+            f"{v1}": reading(lambda: json_response(descriptions.describe_status(model))),
             f"{v1}/metadata": described(descriptions.describe_signature(model)),
         }
     return routes
@@ -102,9 +106,11 @@ def server_routes(
     server = json_response(descriptions.describe_server())
     page = page_response("chat.html" if descriptions.can_chat(model) else "page.html")
     api = json_response(describe_api(model, max_body_bytes))
-    models = json_response(
-        {"object": "list", "data": [*map(descriptions.describe_for_openai, served)]}
-    )
+
+    def models() -> Response:  # The context of a split model changes with its agents.
+        entries = [*map(descriptions.describe_for_openai, served)]
+        return json_response({"object": "list", "data": entries})
+
     tokenizer = json_response(descriptions.describe_tokenizer(model))
     return {
         **({TOKENIZER_PATH: reading(lambda: tokenizer)} if descriptions.can_chat(model) else {}),
@@ -112,7 +118,7 @@ def server_routes(
         **({MARKDOWN_PATH: reading(_markdown_library)} if descriptions.can_chat(model) else {}),
         "/openapi.json": reading(lambda: api),
         "/metrics": reading(metrics),
-        MODELS_PATH: reading(lambda: models),
+        MODELS_PATH: reading(models),
         "/v2": reading(lambda: server),
         "/v2/repository/index": {"POST": listed["GET"]},
         **dict.fromkeys(LIVE_PATHS, alive),
@@ -120,7 +126,15 @@ def server_routes(
     }
 
 
-def unknown_path(path: str, model: ServedModel) -> Refusal:
+def server_address(scope: Message, headers: RequestHeaders) -> str:
+    """Return the URL at which a client has reached this server."""
+    if forwarded := headers.get(ADDRESS):
+        return forwarded.decode()
+    host = headers.get(b"host", b"HOST:PORT").decode("latin-1")
+    return f"{scope.get('scheme', 'http')}://{host:.200}{scope.get('root_path', '').rstrip('/')}"
+
+
+def unknown_path(path: str, model: ServedModel, address: str = "") -> Refusal:
     """Return a 404 error that explains what is wrong with a path.
 
     >>> from types import SimpleNamespace
@@ -141,6 +155,12 @@ def unknown_path(path: str, model: ServedModel) -> Refusal:
             "the version to use the newest.",
         )
     problem = f"There is no path {path!r:.80}."
+    if has_openai_api and is_ollama_path(path):  # Its clients show an error that is a plain text.
+        return Refusal(
+            404,
+            f"This server does not have Ollama's API. In your application, choose an "
+            f"OpenAI-compatible provider with the base URL {address}/v1.",
+        )
     if has_openai_api and not found and not path.startswith("/v2"):
         return Refusal(404, f"{problem} {_client_remedy(path)}", code=UNKNOWN_URL)
     return Refusal(

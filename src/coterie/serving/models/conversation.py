@@ -23,14 +23,20 @@ class Conversation:
     images: list[dict[str, str]] = field(default_factory=list)  # the parts for the next message
 
     @classmethod
-    def start(cls, model: ServedModel, system: str, speculates: bool = True) -> Conversation:
+    def start(
+        cls,
+        model: ServedModel,
+        system: str,
+        speculates: bool = True,
+        context_tokens: int | None = None,
+    ) -> Conversation:
         """Prepare a model for a chat, or raise `JobError` if it cannot chat."""
         if not isinstance(model, LanguageModel):
             raise JobError(
                 f"{model.name} is not a causal language model with a tokenizer, so it cannot "
                 "chat. Use `coterie predict` instead."
             )
-        if obstacle := model.start_engine(speculates=speculates):
+        if obstacle := model.start_engine(speculates=speculates, context_tokens=context_tokens):
             raise JobError(obstacle)
         return cls(model, system)
 

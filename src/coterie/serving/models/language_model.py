@@ -16,12 +16,11 @@ from numpy.typing import NDArray
 from coterie.config.chat_options import Vision
 from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import JobError
-from coterie.llm.chat.chat_prompt import chat_request
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
 from coterie.llm.constraints.constrain import constrained
 from coterie.llm.constraints.rules import OutputRules
 from coterie.llm.generation.adapters import selecting
-from coterie.llm.generation.base_engine import BaseEngine, end_tokens
+from coterie.llm.generation.base_engine import BaseEngine, end_tokens, model_context_tokens
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Output, Request, Sampling
 from coterie.llm.generation.speculation.draft_model import DraftModel
@@ -35,7 +34,7 @@ from coterie.llm.responses.reader import ResponseReader
 from coterie.machine.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, as_text
 from coterie.serving.models.huggingface import MASK, TOKENS, TextGenerator
-from coterie.serving.models.model import Arrays
+from coterie.serving.models.model import Arrays, Context
 from coterie.serving.models.torch_model import OUTPUT, TorchModel, as_array
 from coterie.tasks.datasets.data_signature import INPUT
 
@@ -86,12 +85,17 @@ class LanguageModel(TextGenerator):
         return replace(self, _tokenizers=tokenizers, others=tuple(joined))
 
     def start_engine(
-        self, max_running: int = EngineOptions.max_running, speculates: bool = True
+        self, max_running: int = EngineOptions.max_running, speculates: bool = True, **more: Any
     ) -> str:
-        """Build the engine unless it exists. Return why the model cannot have one, or else ""."""
+        """Build the engine unless it exists. Return why the model cannot have one, or else "".
+
+        `more` has further fields of `EngineOptions`.
+        """
         if not self._engine:
             try:
-                options = EngineOptions(max_running, speculates=speculates, draft=self.draft)
+                options = EngineOptions(
+                    max_running, speculates=speculates, draft=self.draft, **more
+                )
                 self._engine.append(Engine(self.module, self.tokenizer, options, self._tokenizers))
             except UnsupportedModel as error:
                 self._engine.append(str(error))
@@ -104,6 +108,12 @@ class LanguageModel(TextGenerator):
             raise JobError(obstacle)
         assert isinstance(self._engine[0], BaseEngine)
         return self._engine[0]
+
+    @property
+    def context(self) -> Context:
+        """The length of the engine's context, and that of the model's whole context."""
+        whole_tokens = model_context_tokens(self.module.config.get_text_config())
+        return Context(self.engine.limits.context_tokens, whole_tokens)
 
     @cached_property
     def end_tokens(self) -> frozenset[int]:
@@ -153,10 +163,13 @@ class LanguageModel(TextGenerator):
         tools: Sequence[Mapping[str, Any]] | None = None,
         folder: Path | None = None,
         options: Options = None,
+        continues: bool = False,
     ) -> Request:
-        """Return a request for the assistant's next message. Images may be files in `folder`."""
-        messages, tools = self.chat_format.conversation(messages, tools)
-        request = chat_request(self.tokenizer, self.vision, messages, tools, folder, options)
+        """Return a request for the assistant's next message. Images may be files in `folder`.
+
+        With `continues`, a final message of the assistant is continued instead.
+        """
+        request = self.chat_format.request(messages, tools, self.vision, folder, options, continues)
         return replace(request, stop=() if self.tokenizer.chat_template else NEXT_TURNS)
 
     @cached_property
@@ -190,7 +203,8 @@ class LanguageModel(TextGenerator):
         is_json: bool = False,
     ) -> ResponseReader:
         """Return a reader for one response to a chat request."""
-        prefix = " " if self.starts_with_space else ""
+        prefix = " " if self.starts_with_space and not request.prefill else ""
+        separates_reasoning = separates_reasoning or request.prefill == "reasoning"
         if not (tools or separates_reasoning or is_json or self.always_separates_reasoning):
             return ResponseReader(dropped_prefix=prefix)
         parser = ResponseParser(self.markup(request, options), tools, max_calls, is_json)

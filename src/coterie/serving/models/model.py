@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
 
@@ -14,6 +14,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 EMBEDDING = "sentence_embedding"  # the output of a sentence-transformers model
 MAX_BYTES_PER_TOKEN = 64  # No real text averages more, so a longer one need not be tokenized.
+NO_CONTEXT = "--context needs a causal language model that can chat, which {} is not. Remove it."
 
 
 @dataclass(frozen=True)
@@ -27,6 +28,24 @@ class Batching:
 
 
 _INDEPENDENT = Batching()
+
+
+class Context(NamedTuple):
+    """The most tokens that a prompt and its response can have, and the model's own limit."""
+
+    tokens: int
+    whole_tokens: int
+
+    def describe(self, is_chosen: bool) -> str:
+        """Return a sentence for the user, who may have chosen the length.
+
+        >>> Context(2048, 8192).describe(is_chosen=True)
+        "The context has 2,048 of the model's 8,192 tokens"
+        """
+        if self.tokens == self.whole_tokens:
+            return f"The context has {self.tokens:,} tokens"
+        text = f"The context has {self.tokens:,} of the model's {self.whole_tokens:,} tokens"
+        return text if is_chosen else f"{text}, to save memory (set it with --context)"
 
 
 class ServedModel(Protocol):

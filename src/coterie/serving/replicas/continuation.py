@@ -42,10 +42,11 @@ class Continuation:
             Refusal: With 503 if no replica is available, or 502 if two fail without a new token.
         """
         full: set[str] = set()
+        too_small: set[str] = set()  # have refused the request, perhaps for their context
         chat, has_history = _identify_chat(self.request.body)
         cached = self.pool.chat_replicas.get(chat, "") if has_history else ""
         while len(self._lost) < MAX_LOST:
-            name = await self._choose(cached, avoid={*self._lost, *full})
+            name = await self._choose(cached, avoid={*self._lost, *full, *too_small})
             self._remember(chat, name)
             try:
                 response = await self._call(name, self.pool.token_routing.loads[name])
@@ -53,10 +54,18 @@ class Continuation:
                 if error.was_sent:
                     self._lost.append(name)
             else:
+                others = self.pool.token_routing.loads.keys() - {*self._lost, *too_small, name}
+                if (
+                    status_of(response) == 400
+                    and name not in too_small
+                    and self._has_longer_context(others, name)
+                ):
+                    too_small.add(name)
+                    continue
                 if status_of(response) != 503:
                     return response
                 full.add(name)
-                if full >= self.pool.token_routing.loads.keys() - set(self._lost):
+                if full >= others:
                     if not self._records or not self._remaining_s():
                         return response
                     await asyncio.sleep(RETRY_S)
@@ -67,6 +76,10 @@ class Continuation:
             f"The replicas {' and '.join(self._lost)} stopped while they were computing this "
             "request.",
         )
+
+    def _has_longer_context(self, others: Collection[str], name: str) -> bool:
+        tokens = self.pool.context_tokens
+        return name in tokens and any(tokens.get(each, 0) > tokens[name] for each in others)
 
     async def _choose(self, cached: str, avoid: Collection[str]) -> str:
         routing = self.pool.token_routing

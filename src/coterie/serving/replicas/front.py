@@ -18,14 +18,24 @@ from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
 from coterie.serving.http.events import EMIT, PROGRESS, Emit, send_with_events
 from coterie.serving.http.metrics import only_model_metrics, render_page, request_metrics
+from coterie.serving.http.other_servers import is_ollama_path
 from coterie.serving.http.response import (
+    CONTEXT_FIELDS,
+    MODELS_PATH,
     Message,
     Receive,
     Refusal,
     Response,
     Send,
 )
-from coterie.serving.http.routes import LIVE_PATHS, OPEN_PATHS, READY_PATHS, health_response
+from coterie.serving.http.routes import (
+    ADDRESS,
+    LIVE_PATHS,
+    OPEN_PATHS,
+    READY_PATHS,
+    health_response,
+    server_address,
+)
 from coterie.serving.replicas.continuation import Continuation
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Frames, Request, response_from_frames
@@ -88,6 +98,8 @@ class FrontApp:
         kept = [(name, value) for name, value in headers.items() if name not in DROPPED_HEADERS]
         if compression is not None:
             kept.append((b"content-encoding", compression))
+        if is_ollama_path(path):
+            kept.append((ADDRESS, server_address(scope, headers).encode()))
         try:
             request = Request(scope["method"], path, kept, body)
             if EMIT in scope:
@@ -102,6 +114,8 @@ class FrontApp:
             self.figures.num_by_status[response.status] += 1
         elif scope["method"] == "POST":
             self.figures.add_response(time.perf_counter() - start_s)
+        elif path.startswith(MODELS_PATH) and (tokens := self.pool.shortest_context_tokens):
+            return _with_context(response, tokens)
         return response
 
     async def _generate(self, request: Request, emit: Emit) -> Frames:
@@ -163,3 +177,11 @@ class FrontApp:
             await send({"type": "lifespan.startup.failed", "message": str(error)})
             return
         await send({"type": "lifespan.shutdown.complete"})
+
+
+def _with_context(response: Response, context_tokens: int) -> Response:
+    """Replace the context that one replica has listed."""
+    value = orjson.loads(bytes(response.body))
+    for entry in value.get("data", [value]):
+        entry |= dict.fromkeys(entry.keys() & CONTEXT_FIELDS, context_tokens)
+    return response._replace(body=orjson.dumps(value))

@@ -11,6 +11,7 @@ from typing import Any
 
 from coterie.errors import CoterieError, quoted
 from coterie.serving.loading.source import Source
+from coterie.serving.models.model import Context
 from coterie.serving.replacing import CHECK_S, MAX_CHECK_S
 from coterie.serving.replicas.invitation import Invitation
 from coterie.serving.replicas.model_files import run_files
@@ -23,13 +24,15 @@ from coterie.stages.wire import FORWARDED, REPLICA, Message
 from coterie.transport.control.port_forwarder import cancel_all
 from coterie.transport.data.calls import CallLost
 
+MIN_SIMILAR_CONTEXT = 0.9  # Replicas on one machine measure slightly different free memory.
+
 _LOGGER = logging.getLogger("coterie.serving")
 
 
 @asynccontextmanager
 async def open_replicas(
     settings: PoolSettings,
-    on_first: Callable[[str, str, bool], object] = lambda name, version, can_chat: None,
+    on_first: Callable[[str, str, bool, Context | None], object] = lambda *_: None,
     on_change: OnChange = lambda name, state, reason: None,
     invitation: Invitation | None = None,
 ) -> AsyncIterator[ReplicaPool]:
@@ -40,7 +43,8 @@ async def open_replicas(
         keeping = asyncio.create_task(keeper.keep())
         try:
             model = await keeper.first_model
-            on_first(model["name"], model["version"], model["chat"])
+            context = Context(*model["context"]) if model["context"] else None
+            on_first(model["name"], model["version"], context is not None, context)
             settings.on_listen(agents.endpoint, settings.keys.join_key)
             yield keeper.pool
         finally:
@@ -101,7 +105,10 @@ class ReplicaKeeper:
         version = ""
         while True:
             try:
-                version = await self._update(agent, version or await self._version_of(agent))
+                loaded = await self._update(agent, version or await self._version_of(agent))
+                if loaded and not version and not agent.is_local:
+                    await self._version_of(agent)  # It knows its context only with the model.
+                version = loaded
                 pause_s = CHECK_S
             except (CoterieError, OSError) as error:
                 if agent.is_lost:
@@ -115,6 +122,7 @@ class ReplicaKeeper:
                 self._agents.tell(agent, text)
             if version and not agent.is_lost and agent.name not in self._ready:
                 self._ready[agent.name] = agent
+                self._warn_if_shorter(agent.name)
                 self.pool.join(agent.name)
                 self._on_change(agent.name, "ready", "")
             await asyncio.sleep(pause_s)
@@ -123,7 +131,18 @@ class ReplicaKeeper:
         model = (await agent.call("replica.describe")).values
         if model["version"] and not self.first_model.done():
             self.first_model.set_result(model)
+        if context := model.get("context"):
+            self.pool.context_tokens[agent.name] = Context(*context).tokens
         return str(model["version"])
+
+    def _warn_if_shorter(self, name: str) -> None:
+        tokens = self.pool.context_tokens.get(name, 0)
+        if 0 < tokens < MIN_SIMILAR_CONTEXT * (self.pool.shortest_context_tokens or 0):
+            _LOGGER.warning(
+                "%s has a context of only %s tokens, which the server now lists. Set --context to "
+                "give all replicas the same one.",
+                *(name, f"{tokens:,}"),
+            )
 
     async def _update(self, agent: RemoteAgent, version: str) -> str:
         if agent.is_local or self._invitation is None:  # It watches the run folder itself.

@@ -175,6 +175,7 @@ class ReplicaPool:
         self.routing = Routing()
         self.token_routing = Routing()  # for generated text, whose speed is measured in tokens
         self.chat_replicas: OrderedDict[int, str] = OrderedDict()  # the last one of recent chats
+        self.context_tokens: dict[str, int] = {}  # of each replica of a language model
         self.num_retries = 0
         self.hung: set[str] = set()  # replicas that get no requests until their model returns
         self.call = call
@@ -187,6 +188,12 @@ class ReplicaPool:
         self.routing.join(name)
         self.token_routing.join(name)
         self._has_any.set()
+
+    @property
+    def shortest_context_tokens(self) -> int | None:
+        """The context that every available replica has."""
+        loads = self.routing.loads
+        return min((n for name, n in self.context_tokens.items() if name in loads), default=None)
 
     def leave(self, name: str) -> None:
         """Stop routing requests to a replica. Its pending calls fail by themselves."""

@@ -14,7 +14,7 @@ import yaml
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
 from coterie.serving.http.app import Limits, ServingApp
-from coterie.serving.http.descriptions import can_chat
+from coterie.serving.http.descriptions import context_of
 from coterie.serving.http.events import EMIT
 from coterie.serving.http.response import GENERATION_PATHS, JSON, Response
 from coterie.serving.loading.open import open_model
@@ -41,11 +41,12 @@ class Replica:
 
     @command
     def describe(self, request: Message) -> Message:
-        """Report the model's name and version, and whether it can chat."""
+        """Report the model's name and version, and its context if it can chat."""
         if self._app is None:
             return Message({"version": ""})
         model = self._app.model
-        return Message({"name": model.name, "version": model.version, "chat": can_chat(model)})
+        context = [*(context_of(model) or ())]
+        return Message({"name": model.name, "version": model.version, "context": context})
 
     @command
     async def load_run(self, request: Message) -> None:

@@ -38,6 +38,7 @@ class SplitSettings:
     can_grow: bool = False  # whether other machines may join
     on_change: OnChange = lambda name, state, reason: None
     on_plan: Callable[[SplitPlan], object] = lambda plan: None
+    context_tokens: int | None = None  # Without it, a plan shortens the context until it fits.
 
 
 class GenerationKeeper(Keeper):
@@ -117,6 +118,11 @@ class GenerationKeeper(Keeper):
                 previous = replace(previous, tokens_per_s=0.0)  # Only its order is worth keeping.
             return plan_split(self._served.size, work, machines, num_stages, previous)
 
+        if chosen := self._settings.context_tokens:
+            try:
+                return plan_for(chosen)
+            except NotEnoughMemory as error:
+                raise NotEnoughMemory(f"{error} A --context below {chosen} needs less.") from None
         *longer, shortest = dict.fromkeys(min(n, self._max_context_tokens) for n in CONTEXT_TOKENS)
         for context_tokens in longer:
             with suppress(NotEnoughMemory):

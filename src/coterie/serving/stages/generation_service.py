@@ -18,9 +18,10 @@ from coterie.config.support import unsupported
 from coterie.data.pretrained.loading import load_generation_config
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
-from coterie.llm.chat.chat_template import Message, Tools, check_messages
+from coterie.llm.chat.chat_template import Message, Tools
+from coterie.llm.chat.history import checked_history
 from coterie.llm.chat.image_parts import images_of
-from coterie.llm.generation.base_engine import end_tokens, model_context_tokens
+from coterie.llm.generation.base_engine import chosen_context_tokens, end_tokens
 from coterie.llm.generation.request import Limits, Request
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.quantization.quantized import check_bits, check_readable, quantization_of
@@ -68,10 +69,11 @@ class SplitLanguageModel(LanguageModel):
         tools: Tools = None,
         folder: Path | None = None,
         options: Mapping[str, Any] | None = None,
+        continues: bool = False,
     ) -> Request:
-        if images_of(check_messages(messages)):
+        if images_of(checked_history(messages)):
             raise JobError(unsupported("serve-split/images"))
-        return super().chat_request(messages, tools, None, options)
+        return super().chat_request(messages, tools, None, options, continues)
 
 
 class GenerationService:
@@ -81,7 +83,14 @@ class GenerationService:
         JobError: If the source cannot be split.
     """
 
-    def __init__(self, source: Source, step: str, use: Mapping[str, Any], max_running: int) -> None:
+    def __init__(
+        self,
+        source: Source,
+        step: str,
+        use: Mapping[str, Any],
+        max_running: int,
+        context_tokens: int | None = None,
+    ) -> None:
         base = base_source(source)
         check_readable(base.name, quantization_of(base.config), "split")
         check_generation(base)
@@ -91,7 +100,7 @@ class GenerationService:
         )
         self._weights = self._newer.open_newest()
         trained = TrainedModel(_outline(base), self._weights.version, source, Signature())
-        self.model, self.engine = _describe(trained, use, max_running)
+        self.model, self.engine = _describe(trained, use, max_running, context_tokens)
 
     @contextmanager
     def running(
@@ -152,7 +161,7 @@ def _outline(base: ModelSource) -> Any:
 
 
 def _describe(
-    trained: TrainedModel, changes: Mapping[str, Any], max_running: int
+    trained: TrainedModel, changes: Mapping[str, Any], max_running: int, context_tokens: int | None
 ) -> tuple[SplitLanguageModel, StagedEngine]:
     use = merged_use(trained.source.spec, changes)
     if others := changes.keys() - USE_KEYS:
@@ -160,7 +169,7 @@ def _describe(
     module: Any = trained.module
     tokenizer = find_tokenizer(trained, use.tokenizer, use.template_options)
     config = module.config.get_text_config()
-    limits = Limits(model_context_tokens(config), config.vocab_size)
+    limits = Limits(chosen_context_tokens(config, context_tokens), config.vocab_size)
     engine = StagedEngine(
         tokenizer, end_tokens(module.generation_config, tokenizer), limits, max_running
     )

@@ -79,7 +79,7 @@ class CountParameters(SamplingParameters):
                 _append(messages, each)
         rules = self._rules()
         options = self.chat_template_kwargs
-        return Chat(messages, rules, self.decoding(), self._effort(), options)
+        return Chat(messages, rules, self.decoding(), self._effort(), options, continues=True)
 
     def decoding(self) -> Decoding:
         return Decoding()
@@ -119,15 +119,6 @@ class MessagesParameters(CountParameters):
 
     max_tokens: Count
     stop_sequences: StopStrings = []
-
-    def chat(self) -> Chat:
-        if self.messages[-1].get("role") == "assistant":
-            raise invalid(
-                "The last message is the assistant's, and continuing it is not supported. End "
-                "with a user's message, and use `output_config.format` to get JSON.",
-                "messages",
-            )
-        return super().chat()
 
     def decoding(self) -> Decoding:
         return Decoding(self.sampling_fields(), self.max_tokens, self.stop_sequences)

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import functools
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from coterie.config.validation import quoted_value
+from coterie.llm.chat.history import warn_once
 from coterie.llm.constraints.rules import OutputRules
 from coterie.serving.http.parameters import Json, unsupported
 
 JSON_OBJECT = {"type": "object"}  # the schema of JSON mode
-
-_LOGGER = logging.getLogger("coterie.serving")
 
 
 @dataclass(frozen=True)
@@ -39,6 +36,8 @@ class Chat:
     effort: str | None = None  # of reasoning
     template_options: Mapping[str, Any] | None = None
     separates_reasoning: bool = True
+    # Whether a final response is continued. By default it is, unless the rules need a new one.
+    continues: bool | None = None
 
 
 def output_rules(
@@ -93,9 +92,3 @@ def leave_out_tool(kind: str) -> None:
         f"Tools of the type {quoted_value(kind)} are not supported, so the model is not offered "
         "them. Give the client a function for that purpose."
     )
-
-
-@functools.lru_cache(maxsize=256)
-def warn_once(message: str) -> None:
-    """Log a warning only once, because a client sends the same settings with every request."""
-    _LOGGER.warning("%s", message)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from coterie.errors import JobError
+from coterie.llm.chat.history import warn_once
 from coterie.llm.chat.image_parts import is_image_part
 from coterie.llm.generation.request import (
     ContextExceeded,
@@ -19,8 +20,7 @@ from coterie.llm.generation.request import (
     Request,
 )
 from coterie.llm.responses.events import CallEnd, Event, Reasoning, Text
-from coterie.serving.http.generation.chat import Chat, Decoding, warn_once
-from coterie.serving.http.generation.history import render_history
+from coterie.serving.http.generation.chat import Chat, Decoding
 from coterie.serving.http.parameters import Json
 from coterie.serving.models.model import MAX_BYTES_PER_TOKEN
 
@@ -108,11 +108,7 @@ def check_size(prompt: Any, model: LanguageModel) -> None:
     num_bytes = len(orjson.dumps(prompt))
     context_tokens = model.engine.limits.context_tokens
     if num_bytes > max(MIN_REFUSED_BYTES, context_tokens * MAX_BYTES_PER_TOKEN):
-        raise ContextExceeded(
-            f"The prompt has {num_bytes:,} bytes, which is too long for the model's context of "
-            f"{context_tokens} tokens. Shorten it.",
-            "prompt",
-        )
+        raise ContextExceeded.of(f"{num_bytes:,} bytes", context_tokens)
 
 
 def _with_usable_tools(chat: Chat, model: LanguageModel) -> Chat:
@@ -131,11 +127,20 @@ def _with_usable_tools(chat: Chat, model: LanguageModel) -> Chat:
 
 def _render(chat: Chat, model: LanguageModel, options: Json) -> Request:
     check_size([[*map(_without_images, chat.messages)], chat.rules.tools], model)
-    render = partial(model.chat_request, tools=chat.rules.tools, options=options)
+    # Agent libraries ask for typed output after the last response of a conversation.
+    needs_whole = chat.rules.schema is not None or chat.rules.must_call
+    continues = not needs_whole if chat.continues is None else chat.continues
     try:
-        return render_history(chat.messages, render)
+        request = model.chat_request(chat.messages, chat.rules.tools, None, options, continues)
     except JobError as error:
         raise InvalidRequest(str(error), "messages") from None
+    if request.prefill and needs_whole:
+        raise InvalidRequest(
+            "A response with a schema or a required call cannot continue the assistant's last "
+            "message. End the conversation with a user's message.",
+            "messages",
+        )
+    return request
 
 
 def _without_images(message: Json) -> Json:

@@ -94,6 +94,7 @@ class ChatParameters(GenerationParameters):
     response_format: Json = {"type": "text"}
     reasoning_effort: str | None = None
     chat_template_kwargs: Json | None = None
+    continue_final_message: bool | None = None
 
     def chat(self) -> Chat:
         """Translate the request, or raise `Refusal`."""
@@ -109,6 +110,7 @@ class ChatParameters(GenerationParameters):
             self.chat_template_kwargs,
             # Without these settings, programs may rely on finding the thoughts in the text.
             separates_reasoning=schema is not None or any(settings) or self.separate_reasoning,
+            continues=self.continue_final_message,
         )
 
     def _check(self) -> None:

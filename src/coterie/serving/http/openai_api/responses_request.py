@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, ClassVar
 
 from coterie.config.validation import quoted_value
@@ -75,7 +76,11 @@ class ResponsesParameters(SamplingParameters):
         choice = _tool_choice(self.tool_choice)
         rules = output_rules(tools, choice, self.parallel_tool_calls, self._schema())
         decoding = Decoding(self.sampling_fields(), self.max_output_tokens)
-        return Chat(self._messages(), rules, decoding, self._effort(), self.chat_template_kwargs)
+        chat = Chat(self._messages(), rules, decoding, self._effort(), self.chat_template_kwargs)
+        match self.input:
+            case [*_, {"status": "completed"}]:
+                return replace(chat, continues=False)
+        return chat
 
     def functions(self) -> Iterator[Json]:
         """Yield the tools that are functions. Those of a namespace get its name as a field."""

@@ -2,8 +2,11 @@
 
 import pytest
 
+from coterie.llm.chat.chat_template import check_messages
+from coterie.llm.chat.history import checked_history
+from coterie.llm.chat.image_parts import with_urls
+from coterie.llm.chat.repairs import History, join_repeated_roles
 from coterie.serving.http.generation.chat import tool_call
-from coterie.serving.http.generation.history import render_history
 
 ASK = {"role": "user", "content": "How warm is it?"}
 
@@ -16,7 +19,9 @@ def turn(call_ids, result_ids):
 
 def test_results_are_rendered_in_the_order_of_their_calls():
     given = [ASK, *turn("cab", "abc"), *turn("ab", "ba"), ASK]
-    assert render_history(given, list) == [ASK, *turn("cab", "cab"), *turn("ab", "ab"), ASK]
+    assert checked_history(given) == check_messages(
+        [ASK, *turn("cab", "cab"), *turn("ab", "ab"), ASK]
+    )
 
 
 @pytest.mark.parametrize(
@@ -26,4 +31,12 @@ def test_results_are_rendered_in_the_order_of_their_calls():
 def test_results_keep_their_order_if_the_ids_do_not_tell(call_ids, result_ids):
     response, *results = turn(call_ids, result_ids)
     given = [ASK, {**response, "content": ""}, *results]
-    assert render_history(given, list) == given
+    assert checked_history(given) == check_messages(given)
+
+
+def test_joined_messages_keep_their_images_in_place():
+    text = {"type": "text", "text": "Or?"}
+    first, second = ({"type": "image", "url": name} for name in ("a.png", "b.png"))
+    given = [{"role": "user", "content": parts} for parts in ([text, first], [text, second])]
+    (joined,) = join_repeated_roles(History(checked_history(given))).messages
+    assert with_urls(joined)["content"] == [text, first, {**text, "text": "\nOr?"}, second]
