@@ -120,7 +120,7 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 
 MODEL = ("--step", "--model", "--device", "--use")
 DATA = (
-    *("--label", "--ignore", "--objective", "--date-order", "--model"),
+    *("--label", "--ignore", "--objective", "--missing", "--date-order", "--encoding", "--model"),
     *("--validation", "--split-by-time", "--split-by-group"),
 )
 LEARN = (
@@ -142,13 +142,23 @@ def test_commands_and_their_options_are_frozen() -> None:
     assert shown == {
         "init": ["paths", "--task", *DATA, "--kind", "--set", "--schema", "--json"],
         "evaluate": [
-            *("run", "files", *MODEL, "--label", "--episodes", "--render", "--seed", "--task"),
+            *(
+                "run",
+                "files",
+                *MODEL,
+                "--label",
+                "--encoding",
+                "--episodes",
+                "--render",
+                "--seed",
+                "--task",
+            ),
             *("--runs", "--json"),
         ],
         "finetune": [
             *("model", "data", *LEARN, "--reward", "--teacher", "--teacher-bits", "--tool"),
             *("--group-size", "--max-new-tokens", "--steps", "--lora", "--full", "--batch", "--lr"),
-            *("--max-length", "--validation", "--columns", "--keep", "--ignore"),
+            *("--max-length", "--validation", "--encoding", "--columns", "--keep", "--ignore"),
             "--template-option",
             *("--stages", "--bits"),
             *("--trust-remote-code", "--dry-run", "--set"),
@@ -179,6 +189,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             "files",
             *MODEL,
             "--probabilities",
+            "--encoding",
             "--out",
             "--id",
             "--runs",

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from coterie.data.features.column_numbers import split_unit
 from coterie.data.features.dates import parse_date
 from coterie.data.tables.arrow_cells import bare_amounts, iso_seconds
+from coterie.data.tables.cell_amounts import split_unit
 from coterie.data.tables.column import ArrowColumn, Column, as_arrow
 
 pytest.importorskip("pyarrow")

@@ -28,12 +28,14 @@ NUMBER = {"rewards": ["number"]}
 ONLY_ONE = "{{ raise_exception('One call at once') if loop.index > 1 else '' }}"
 
 
-def spec_of(path, **keys):
-    return LanguageModelSpec(model="base", train=path.name, validation=0, data_version=3, **keys)
+def spec_of(path, data_version=4, **keys):
+    return LanguageModelSpec(
+        model="base", train=path.name, validation=0, data_version=data_version, **keys
+    )
 
 
-def pairs_of(folder, *records, max_length=64):
-    spec, tokenizer = spec_of(write(folder, *records), dpo={}), byte_tokenizer()
+def pairs_of(folder, *records, max_length=64, **keys):
+    spec, tokenizer = spec_of(write(folder, *records), dpo={}, **keys), byte_tokenizer()
     pairs = load_pairs(spec, folder, tokenizer, max_length, ())
     texts = [[trained(tokenizer, each) for side in pair for each in side] for pair in pairs.train]
     return texts, " ".join(pairs.notes)
@@ -60,6 +62,20 @@ def test_every_pair_that_is_left_out_is_reported(tmp_path):
     assert "Skipped 5 pairs" in notes
     with pytest.raises(JobError, match=r"No record is left.*Skipped 1 pairs"):
         pairs_of(tmp_path, PAIR | {"chosen": None})
+
+
+def test_each_of_several_rejected_responses_makes_a_pair(tmp_path):
+    messages = [{"role": "assistant", "content": text} for text in ("Bad", "Worse")]
+    whole = {"messages": [ASK, {"role": "assistant", "content": "Good"}]}
+    for several in (["Bad", "Worse"], messages, json.dumps(messages), [[m] for m in messages]):
+        for record in (PAIR | {"rejected": several}, whole | {"rejected_response": several}):
+            texts, notes = pairs_of(tmp_path, record)
+            assert texts == [["Good<end>", "Bad<end>"], ["Good<end>", "Worse<end>"]]
+            assert "Each of several rejected responses" in notes
+    assert len(pairs_of(tmp_path, PAIR | {"rejected": '["a", "b"]'})[0]) == 1
+    assert len(pairs_of(tmp_path, PAIR | {"rejected": ["Bad", "Worse"]}, data_version=3)[0]) == 1
+    with pytest.raises(JobError, match="several chosen responses"):
+        pairs_of(tmp_path, PAIR | {"chosen": messages})
 
 
 def test_texts_without_a_prompt_are_trained_from_where_they_differ(tmp_path):

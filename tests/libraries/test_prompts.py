@@ -199,7 +199,7 @@ def test_stored_runs_keep_their_examples(tmp_path, source, expected):
     ids = data.train[0]["input_ids"].tolist()
     assert tokenizer(tokenizer.decode(ids))["input_ids"] == ids
     assert tokenizer.chat_template == source
-    assert any("`task.data_version` to 3" in note for note in data.notes)
+    assert any("`task.data_version` to 4" in note for note in data.notes)
 
 
 def test_ordinary_templates_give_the_examples_of_earlier_releases(tmp_path):

@@ -46,6 +46,7 @@ class Options(TypedDict, total=False):
     lr: PositiveFloat
     max_length: Annotated[int, Field(ge=2)]
     validation: Any
+    encoding: str
     columns: Mapping[ColumnRole, str]
     keep: str | Sequence[str]
     ignore: str | Sequence[str]
@@ -96,6 +97,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
 
     Keyword Args:
         validation: The fraction of the records to hold out, or records in any form of `data`.
+        encoding: The encoding of files that are not in Unicode. By default it is detected.
         columns: Your own names for the parts of a record, such as `{"prompt": "ticket"}`.
         keep: The conditions that a response must meet to be trained on, such as `"rating>=4"`.
         ignore: The fields that have no meaning for training.

@@ -32,7 +32,10 @@ _TRAINING = {
     "Other machines": "invite share-data backup-on no-encrypt key-minutes keys",
     "Resuming": "resume resume-from continue",
 }
-_DATA = "label ignore objective date-order model validation split-by-time split-by-group"
+_DATA = (
+    "label ignore objective missing date-order encoding model validation split-by-time "
+    "split-by-group"
+)
 _LOADING = {"Loading the model": "step device model use"}
 _LARGE = {"Large models": "agents memory stages bits context"}
 _SPECULATION = {"Speculative decoding": "speculation draft"}
@@ -48,7 +51,7 @@ OPTION_SECTIONS = {
     "finetune": {
         EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
         "Training": "steps batch lr max-length seed trust-remote-code set",
-        "Data": "validation columns keep ignore template-option",
+        "Data": "validation encoding columns keep ignore template-option",
         "Rewards and teachers": "reward tool teacher teacher-bits group-size max-new-tokens",
         **_TRAINING,
     },
@@ -64,9 +67,9 @@ OPTION_SECTIONS = {
         EVERYDAY: "kind task set schema",
         "Tables and images": _DATA,
     },
-    "predict": {EVERYDAY: "out id probabilities", **_LOADING},
+    "predict": {EVERYDAY: "out id probabilities encoding", **_LOADING},
     "export": {EVERYDAY: "to out merge", **_LOADING},
-    "evaluate": {EVERYDAY: "label task", "Policies": "episodes render seed", **_LOADING},
+    "evaluate": {EVERYDAY: "label encoding task", "Policies": "episodes render seed", **_LOADING},
     "chat": {
         EVERYDAY: "image system temperature max-tokens seed",
         **_LOADING,

@@ -25,6 +25,14 @@ from coterie.runs.folder.find_run import runs_in as runs_in
 RunsFolder = Annotated[
     Path, typer.Option("--runs", metavar="DIR", help="The folder that contains the run folders.")
 ]
+Encoding = Annotated[
+    str,
+    typer.Option(
+        metavar="NAME",
+        help="The encoding of data files that are not in Unicode, such as `gb18030`, `big5`, "
+        "`shift_jis` or `cp1251`. By default it is detected.",
+    ),
+]
 AsJson = Annotated[
     bool,
     typer.Option(

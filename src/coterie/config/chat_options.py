@@ -16,7 +16,7 @@ from coterie.errors import JobError
 ColumnRole = Literal[
     "messages", "prompt", "context", "response", "system", "tools", "text", "chosen", "rejected"
 ]
-DATA_VERSION: Final = 3
+DATA_VERSION: Final = 4
 OptionValue = bool | int | float | str | list[str]
 TemplateOptions = dict[
     Annotated[str, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")],

@@ -27,7 +27,7 @@ def _as_text(found: object) -> object:
 Name = Annotated[str, BeforeValidator(_as_text), Field(min_length=1)]
 Number = Annotated[float, Field(strict=True, allow_inf_nan=False)]
 ColumnType = Literal["number", "category", "date", "time", "text", "ignored"]
-DateOrder = Literal["ymd", "dmy", "mdy"]
+DateOrder = Literal["ymd", "dmy", "mdy", "md"]
 DatePart = Literal["month", "day", "weekday", "hour", "minute"]
 DecimalMark = Literal[".", ","]
 
@@ -40,7 +40,7 @@ KEYS_BY_TYPE = {
     "category": ("categories", "other", "buckets", "width"),
     "date": ("order", "first_year", "utc_offsets_h", "parts", "years"),
     "time": ("utc_offsets_h", "parts"),
-    "text": ("buckets", "width", "max_tokens"),
+    "text": ("buckets", "width", "max_tokens", "subwords"),
 }
 DEFAULT_PARTS: dict[str, tuple[DatePart, ...]] = {
     "date": ("month", "weekday", "hour"),
@@ -60,6 +60,8 @@ class ColumnSpec(JobSection):
     type: ColumnType | None = None
     """What the column holds. The default is `number` with `bins`, and `category` with
     `categories`."""
+    missing: list[Name] | None = None
+    """Further marks for a missing value, besides empty cells and common marks such as `NA`."""
     unit: Name | None = None
     """The currency, percent sign or other unit that may accompany a number."""
     decimal: DecimalMark | None = None
@@ -81,9 +83,11 @@ class ColumnSpec(JobSection):
     max_tokens: Annotated[int, Field(strict=True, ge=4, le=8192)] | None = None
     """The number of distinct words, or of a pretrained model's tokens, after which a text is
     truncated. The default is 128."""
+    subwords: Flag | None = None
+    """Whether parts of words get embeddings too, so that related forms share what is learned."""
     order: DateOrder | None = None
     """The order of day, month and year. Dates such as 2024-01-31 and 31 Jan 2024 are accepted with
-    any order."""
+    any order. With `md`, the dates need no year, and any year is ignored."""
     first_year: Annotated[int, Field(strict=True, ge=1000, le=9900)] | None = None
     """The earliest year that two digits can mean. The default is 1969, so that 68 means 2068."""
     utc_offsets_h: list[Number] | None = None

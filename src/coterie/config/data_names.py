@@ -7,9 +7,12 @@ from collections.abc import Sequence
 from pathlib import PurePath
 from typing import Annotated
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
+
+from coterie.config.legacy_encodings import standard_name
 
 DataNames = str | Annotated[list[str], Field(min_length=1)]
+Encoding = Annotated[str, AfterValidator(standard_name)]
 
 HUB_PREFIX = "hf://datasets/"
 COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")

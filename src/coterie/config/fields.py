@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import (
     BaseModel,
@@ -17,6 +17,7 @@ from pydantic import (
     GetJsonSchemaHandler,
     JsonValue,
     field_validator,
+    model_serializer,
     model_validator,
 )
 from pydantic.json_schema import JsonSchemaValue
@@ -56,6 +57,15 @@ def with_short_form(short_form: JsonSchemaValue) -> Callable[..., JsonSchemaValu
         return {**about, "anyOf": [short_form, whole]}
 
     return modify_schema
+
+
+def omitted_if_none(*keys: str) -> Any:
+    """Return a serializer that leaves out new keys, so that stored jobs keep their digests."""
+
+    def serialize(self: BaseModel, dump: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+        return {k: v for k, v in dump(self).items() if v is not None or k not in keys}
+
+    return model_serializer(mode="wrap")(serialize)
 
 
 class JobSection(BaseModel):

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from coterie.config.column_spec import Name
+from coterie.config.data_names import Encoding
 from coterie.config.fields import CallableRef, JobSection
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping
@@ -38,6 +39,8 @@ class GuestDataFile(JobSection):
     decimal: Literal[".", ","] | None = None
     """The decimal mark of your CSV files. It is needed if they have ambiguous numbers such as
     `1,250`."""
+    encoding: Encoding | None = None
+    """The encoding of your CSV files if they are not in Unicode. By default it is detected."""
     transform: CallableRef | None = None
     """A function that converts one row or image into the model's input. The default is the job's
     `task.use.transform`."""

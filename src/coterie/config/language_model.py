@@ -8,7 +8,8 @@ from typing import Annotated, Final, Literal
 from pydantic import Field, PlainSerializer, field_validator, model_validator
 
 from coterie.config.chat_options import ChatOptions, ColumnRole, Condition, TemplateOptions
-from coterie.config.fields import Flag, JobSection, Positive, with_short_form
+from coterie.config.data_names import Encoding
+from coterie.config.fields import Flag, JobSection, Positive, omitted_if_none, with_short_form
 from coterie.config.post_training import REWARD, DistillationSpec, DpoSpec, GrpoSpec
 from coterie.errors import JobError
 
@@ -72,6 +73,9 @@ class LanguageModelSpec(JobSection):
     """The fraction of `train` that is held out, or a file of validation examples. By default 5% of
     the records are held out, but at most 200. With 0, the test loss is measured on training
     examples."""
+    encoding: Encoding | None = None
+    """The encoding of the files that are not in Unicode, such as `gb18030`. The command that writes
+    the job detects it."""
     columns: dict[ColumnRole, Name] = Field(default_factory=dict)
     """Your own names for the parts of a record, such as `{prompt: ticket, response: reply}`."""
     keep: list[Name] = Field(default_factory=list)
@@ -84,11 +88,11 @@ class LanguageModelSpec(JobSection):
     template_date: Annotated[date, PlainSerializer(date.isoformat)] | None = None
     """The date in the examples, if the chat template writes one. A run sets it to the day on which
     it starts, so that its examples never change."""
-    data_version: Literal[1, 2, 3] | None = None
+    data_version: Literal[1, 2, 3, 4] | None = None
     """The rules by which records become examples. With 1, responses that are marked as bad only
     cause a warning, and duplicates may be on both sides of the validation split. With 1 and 2, the
-    examples of a thinking model may differ from its served prompts. A new run uses 3 by default,
-    and a resumed run keeps its version."""
+    examples of a thinking model may differ from its served prompts. Below 4, several rejected
+    responses become one. A new run uses 4 by default, and a resumed run keeps its version."""
     model_version: Literal[1, 2] | None = None
     """With 2, the model is the class that its checkpoint names, and its encoders stay frozen. With
     1, it is the text-only class, and LoRA adapts what PEFT calls `all-linear`. A new run uses 2 by
@@ -118,6 +122,8 @@ class LanguageModelSpec(JobSection):
     """Trains on the rewards of the model's own responses to prompts."""
     distillation: DistillationSpec | None = None
     """Trains on a teacher's scores of the model's own responses to prompts."""
+
+    _serialize = omitted_if_none("encoding")
 
     @model_validator(mode="after")
     def _check_objective(self) -> LanguageModelSpec:

@@ -11,8 +11,8 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from coterie.config.column_spec import ColumnSpec, DecimalMark, Name, Number, check_unique
-from coterie.config.data_names import DataNames
-from coterie.config.fields import CallableRef, JobSection, Positive
+from coterie.config.data_names import DataNames, Encoding
+from coterie.config.fields import CallableRef, JobSection, Positive, omitted_if_none
 from coterie.errors import JobError
 
 
@@ -30,6 +30,14 @@ class TableSpec(JobSection):
     these."""
     test: DataNames | None = None
     """The file on which the model is evaluated. By default a part of `train` is held out."""
+    encoding: Encoding | None = None
+    """The encoding of the files that are not in Unicode, such as `gb18030`. The command that writes
+    the job detects it."""
+    data_version: Literal[1, 2] | None = None
+    """With 2, which commands write, a row that adds up the others is skipped in any language. With
+    1, the default, it needs a label such as "Total", and otherwise only causes a warning."""
+    missing: list[Name] | None = None
+    """Further marks for a missing value in any column, such as `[unknown, -999]`."""
     holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of `train` that is held out if there is no `test`."""
     split: Literal["random", "distinct", "time", "group"] = "random"
@@ -44,6 +52,8 @@ class TableSpec(JobSection):
     classes: Annotated[list[Name], Field(min_length=2)] | None = None
     """The values of the label, in the order of the model's outputs. Without them, the label is a
     number."""
+    label_missing: list[Name] | None = None
+    """Further marks for a missing label."""
     label_unit: Name | None = None
     """The currency, percent sign or other unit that may accompany a numeric label."""
     label_decimal: DecimalMark | None = None
@@ -61,6 +71,8 @@ class TableSpec(JobSection):
     """A function of `(num_inputs, num_outputs)` that returns a `torch.nn.Module`. The default is a
     multilayer perceptron with the arguments `width`, `depth` and `dropout`."""
 
+    _serialize = omitted_if_none("encoding", "data_version", "missing", "label_missing")
+
     @property
     def scores(self) -> tuple[str, ...]:
         if not self.classes:
@@ -71,8 +83,22 @@ class TableSpec(JobSection):
 
     @property
     def inputs(self) -> list[ColumnSpec]:
-        """The columns that are not ignored."""
-        return [column for column in self.columns if column.kind != "ignored"]
+        """The columns that are not ignored, each with all of its marks for missing values."""
+        used = [column for column in self.columns if column.kind != "ignored"]
+        if not (marks := self.missing):
+            return used
+        return [c.model_copy(update={"missing": [*marks, *(c.missing or ())]}) for c in used]
+
+    @property
+    def missing_marks(self) -> dict[str, list[str]]:
+        """The declared marks for missing values of the inputs and the label."""
+        label = [*(self.missing or ()), *(self.label_missing or ())]
+        return {**{c.name: c.missing or [] for c in self.inputs}, self.label: label}
+
+    @property
+    def skips_sums(self) -> bool:
+        """Whether a row that adds up the others is skipped, whatever its label."""
+        return self.data_version == 2
 
     @property
     def column_names(self) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import Job
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.table_encoding import known_values, map_cells, map_values
+from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.samples.datasets import (
     ImageFiles,
     class_number,
@@ -25,6 +26,7 @@ from coterie.data.samples.datasets import (
     read_adjusted_table,
 )
 from coterie.data.samples.images import DEEP_MODES, ImageTransform
+from coterie.data.samples.sample_files import warn
 from coterie.data.tables.csv_table import CsvTable
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError, quoted
@@ -126,12 +128,21 @@ class OwnData:
             *known_values(spec.columns, spec.classes),
             *(v for m in values.values() for v in m),
         ]
+        data = self._decoded(source, [*own_names, *known], spec.skips_sums)
 
         def read() -> CsvTable:
-            table = read_records(source, own_names, known).by_record(self.file.decimal or "")
+            table = read_records(data, own_names, known).by_record(self.file.decimal or "")
             return map_values(replace(table, names=(*spec.column_names, spec.label)), values)
 
         return read_dataset(source, spec, read=read, remedy=MAPPING_REMEDY)
+
+    def _decoded(self, path: Path, words: Sequence[str], skips_sums: bool = False) -> DataSource:
+        encoding, notes = choose_encoding([path], self.file.encoding, words)
+        if notes:
+            warn(
+                path, [f"It is read as {encoding}. To change that, set `encoding` in a data file."]
+            )
+        return DataSource.of(path).read_as(encoding, skips_sums)
 
     def _adjust(self, table: CsvTable) -> CsvTable:
         """Apply the guest's settings to the table of a task with its own model inputs."""
@@ -154,8 +165,9 @@ class OwnData:
         dtype = {name: dtype for dtype, name in DATATYPES.items()}.get(spec.datatype)
         transform = self._transform()
         raw_dtype = dtype if dtype is not None and transform is None else torch.float32
+        data = self._decoded(path, [*columns, label, *signature.classes])
         table = read_adjusted_table(
-            path, columns, own_label, signature.classes, raw_dtype, self._adjust
+            data, columns, own_label, signature.classes, raw_dtype, self._adjust
         )
         inputs, *labels = table.tensors
         if transform is not None:

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
     from coterie.federation.shared_values import SharedLayout
 
 _JOB_KEYS = {"name", "task", "optimizer", "batch", "seed", "deterministic", "privacy", "strategy"}
-_OWNER_KEYS = {"train", "test", "anomalies", "split", "split_column", "split_date_order"}
+_OWNER_KEYS = {
+    *("train", "test", "anomalies", "encoding"),
+    *("split", "split_column", "split_date_order"),
+}
 _FEDERATION_KEYS = {
     *("algorithm", "local_epochs", "local_steps", "proximal_mu", "personal"),
     *("evaluate_every", "share_scores", "label", "masked_norm"),

@@ -34,14 +34,37 @@ NUMBERS = {
     **dict.fromkeys(["1,200", "1200.00", "1.2e3", r"\boxed{1{,}200}", r"\boxed{1,\!200}"], 1200),
     **dict.fromkeys(["1/2", ".5", r"\frac{1}{2}", r"\boxed{\dfrac12}"], Fraction(1, 2)),
     **dict.fromkeys([r"\boxed{\frac{-1}{2}}", r"-\frac{1}{2}"], Fraction(-1, 2)),
+    **dict.fromkeys(
+        ["答案是-5。", "最低-5度", "等于\uff0d5", "零下5度", "负5", "답은-5입니다"], -5
+    ),
+    **dict.fromkeys(["是\uff13\uff0e\uff15", "\u0663\u066b\u0665", "1+2.5 答案为3.5"], 3.5),
+    **dict.fromkeys(["1万2000円", "\uff11\uff12\uff0c\uff10\uff10\uff10"], 12_000),
 }
 FORMULAS = [r"\sqrt{2}", r"2\pi", "x^2", r"\frac{\sqrt{3}}{2}", r"1\frac{1}{2}", "2x", "x + 2"]
+FORMULAS += ["是x+2", "2x个"]
 FORMULAS += ["x-2", "x/2", "3, 4, 2", "(1, 2)", "x = 1 or x = 2", "x < 2", "1:2", "1/0", "two", ""]
 
 
 @pytest.mark.parametrize(("text", "number"), NUMBERS.items())
 def test_a_number_is_read_alike_in_answers_and_responses(text, number):
     assert final_number(text) == expected_number(text) == number
+
+
+@pytest.mark.parametrize(
+    ("text", "answer", "is_right"),
+    [
+        ("3月-5月", 5, True),
+        ("3胜负2", 2, True),
+        ("是3\uff0c100", 100, True),
+        ("共3.5万人", 35_000, True),
+        ("共3.5万人", 3.5, True),
+        ("35000", "3.5万", True),
+        ("3万", "3亿", False),
+        ("1万2000", 2000, False),
+    ],
+)
+def test_ranges_and_magnitudes_in_chinese(tmp_path, text, answer, is_right):
+    assert built_in("number", tmp_path)(text, answer) == is_right
 
 
 @pytest.mark.parametrize("text", FORMULAS)

@@ -14,6 +14,7 @@ from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
+    Encoding,
     RunName,
     RunsFolder,
     command_output,
@@ -25,7 +26,7 @@ from coterie.machine.keep_awake import keep_awake
 
 Report = tuple[dict[str, Any], list[str]]  # as JSON data and as lines
 EPISODE_OPTIONS = ("episodes", "render", "seed")
-FILE_OPTIONS = ("label", *(each.name for each in fields(ModelOptions)))
+FILE_OPTIONS = ("label", "encoding", *(each.name for each in fields(ModelOptions)))
 
 
 @dataclass(frozen=True)
@@ -38,6 +39,7 @@ class EvaluateOptions(ModelOptions):
             "column, or else to `label`.",
         ),
     ] = ""
+    encoding: Encoding = ""
     episodes: Annotated[
         int, typer.Option(metavar="N", min=1, help="The number of episodes to play.")
     ] = 100
@@ -107,6 +109,7 @@ def evaluate(
 def _score_file(run: str, files: list[Path], options: EvaluateOptions, runs: Path) -> Report:
     from coterie.data.files.sources import DataSource
     from coterie.machine.devices import announce_device
+    from coterie.serving.inputs.input_forms import as_run_reads
     from coterie.serving.loading.load import load_trained
     from coterie.serving.loading.source import Source
     from coterie.serving.outputs.evaluate_file import evaluate_file
@@ -116,7 +119,9 @@ def _score_file(run: str, files: list[Path], options: EvaluateOptions, runs: Pat
     trained = load_trained(
         source, options.step, device=options.device or None, model=options.model or None
     )
-    scores = evaluate_file(trained, DataSource.of(files), options.label, options.use_keys)
+    names = [options.label, *(trained.signature.columns if trained.signature else ())]
+    data = as_run_reads(DataSource.of(files), source.spec, options.encoding, names)
+    scores = evaluate_file(trained, data, options.label, options.use_keys)
     found = {"model": source.name, "version": trained.version, **scores.metrics, **scores.counts}
     if scores.classes:
         found["classes"] = {name: asdict(each) for name, each in scores.classes.items()}

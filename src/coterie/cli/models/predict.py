@@ -11,7 +11,7 @@ import typer
 
 from coterie.cli.models.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
-from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, Encoding, RunsFolder, command_output
 from coterie.cli.protect_inputs import check_outputs, recording_reads
 from coterie.config.chat_options import DEFAULT_OPTIONS
 from coterie.errors import JobError
@@ -49,6 +49,7 @@ class PredictOptions(ModelOptions):
     probabilities: Annotated[
         bool, typer.Option("--probabilities", help="Add the probability of every class.")
     ] = False
+    encoding: Encoding = ""
 
 
 @expand_options(PredictOptions)
@@ -116,7 +117,8 @@ def _predict(
     id_column: str,
 ) -> tuple[OpenedModel, list[Prediction]]:
     """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
-    from coterie.serving.inputs.input_forms import read_files
+    from coterie.data.files.sources import DataSource
+    from coterie.serving.inputs.input_forms import as_run_reads, read_files
     from coterie.serving.loading.source import Source as ModelSource
     from coterie.serving.outputs.chat_predictions import predict_chats
     from coterie.serving.outputs.predictions import (
@@ -135,12 +137,19 @@ def _predict(
         if options.probabilities and not getattr(model, "logits", None):
             raise JobError(f"{model.name} does not predict classes. Remove --probabilities.")
         fields = getattr(found.spec, "chat_options", DEFAULT_OPTIONS)
-        if responses := predict_chats(model, files, fields, id_column):
+        names = getattr(model, "columns", ())
+        data = [
+            path
+            if path.is_dir()
+            else as_run_reads(DataSource.of(path), found.spec, options.encoding, names)
+            for path in files
+        ]
+        if responses := predict_chats(model, data, fields, id_column):
             answers = responses
         elif id_column:
-            answers = predict_with_ids(model, files, id_column)
+            answers = predict_with_ids(model, data, id_column)
         elif files:
-            answers = predict_files(model, *read_files(files, model), files[0])
+            answers = predict_files(model, *read_files(data, model), files[0])
         else:
             answers = list(predict_test_samples(model, source, runs))
     check_outputs(outputs, read)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from coterie.cli.output import WriteOutput
+from coterie.cli.output import Encoding, WriteOutput
 from coterie.errors import JobError
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
 
@@ -23,7 +23,10 @@ TABLE_SUFFIXES = (
     *(".gz", ".bz2", ".xz", ".zst", ".zip"),
 )
 UNSUPPORTED_SUFFIXES = (".xls", ".ods")  # These are never job files.
-TABLE_OPTIONS = ("label", "ignore", "objective", "date_order", "split_by_time", "split_by_group")
+TABLE_OPTIONS = (
+    *("label", "ignore", "objective", "missing", "date_order", "encoding"),
+    *("split_by_time", "split_by_group"),
+)
 
 
 class Objective(StrEnum):
@@ -56,6 +59,14 @@ class DataOptions:
             "and a few distinct whole numbers are classes.",
         ),
     ] = None
+    missing: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="MARK",
+            help="A further mark for a missing value in a table, such as `unknown` or `-999`. Can "
+            "be repeated.",
+        ),
+    ] = None
     date_order: Annotated[
         DateOrder | None,
         typer.Option(
@@ -64,6 +75,7 @@ class DataOptions:
             "`ymd`.",
         ),
     ] = None
+    encoding: Encoding = ""
     model: Annotated[
         str,
         typer.Option(
@@ -142,7 +154,8 @@ class DataOptions:
         from coterie.launch.jobs.table_job import SchemaOptions, table_job
 
         is_classification = None if self.objective is None else self.objective == "classification"
-        schema = SchemaOptions(self.date_order and self.date_order.value, self.model)
+        order = self.date_order and self.date_order.value
+        schema = SchemaOptions(order, self.model, self.encoding, self.missing or ())
         held_out = HeldOutOptions(self.validation, self.split_by_time, self.split_by_group)
         return table_job(
             data, root, self.label, self.ignore or (), is_classification, schema, held_out

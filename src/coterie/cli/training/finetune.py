@@ -15,6 +15,7 @@ from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
     AsLines,
+    Encoding,
     Overrides,
     RunsFolder,
     WriteOutput,
@@ -95,6 +96,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             "Defaults to 0.05, but at most 200 records.",
         ),
     ] = None
+    encoding: Encoding = ""
     columns: Annotated[
         list[str] | None,
         typer.Option(

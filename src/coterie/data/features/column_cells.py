@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any
@@ -20,6 +20,7 @@ MISSING, UNKNOWN = -1, -2  # in place of the index of a category
 CLASS_WORDS = ("none", "-")
 MAX_WRONG_SHARE = 0.1  # Up to this share of words among numbers or dates are taken for mistakes.
 NUM_SAMPLED = 1000
+FEW_VALUES = 20
 
 
 def spelling(name: str) -> str:
@@ -70,6 +71,21 @@ def category_indices(
         return index if index is not None else MISSING if is_absent(cell) else UNKNOWN
 
     return (cells if isinstance(cells, Column) else Column([*cells])).map(find, np.int64)
+
+
+def without_marks(table: CsvTable, marks: Mapping[str, Sequence[str] | None]) -> CsvTable:
+    """Empty the cells that hold one of their column's marks for a missing value.
+
+    >>> without_marks(CsvTable(("a",), [("-999.0",), ("1",)], [2, 3]), {"a": ["-999"]}).column("a")
+    ['', '1']
+    """
+
+    def emptied(cells: Column, own: Sequence[str]) -> Column:
+        spellings = {*map(spelling, own)}
+        return cells.replaced(lambda cell: "" if spelling(cell) in spellings else cell)
+
+    changed = {n: emptied(table.cells(n), own) for n in table.names if (own := marks.get(n))}
+    return table.with_cells(changed) if changed else table
 
 
 def count_cells(cells: Column, rows: NDArray[Any] | slice = slice(None)) -> Counter[str]:

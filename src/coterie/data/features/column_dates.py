@@ -13,22 +13,31 @@ from coterie.config.column_spec import ColumnSpec
 from coterie.data.features.column_cells import MAX_WRONG_SHARE, is_blank, locate, sample_cells
 from coterie.data.features.dates import (
     FIRST_SHORT_YEAR,
+    YEARLESS,
     as_years,
     parse_date,
+    parse_serial,
     parse_time,
     utc_offset_h,
 )
+from coterie.data.features.local_dates import western_form
 from coterie.data.tables.arrow_cells import iso_seconds
 from coterie.data.tables.column import Column
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 
 EXAMPLES = {"dmy": "31/01/2024", "mdy": "01/31/2024", "ymd": "24/01/31"}
-ORDER_NAMES = {"dmy": "day first", "mdy": "month first", "ymd": "year first"}
+ORDER_NAMES = {
+    "dmy": "day first",
+    "mdy": "month first",
+    "ymd": "year first",
+    "md": "without a year",
+}
 REMEDY = "Correct the value, or leave it empty."
 ORDER_REMEDY = "If the year comes last, the job's column needs `order: dmy` or `order: mdy`."
 FAR_YEAR = 2050  # Earlier years may well be due dates, and not dates of birth.
 NUM_QUICK_CELLS = 30
+RECENT_SERIALS = 40_179, 47_848  # Excel's numbers for the years 2010 to 2030
 _PLAIN_NUMBER = re.compile(r"-?\d{1,7}([.,]\d+)?")
 
 
@@ -40,11 +49,34 @@ def read_dates(
     first_year: int | None = None,
 ) -> NDArray[np.float64]:
     """Return seconds since 1970 with NaN for missing values, or raise JobError for a wrong cell."""
-    if (seconds := iso_seconds(table.cells(name))) is not None:
+    if order != YEARLESS and (seconds := iso_seconds(table.cells(name))) is not None:
         return seconds
-    wanted = f"a date such as {f'{EXAMPLES[order]} or ' if order else ''}2024-01-31"
+    wanted = f"a date such as {f'{EXAMPLES[order]} or ' if order in EXAMPLES else ''}2024-01-31"
     remedy = REMEDY if order else f"{REMEDY} {ORDER_REMEDY}"
-    return _read(table, name, lambda c: parse_date(c, order, is_utc, first_year), wanted, remedy)
+
+    def parse(cell: str) -> float | None:
+        seconds = parse_date(cell, order, is_utc, first_year)
+        return parse_serial(cell) if seconds is None and order != YEARLESS else seconds
+
+    return _read(table, name, parse, wanted, remedy)
+
+
+def note_serials(table: CsvTable, name: str, is_date: bool) -> Iterator[str]:
+    """Report Excel's numbers among dates, and a column of numbers that may all be such dates."""
+    values_S = table.cells(name).readings[0]
+    low, high = RECENT_SERIALS
+    if not is_date and (np.fmin.reduce(values_S) < low or np.fmax.reduce(values_S) > high):
+        return
+    rows = np.flatnonzero(~np.isnan(values_S))
+    if len(rows) and (seconds := parse_serial(table.cells(name)[int(rows[0])])) is not None:
+        day = np.datetime64(int(seconds), "s").astype("datetime64[D]")
+        found = f"The column {name} has {locate(table, name, rows[0])}, which is"
+        yield (
+            f"{found} read as Excel's number for {day}."
+            if is_date
+            else f"{found} also Excel's number for {day}. If the column holds dates, replace its "
+            f"line in the job with `{{name: {name}, type: date}}`."
+        )
 
 
 def fit_century(
@@ -86,7 +118,7 @@ def note_other_times(table: CsvTable, column: ColumnSpec) -> Iterator[str]:
             )
     if column.years and "hour" in (column.parts or ()):
         dates = [cell for cell in sample_cells(cells) if not _is_gap(cell)]
-        if dates and not any(":" in cell for cell in dates):
+        if dates and not any(":" in western_form(cell) for cell in dates):
             yield (
                 f"The column {name} has dates without a time, such as {dates[0]!r:.40}, which are "
                 "read as midnight. Add the times, because the model uses the hour."
@@ -128,7 +160,7 @@ def fit_date_format(table: CsvTable, name: str, order: str | None = None) -> dic
     cells = table.cells(name)
     sample = [cell for cell in sample_cells(cells) if not _is_gap(cell)]
     first = (cell for cell in sample[:NUM_QUICK_CELLS] if not _PLAIN_NUMBER.fullmatch(cell))
-    if not any(_is_date(cell) or parse_time(cell) is not None for cell in first):
+    if not any(map(is_date_or_time, first)):
         return None
     if iso_seconds(cells) is not None:
         return {"type": "date"}
@@ -137,9 +169,19 @@ def fit_date_format(table: CsvTable, name: str, order: str | None = None) -> dic
     if all(len(cell.strip()) <= 8 and cell.replace("-", "", 1).isdecimal() for cell in sample):
         # Numbers and codes can look like 20240131 or 2011-12 by chance.
         return {"type": "date"} if _all_parse(cells, parse_date) else None
-    if sum(not _is_date(cell) for cell in sample) > MAX_WRONG_SHARE * len(sample):
+    written = [cell for cell in sample if parse_serial(cell) is None]
+    num_dates = sum(map(_is_date, written))
+    if not num_dates and _all_parse(cells, partial(parse_date, order=YEARLESS)):
+        return {"type": "date", "order": YEARLESS}
+    limit = MAX_WRONG_SHARE * len(sample)
+    if len(written) - num_dates > limit or num_dates <= limit:
         return None
     return {"type": "date", **_fit_order(table, name, order)}
+
+
+def is_date_or_time(cell: str) -> bool:
+    """Check whether a cell is a time, or a date in any order."""
+    return _is_date(cell) or parse_time(cell) is not None or bool(parse_date(cell, YEARLESS))
 
 
 def _is_date(cell: str) -> bool:

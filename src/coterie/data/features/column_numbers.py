@@ -6,7 +6,6 @@ Shape suffixes: S is the number of samples.
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,18 +14,13 @@ import numpy as np
 
 from coterie.data.features.column_cells import is_blank, locate
 from coterie.data.tables.arrow_cells import bare_amounts
-from coterie.data.tables.cell_numbers import is_number
+from coterie.data.tables.cell_amounts import MAGNITUDES, in_unit, split_magnitude
 from coterie.data.tables.column import Column, Numbers
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 
 POINT_CURRENCIES = ("$", "US$", "£", "¥", "₹")  # With these, 1,200 is not a fraction.
-MAX_AMOUNT_CHARS = 48
-_SIGN = "[A-Z]{0,2}[$£¥฿\u20a0-\u20bf]"
-_CODE = "USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|SEK|NOK|DKK|PLN|BRL"
-_DIGITS = r"[-+−]?[.,]?\d(?:[\d.,'’ ]*\d)?"
-_BEFORE = re.compile(rf"([-+−]?)({_SIGN}|{_CODE}|%) ?({_DIGITS})")
-_AFTER = re.compile(rf"({_DIGITS})( ?(?:{_SIGN}|[%‰]|°[CF]?)| [^\W\d]{{1,6}})")
+_EAST_ASIAN = re.compile("[\u3040-\u9fff\uac00-\ud7af]")  # These units go with a decimal point too.
 
 
 @dataclass(frozen=True)
@@ -37,47 +31,17 @@ class Notation:
     decimal: str | None = None
 
 
-def split_unit(cell: str) -> tuple[str, str | None]:
-    """Return an amount's number and unit. Any other cell is returned with None.
-
-    >>> split_unit("($1,200)"), split_unit("3,5 %"), split_unit("12B")
-    (('-1,200', '$'), ('3,5', '%'), ('12B', None))
-    """
-    text = " ".join(unicodedata.normalize("NFKC", cell).split())
-    if len(text) > MAX_AMOUNT_CHARS:
-        return cell, None
-    sign = ""
-    if text.endswith(")") and "(" in text:  # Accountants write negative amounts like this.
-        sign = "-"
-        text = text[:-1].replace("(", "", 1)
-    if found := _BEFORE.fullmatch(text):
-        return sign + found[1] + found[3], found[2]
-    if found := _AFTER.fullmatch(text):
-        return sign + found[1], found[2].strip()
-    return cell, None
-
-
-def unit_of(cell: str) -> str | None:
-    """Return the unit of a cell that is a number with a unit."""
-    number, unit = split_unit(cell)
-    return unit if unit and is_number(number) else None
-
-
-def _without_unit(cell: str, unit: str) -> str:
-    number, found = split_unit(cell)
-    if found:
-        return number if found == unit else cell
-    bare = cell.strip().removeprefix(unit).removesuffix(unit)
-    if bare.strip() == "-" != cell.strip():  # Excel's accounting format shows 0 as "$ -".
-        return "0"
-    return bare if is_number(bare) else cell
-
-
 def _without_units(table: CsvTable, units: Mapping[str, str | None]) -> CsvTable:
     def strip(cells: Column, unit: str) -> Column:
-        return bare_amounts(cells, unit) or cells.replaced(partial(_without_unit, unit=unit))
+        return bare_amounts(cells, unit) or cells.replaced(partial(in_unit, unit=unit))
 
-    return table.with_cells({n: strip(table.cells(n), unit) for n, unit in units.items() if unit})
+    names = [name for name, unit in units.items() if unit or _has_magnitudes(table.cells(name))]
+    return table.with_cells({name: strip(table.cells(name), units[name] or "") for name in names})
+
+
+def _has_magnitudes(cells: Column) -> bool:
+    rows = np.flatnonzero(~cells.is_number)
+    return bool(len(rows) and cells.take(rows).contains("|".join(MAGNITUDES)).any())
 
 
 def numbers_with_gaps(
@@ -125,7 +89,7 @@ def _fit_decimal(table: CsvTable, units: Mapping[str, str | None], notes: list[s
     has_comma = any((np.isnan(a) > np.isnan(b)).any() for a, b in pairs.values())
     if has_point != has_comma:
         return "." if has_point else ","
-    amounts = (pairs[name] for name, unit in units.items() if unit in POINT_CURRENCIES)
+    amounts = (pairs[name] for name, unit in units.items() if unit and _has_point(unit))
     if not has_comma and any((abs(a) > abs(b)).any() for a, b in amounts):
         return "."
     ambiguous = [name for name, (a, b) in pairs.items() if (abs(a - b) > 0).any()]
@@ -134,6 +98,10 @@ def _fit_decimal(table: CsvTable, units: Mapping[str, str | None], notes: list[s
     if has_comma or ambiguous:
         notes += numbers_with_gaps(table, [*units])[1]  # This refuses mixed and doubtful marks.
     return "." if ambiguous else None
+
+
+def _has_point(unit: str) -> bool:
+    return unit in POINT_CURRENCIES or bool(_EAST_ASIAN.search(unit))
 
 
 def read_numbers(
@@ -156,7 +124,22 @@ def read_numbers(
                 f"The column {name} has {locate(table, name, row)}, which is read as "
                 f"{numbers[name][row]:g}%. If it is a fraction, multiply it by 100."
             )
+    for name, unit in ((name, each.unit) for name, each in notations.items() if each.unit):
+        if split_magnitude(unit)[0]:
+            notes += note_bare_numbers(table, name, unit)
     return numbers, notes
+
+
+def note_bare_numbers(table: CsvTable, name: str, unit: str) -> Iterator[str]:
+    """Report numbers without a unit among others that have one, since they may not share it."""
+    cells = table.cells(name)
+    rows = np.flatnonzero(np.fmax(*map(abs, cells.readings)) > 0)
+    others = cells.take(np.flatnonzero(~cells.is_number))
+    if len(rows) and not others.map(is_blank, bool).all():
+        yield (
+            f"The column {name} has {locate(table, name, rows[0])}, which is read as a number in "
+            f"{unit}. If that is wrong, convert the numbers to one unit."
+        )
 
 
 def _read_known(table: CsvTable, bare: CsvTable, name: str, notation: Notation) -> Numbers:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from coterie.data.features.column_cells import (
+    FEW_VALUES,
     MAX_WRONG_SHARE,
     count_cells,
     is_blank,
@@ -18,19 +19,30 @@ from coterie.data.features.column_cells import (
     locate,
     sample_cells,
 )
-from coterie.data.features.column_dates import fit_century, fit_date_format, fit_offsets, read_times
-from coterie.data.features.column_numbers import fit_notations, read_numbers, unit_of
+from coterie.data.features.column_dates import (
+    fit_century,
+    fit_date_format,
+    fit_offsets,
+    note_serials,
+    read_times,
+)
+from coterie.data.features.column_numbers import fit_notations, note_bare_numbers, read_numbers
 from coterie.data.features.text_tokens import count_words, split_words
 from coterie.data.tables.arrow_cells import bare_amounts
+from coterie.data.tables.cell_amounts import in_unit, split_magnitude, unit_of
 from coterie.data.tables.column import Column
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 
-FEW_VALUES = 20
 MIN_TEXT_WORDS = 4  # on average; shorter phrases are texts only if they rarely repeat
 CONSTANT = "it is constant or empty"
 IDENTIFIER = "it looks like an identifier"
 _PADDED_CODE = re.compile(r"0\d{3,}")  # such as a postal code
+_LETTER_CODE = re.compile(r"\d+([A-Za-z]|st|nd|rd|th)")  # such as a seat or a rank
+_LONG_CODE = re.compile(r"\+?\d{9,}[\dXx]")  # such as a telephone or an identity number
+_TIMESTAMP = re.compile(r"(1\d|20)\d{8}(\d{3}){0,3}|(19|20)\d\d[01]\d[0-3]\d(\d\d){1,3}")
+# Beside a plain 950, the letter of 1.2k is not a unit that all numbers share.
+SHORT_MAGNITUDES = ("k", "K", "m", "M", "B", "bn", "mn", "w", "W", "тыс", "млн", "млрд")
 
 
 @dataclass(frozen=True)
@@ -59,18 +71,20 @@ def infer_types(
         is_label = name == label
         if not is_label and (keys := fit_date_format(table, name, date_order)):
             found[name] = _of_dates(table, name, keys)
+            notes += note_serials(table, name, is_date=True)
             continue
-        is_code = is_classification if is_label else _has_padded_codes(cells)
+        is_code = is_classification if is_label else _has_codes(cells)
         wants_number = is_label and is_classification is False
         unit = None if is_code else _find_unit(table, name, is_label, wants_number, notes)
         if unit is not None or wants_number:
             units[name] = unit or None
         else:
-            found[name] = TypedColumn({"type": "category"}, cells) if is_label else _of_words(cells)
+            found[name] = TypedColumn({"type": "category"}, cells) if is_label else of_words(cells)
     notations, doubts = fit_notations(table, units)
     for name, values in read_numbers(table, notations)[0].items():
         keys = {key: value for key, value in asdict(notations[name]).items() if value}
         found[name] = TypedColumn({"type": "number", **keys}, values)
+        notes += note_serials(table, name, is_date=False) if name != label else ()
     return {name: found[name] for name in table.names}, [*notes, *doubts]
 
 
@@ -84,9 +98,25 @@ def _of_dates(table: CsvTable, name: str, keys: dict[str, str]) -> TypedColumn:
     return TypedColumn({key: value for key, value in found.items() if value}, seconds)
 
 
-def _has_padded_codes(cells: Column) -> bool:
-    """Check for digits with leading zeros. Unless they repeat, they are more useful as numbers."""
+def has_long_codes(cells: Column) -> bool:
+    """Check for many digits of nearly constant length, which are neither round nor times."""
+    return _are_long_codes([cell.strip() for cell in sample_cells(cells)])
+
+
+def _are_long_codes(sample: list[str]) -> bool:
+    if not sample or not all(map(_LONG_CODE.fullmatch, sample)):
+        return False
+    [(_, num_usual)] = Counter(map(len, sample)).most_common(1)
+    is_round = 2 * sum(cell.endswith("00") for cell in sample) > len(sample)
+    is_time = all(map(_TIMESTAMP.fullmatch, sample))
+    return num_usual >= (1 - MAX_WRONG_SHARE) * len(sample) and not (is_round or is_time)
+
+
+def _has_codes(cells: Column) -> bool:
+    """Check for digits with a check letter, or with leading zeros if they repeat."""
     sample = [cell.strip() for cell in sample_cells(cells)]
+    if _are_long_codes(sample) and cells.contains("[0-9][Xx]").any():
+        return True
     is_padded = any(map(_PADDED_CODE.fullmatch, sample)) and len({*map(len, sample)}) == 1
     return is_padded and 2 * len(cells.distinct[0]) <= len(cells)
 
@@ -106,22 +136,27 @@ def _find_unit(
     others = count_cells(cells if len(rows) == len(cells) else cells.take(rows))
     words = {cell: num for cell, num in others.items() if not is_absent(cell)}
     num_numbers = len(cells) - len(rows)
-    unit = ""
+    unit = None
     if not may_be_classes and any(map(unit_of, [*words][:FEW_VALUES])):
         units = {cell: found for cell in words if (found := unit_of(cell))}
-        examples = {found: cell.strip() for cell, found in units.items()}
-        (unit, _), *more = Counter(units.values()).most_common()
-        if more and len(units) == len(words) > FEW_VALUES:
-            _report_units(name, [examples[unit], examples[more[0][0]]], is_label, notes)
+        has_bare = bool((np.fmax(*map(abs, cells.readings)) > 0).any())
+        unit = _shared_unit(set(units.values()), has_bare)
+        if unit is None and len(units) == len(words) > FEW_VALUES:
+            _report_units(table, name, units, is_label, notes)
         # A few values with a word, such as 1, 2 and "3 plus", are categories.
-        if more or (unit.isalpha() and len(units) <= FEW_VALUES and not wants_number):
-            unit = ""
-        else:
+        is_few = len(units) <= FEW_VALUES and (has_bare or 2 * len(units) <= sum(words.values()))
+        if unit and is_few and _is_word(unit) and not wants_number:
+            unit = None
+        if unit is not None:
             zeros = [cell for cell in words if cell.replace(unit, "").strip() == "-"]
             num_numbers += sum(words.pop(cell) for cell in [*units, *zeros])
+        if unit and not words and _is_word(unit) and not split_magnitude(unit)[0]:
+            notes += note_bare_numbers(table, name, unit)
+        if unit is not None and not words:
+            notes += _note_converted(name, units, unit)
     if words and sum(words.values()) < num_numbers:
         _report_words(table, name, words, num_numbers, is_label, notes)
-    return unit if num_numbers and not words else None
+    return (unit or "") if num_numbers and not words else None
 
 
 def _common_unit(cells: Column) -> str | None:
@@ -132,7 +167,35 @@ def _common_unit(cells: Column) -> str | None:
     return None if any(bare.take(np.flatnonzero(~bare.is_number))) else unit
 
 
-def _report_units(name: str, examples: list[str], is_label: bool, notes: list[str]) -> None:
+def _is_word(unit: str) -> bool:
+    return unit[0].isalpha() and not unit.endswith(("$", "¥"))
+
+
+def _shared_unit(units: set[str], has_bare: bool) -> str | None:
+    """Return the unit to which all amounts can be converted, which is "" for plain numbers.
+
+    >>> _shared_unit({"万", "亿"}, False), _shared_unit({"万"}, True), _shared_unit({"k"}, True)
+    ('万', '', None)
+    """
+    base, *others = {split_magnitude(unit)[1] for unit in units}
+    if others or (has_bare and base.rstrip(".") in SHORT_MAGNITUDES):
+        return None
+    return base if has_bare else min(sorted(units), key=split_magnitude)
+
+
+def _note_converted(name: str, units: dict[str, str], unit: str) -> list[str]:
+    cell = next((cell for cell, own in units.items() if own != unit), None)
+    return [f"In {name}, {cell.strip()!r} is read as {in_unit(cell, unit)}{unit}."] if cell else []
+
+
+def _report_units(
+    table: CsvTable, name: str, units: dict[str, str], is_label: bool, notes: list[str]
+) -> None:
+    by_unit = {split_magnitude(unit)[1]: cell.strip() for cell, unit in units.items()}
+    if len(by_unit) > 1 and all(_LETTER_CODE.fullmatch(cell) for cell in by_unit.values()):
+        return
+    cells = table.cells(name)
+    examples = [*by_unit.values(), cells[int(cells.is_number.argmax())].strip()]
     problem = f"The column {name} mixes units, as in {examples[0]!r} and {examples[1]!r}."
     if is_label:
         raise JobError(f"{problem} Convert them to one unit, or pass --objective classification.")
@@ -155,12 +218,14 @@ def _report_words(
     if num_words == 1 or (has_many and num_words <= MAX_WRONG_SHARE * (num_words + num_numbers)):
         raise JobError(
             f"The column {name} holds numbers, but has {found}. Correct the value or leave the "
-            "cell empty" + ("." if is_label else ", or leave the column out with --ignore.")
+            "cell empty. If it marks a missing value, name it with --missing."
+            + ("" if is_label else " To leave the column out, pass --ignore.")
         )
-    notes.append(f"The column {name} is not read as numbers, because it has {found}.")
+    advice = " If that marks a missing value, name it with --missing." if has_many else ""
+    notes.append(f"The column {name} is not read as numbers, because it has {found}.{advice}")
 
 
-def _of_words(cells: Column) -> TypedColumn:
+def of_words(cells: Column) -> TypedColumn:
     """Tell texts, categories and identifiers apart."""
     counts = [num for cell, num in count_cells(cells).items() if not is_blank(cell)]
     if len(cells.distinct[0]) < 2:

@@ -13,12 +13,18 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.data.features.local_dates import western_form
+
 DAY_S = 86_400
 YEAR_S = 31_556_952
 EPOCH = datetime(1970, 1, 1)
 PART_SIZES = {"month": 12, "day": 31, "weekday": 7, "hour": 24, "minute": 60}
 MAX_DATE_CHARS = 64
 FIRST_SHORT_YEAR = 1969  # as in POSIX, where 68 is 2068
+YEARLESS = "md"  # the order of dates without a year
+LEAP_YEAR = "2000"  # Dates without a year are placed in it.
+EXCEL_EPOCH_DAYS = -25_569
+_SERIAL = re.compile(r"[2-5]\d{4}(\.\d+)?")  # Excel counts days, and these are 1954 to 2064.
 _MONTH_NAMES = (
     *("january", "february", "march", "april", "may", "june", "july", "august"),
     *("september", "october", "november", "december"),
@@ -50,12 +56,12 @@ def parse_date(
     >>> parse_date("2/1/1970", "dmy"), parse_date("Jan 1, 1970 1:00 AM"), parse_date("2/1/1970")
     (86400.0, 3600.0, None)
     """
-    if _ISO.fullmatch(cell):
+    if _ISO.fullmatch(cell) and order != YEARLESS:
         try:
             return (datetime.fromisoformat(cell) - EPOCH).total_seconds()
         except ValueError:
             return None
-    if len(text := " ".join(cell.lower().split())) > MAX_DATE_CHARS:
+    if len(cell.strip()) > 2 * MAX_DATE_CHARS or len(text := western_form(cell)) > MAX_DATE_CHARS:
         return None
     time_s: float | None = 0.0
     if time := _TIME.search(text):
@@ -65,10 +71,21 @@ def parse_date(
     return None if days is None or time_s is None else days * DAY_S + time_s
 
 
+def parse_serial(cell: str) -> float | None:
+    """Return the seconds since 1970 of a date that Excel has saved as a number, or None.
+
+    >>> parse_serial("45292.5") == parse_date("2024-01-01 12:00")
+    True
+    """
+    return round((float(cell) + EXCEL_EPOCH_DAYS) * DAY_S) if _SERIAL.fullmatch(cell) else None
+
+
 @lru_cache(maxsize=4096)
 def _parse_day(text: str, order: str | None, first_year: int) -> int | None:
     with suppress(ValueError):
         year, month, day = _fields(_WEEKDAY.sub("", text).strip(", "), order)
+        if order == YEARLESS:
+            year = LEAP_YEAR
         if len(year) == 2:
             year = str(first_year + (int(year) - first_year) % 100)
         if len(year) == 4 and len(day) <= 2:
@@ -80,9 +97,13 @@ def _fields(text: str, order: str | None) -> list[str]:
     """Return the year, month and day, or nothing."""
     if found := _YEAR_FIRST.fullmatch(text) or _DIGITS_ONLY.fullmatch(text):
         return [*filter(None, found.groups()), "1"][:3]
+    if text.startswith("--"):
+        return text[1:].split("-") if order == YEARLESS else []
     fields = re.split(r"[-/., ]+", re.sub(r"(?<=\d)(st|nd|rd|th)\b", "", text))
     if _ORDERED.fullmatch(text):
-        return [fields[order.index(letter)] for letter in "ymd"] if order else []
+        return (
+            [fields[order.index(letter)] for letter in "ymd"] if order and order != YEARLESS else []
+        )
     months = [str(_MONTHS[field]) for field in fields if field in _MONTHS]
     match months, [field for field in fields if field not in _MONTHS]:
         case [month], [year] if len(year) == 4:
@@ -98,7 +119,7 @@ def parse_time(cell: str, is_utc: bool = False) -> float | None:
     >>> parse_time("12:01 am"), parse_time("25:00")
     (60.0, None)
     """
-    if not (found := _TIME.fullmatch(" ".join(cell.lower().split()))):
+    if not (found := _TIME.fullmatch(western_form(cell))):
         return None
     hour, minute, second, half = found.groups("")[:4]
     if int(hour) > (12 if half else 23):

@@ -23,6 +23,7 @@ MAX_CLASS_ERROR = 0.04
 MAX_NUMBER_ERROR = 0.01
 MAX_LINEAR_ERROR = 1e-6
 MAX_LINEAR_COLUMNS = 100
+MIN_CORRELATION = 0.05
 
 
 def are_unique_integers(values_S: NDArray[Any]) -> bool:
@@ -43,6 +44,20 @@ def is_row_number(values_S: NDArray[Any]) -> bool:
     if values_S.min() in (0, 1):
         return num_consecutive >= MIN_CONSECUTIVE or bool((np.diff(values_S) == 1).all())
     return num_consecutive >= MAX_YEARS and bool(values_S.min() > 0)
+
+
+def follows_label(values_S: NDArray[Any], targets_S: NDArray[Any]) -> bool:
+    """Check whether the ranks of a column are correlated with the label beyond chance."""
+    is_present_S = ~np.isnan(values_S)
+    ranks = [
+        np.sort(each).searchsorted(each)
+        for each in (values_S[is_present_S], targets_S[is_present_S])
+    ]
+    if not is_present_S.any() or not all(map(np.ptp, ranks)):
+        return False
+    return bool(
+        abs(np.corrcoef(*ranks)[0, 1]) > max(MIN_CORRELATION, 3 / is_present_S.sum() ** 0.5)
+    )
 
 
 def note_leaks(

@@ -105,7 +105,7 @@ def _tokens(
         for cell, index in zip(cells, indices_V, strict=True):
             yield hash_category(spelling(cell), num_buckets) if index == UNKNOWN else []
     elif tokenize is None:
-        yield from (hash_words(cell, num_buckets, limit) for cell in cells)
+        yield from (hash_words(cell, num_buckets, limit, bool(column.subwords)) for cell in cells)
     else:
         for start in range(0, len(cells), TEXTS_PER_CALL):
             yield from tokenize([c.strip() for c in cells[start : start + TEXTS_PER_CALL]], limit)

@@ -23,6 +23,7 @@ from coterie.data.features.column_cells import (
     is_blank,
     lacks_label,
     locate,
+    without_marks,
 )
 from coterie.data.features.column_dates import note_other_times, read_dates, read_times
 from coterie.data.features.column_numbers import Notation, numbers_with_gaps, read_numbers
@@ -92,6 +93,7 @@ def read_columns(
     table: CsvTable, columns: Sequence[ColumnSpec]
 ) -> tuple[dict[str, NDArray[Any]], list[str]]:
     """Return the inputs that `input_specs` describes, and warnings, or raise JobError."""
+    table = without_marks(table, {column.name: column.missing for column in columns})
     values, notes = read_values(table, columns)
     values |= {c.name: as_objects(table.column(c.name)) for c in columns if not c.bins}
     return {name: values[name] for name in table.names if name in values}, notes
@@ -103,12 +105,19 @@ def request_table(
     """Return the inputs of a request that are not numbers as a table."""
     names = tuple(column.name for column in columns if not column.bins)
     rows = tuple(zip(*(map(as_text, inputs[name]) for name in names), strict=True))
-    return CsvTable(names, rows, range(1, len(inputs[columns[0].name]) + 1), row_word="record")
+    table = CsvTable(names, rows, range(1, len(inputs[columns[0].name]) + 1), row_word="record")
+    return without_marks(table, {column.name: column.missing for column in columns})
 
 
 def request_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> Columns:
     """Return the numbers of `raw`, with the seconds and cells of the other columns of `table`."""
-    return {c.name: raw[c.name] if c.bins else _read_cells(table, c) for c in columns}
+    return {c.name: _unmarked(raw[c.name], c) if c.bins else _read_cells(table, c) for c in columns}
+
+
+def _unmarked(values_S: NDArray[Any], column: ColumnSpec) -> NDArray[Any]:
+    """Replace marks such as -999, which a request may send as numbers, with NaN."""
+    marks = [value for mark in column.missing or () if (value := readings(mark)[0]) is not None]
+    return np.where(np.isin(values_S, marks), np.nan, values_S) if marks else values_S
 
 
 def unknown_categories(table: CsvTable, columns: Iterable[ColumnSpec]) -> list[str]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -22,18 +22,28 @@ from coterie.data.features.column_cells import (
     lacks_label,
     sample_cells,
     spelling,
+    without_marks,
 )
 from coterie.data.features.column_types import (
     CONSTANT,
     IDENTIFIER,
     TypedColumn,
+    has_long_codes,
     ignored,
     infer_types,
+    of_words,
 )
-from coterie.data.features.dates import DAY_S, as_years, date_part
-from coterie.data.features.leaks import are_unique_integers, is_row_number, note_leaks
+from coterie.data.features.dates import DAY_S, YEARLESS, as_years, date_part
+from coterie.data.features.leaks import (
+    are_unique_integers,
+    follows_label,
+    is_row_number,
+    note_leaks,
+)
+from coterie.data.features.missing_marks import find_marks, note_marks
 from coterie.data.features.table_split import LabelledRows, Split
-from coterie.data.features.text_tokens import split_words
+from coterie.data.features.tags import find_combination
+from coterie.data.features.text_tokens import needs_subwords, split_words
 from coterie.data.tables.column import Column
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
@@ -45,9 +55,10 @@ MAX_CATEGORIES = 100
 MIN_CATEGORY_ROWS = 2
 MAX_FEATURES = 4000  # Wide tables get fewer bins and categories, to keep the job file small.
 MAX_COLUMNS = 4000
-MAX_CLASSES = 1000
+MAX_CLASSES = 20_000  # Evaluation holds a logit of each class for each held-out row.
 MAX_NUMERIC_CLASSES = 20
 MAX_CATEGORY_CHARS = 100
+MIN_LONG_CODE = 1e7  # Ten digits may start with zeros.
 OUTLIER_IQRS = 3  # An outlier lies this many interquartile ranges beyond the nearer quartile.
 MIN_TOKENS, MAX_TOKENS = 32, 512
 BUCKETS_PER_VALUE = 8
@@ -79,24 +90,40 @@ def fit_table(
     date_order: str | None = None,
     split: Split | None = None,
     unused: str = "",
+    missing: Sequence[str] = (),
 ) -> FittedTable:
     """Choose the type of each column, and fit its encoding without the held-out rows.
 
-    The column `unused` serves only to split the rows.
+    The column `unused` serves only to split the rows, and `missing` are marks for missing values.
     """
     if len(table.names) > MAX_COLUMNS:
         raise JobError(
             f"The table has {len(table.names):,} columns, and the limit is {MAX_COLUMNS:,}. "
             "Remove some, or write your own dataset: coterie init"
         )
+    table = without_marks(table, {name: missing for name in table.names if name != unused})
+    marks = _fit_marks(table, label, is_classification, unused)
+    table = without_marks(table, marks)
     used = table.select([name for name in table.names if name != unused]) if unused else table
     inputs, notes = infer_types(used, label, is_classification, date_order)
     target = inputs.pop(label)
+    notes += note_marks(marks)
+    keys, targets_S, rows_S = _read_label(table, label, target, is_classification, notes)
+    keys |= {"label_missing": marks[label]} if label in marks else {}
+    keys |= {"missing": [*missing]} if missing else {}
     for name, column in inputs.items():
         is_plain = column.keys["type"] == "number" and "unit" not in column.keys
         if is_plain and _is_identifier(name, column.values):
             inputs[name] = ignored(IDENTIFIER)
-    keys, targets_S, rows_S = _read_label(table, label, target, is_classification, notes)
+        elif (
+            is_plain
+            and np.fmin.reduce(column.values) >= MIN_LONG_CODE
+            and has_long_codes(table.cells(name))
+            and not follows_label(column.values[rows_S], targets_S[rows_S])
+        ):
+            inputs[name] = of_words(table.cells(name))
+        if name in marks:
+            inputs[name] = replace(inputs[name], keys={**inputs[name].keys, "missing": marks[name]})
     labelled = LabelledRows(table, (), rows_S, targets_S[rows_S])
     fitted, is_held_S = _split_and_fit(inputs, labelled, split or Split())
     train_S = rows_S[~is_held_S]
@@ -113,6 +140,17 @@ def fit_table(
         {name: inputs[name] for name in labelled.inputs}, label, targets_S, examined
     )
     return replace(fitted, keys={"label": label, **keys, **fitted.keys}, notes=notes)
+
+
+def _fit_marks(
+    table: CsvTable, label: str, is_classification: bool | None, unused: str
+) -> dict[str, list[str]]:
+    """Return the marks for missing values that the data shows. In a label, a word is no mark."""
+    skipped = {unused}
+    if is_classification or len(table.cells(label).distinct[0]) <= MAX_NUMERIC_CLASSES:
+        skipped.add(label)
+    names = (name for name in table.names if name not in skipped)
+    return {n: marks for n in names if (marks := find_marks(table.cells(n), n != label))}
 
 
 def _split_and_fit(
@@ -148,6 +186,8 @@ def _read_label(
     notes: list[str],
 ) -> tuple[dict[str, Any], NDArray[Any], NDArray[Any]]:
     """Return the label's job keys, each row's target, and the indices of the labelled rows."""
+    if target.keys["type"] != "number":
+        notes += _check_tags(table.cells(label), label, is_allowed=bool(is_classification))
     if is_classification is None:
         is_classification = target.keys["type"] != "number" or _are_classes(target.values)
     if is_classification:
@@ -158,6 +198,20 @@ def _read_label(
         raise JobError(f"The column {label} has no values, so it cannot be learned. Check --label.")
     keys = {f"label_{key}": value for key, value in target.keys.items() if key != "type"}
     return keys, target.values, rows_S
+
+
+def _check_tags(cells: Column, label: str, is_allowed: bool) -> list[str]:
+    values = sorted({cell.strip() for cell in cells.distinct[0][:MAX_CLASSES]})
+    if (example := find_combination(values)) is None:
+        return []
+    problem = f"The column {label} lists several labels in a cell, such as {example!r:.60}"
+    if is_allowed:
+        return [f"{problem}. Each combination is one class."]
+    raise JobError(
+        f"{problem}, but a table's model predicts one class for each row. Train one model for "
+        "each label on a column of yes and no, or pass --objective classification to make each "
+        "combination a class."
+    )
 
 
 def _are_classes(values_S: NDArray[Any]) -> bool:
@@ -195,10 +249,16 @@ def _fit_classes(cells: Column, label: str, notes: list[str]) -> list[str]:
     if len(classes) < 2:
         found = f"only the value {classes[0]!r:.60}" if classes else "no values"
         raise JobError(f"The column {label} has {found}, so it cannot be learned. Check --label.")
-    if len(classes) > min(MAX_CLASSES, max(MAX_NUMERIC_CLASSES, counts.total() // 2)):
+    if len(classes) > max(MAX_NUMERIC_CLASSES, counts.total() // 2):
         raise JobError(
             f"The column {label} has {len(classes):,} different values in {counts.total():,} "
-            f"rows, such as {classes[0]!r:.40}, which is too many for classes. Check --label."
+            f"rows, such as {classes[0]!r:.40}, which is too many for classes: they need two "
+            "rows each on average. Check --label, or add rows."
+        )
+    if len(classes) > MAX_CLASSES:
+        raise JobError(
+            f"The column {label} has {len(classes):,} classes, and the limit is {MAX_CLASSES:,}. "
+            "Merge the rare ones, or write your own task: coterie init"
         )
     if rare := [f"{name!r:.40}" for name in classes if counts[name] == 1]:
         notes.append(
@@ -234,7 +294,8 @@ def _fit_columns(
             case "category":
                 fitted = _fit_categories(column.values, name, train_S, budget, notes)
             case "date" | "time" as kind:
-                fitted = _fit_dates(column.values[train_S], kind == "date", budget)
+                has_year = column.keys.get("order") != YEARLESS
+                fitted = _fit_dates(column.values[train_S], kind == "date", has_year, budget)
             case "text":
                 fitted = _fit_text(column.values.take(train_S))
             case _:
@@ -249,7 +310,9 @@ def _fit_columns(
     return columns, reasons
 
 
-def _fit_dates(seconds_S: NDArray[Any], has_trend: bool, budget: int) -> dict[str, Any] | str:
+def _fit_dates(
+    seconds_S: NDArray[Any], has_trend: bool, has_year: bool, budget: int
+) -> dict[str, Any] | str:
     """Return the parts of a date that vary and the bins of its trend, or why it is ignored."""
     seconds_V = np.unique(seconds_S[~np.isnan(seconds_S)])
     if len(seconds_V) < 2:
@@ -259,7 +322,7 @@ def _fit_dates(seconds_S: NDArray[Any], has_trend: bool, budget: int) -> dict[st
     sizes = {part: np.count_nonzero(np.bincount(date_part(seconds_V, part))) for part in covered}
     if sizes["minute"] > MAX_MINUTES and sizes["hour"] > 2:
         del sizes["minute"]
-    parts = [part for part, size in sizes.items() if size > 1]
+    parts = [part for part, size in sizes.items() if size > 1 and (has_year or part != "weekday")]
     if has_trend and isinstance(trend := _fit_bins(as_years(seconds_S), budget), dict):
         return {"parts": parts, "years": trend["bins"]}
     return {"parts": parts} if parts else CONSTANT
@@ -267,14 +330,17 @@ def _fit_dates(seconds_S: NDArray[Any], has_trend: bool, budget: int) -> dict[st
 
 def _fit_text(cells: Column) -> dict[str, Any] | str:
     """Return the sizes of a text's encoding, estimated from a sample, or why it is ignored."""
-    if not (texts := [split_words(cell) for cell in sample_cells(cells)]):
+    if not (sample := sample_cells(cells)):
         return CONSTANT
+    subwords = needs_subwords(sample)
+    texts = [split_words(cell, subwords) for cell in sample]
     length = np.quantile([len(words) for words in texts], 0.99)
     # By Heaps' law, a vocabulary grows with about the square root of the amount of text.
     num_words = len({word for words in texts for word in words}) * (len(cells) / len(texts)) ** 0.5
     return {
         "buckets": _power_of_two(BUCKETS_PER_VALUE * num_words, MIN_BUCKETS, MAX_BUCKETS),
         "max_tokens": _power_of_two(length, MIN_TOKENS, MAX_TOKENS),
+        **({"subwords": True} if subwords else {}),
     }
 
 

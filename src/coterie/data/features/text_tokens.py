@@ -11,6 +11,7 @@ import threading
 import unicodedata
 import zlib
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 
@@ -19,21 +20,49 @@ from coterie.data.pretrained.loading import load_tokenizer
 
 Tokenize = Callable[[Sequence[str], int], list[list[int]]]  # of texts and a limit on their length
 HASHES_PER_CATEGORY = 4  # Two categories almost never collide in all of them.
+SUBWORD_SIZES = 3, 4
+FOREIGN_SHARE = 0.2
 # Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces between words.
-_UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
+UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 _MARKS = "\u0300-\u036f\u0591-\u05c7\u064b-\u065f\u0900-\u0963\u0981-\u0dff"  # `\w` omits these.
-_WORD = re.compile(rf"(?:[^\W{_UNSPACED}]|[{_MARKS}])+|\S")
-_PAIR = re.compile(rf"(?=([{_UNSPACED}]{{2}}))")
+_WORD = re.compile(rf"(?:[^\W{UNSPACED}]|[{_MARKS}])+|\S")
+_PAIR = re.compile(rf"(?=([{UNSPACED}]{{2}}))")
 
 
-def split_words(text: str) -> list[str]:
+def split_words(text: str, subwords: bool = False) -> list[str]:
     """Return the distinct words and signs. Without spaces, characters and their pairs are words.
 
-    >>> split_words("Late, late! 很好")
-    ['late', ',', '!', '很', '好', '很好']
+    With `subwords`, the parts of words follow, which are marked so that they differ from words.
+
+    >>> split_words("Late, late! 很好"), split_words("дом", subwords=True)
+    (['late', ',', '!', '很', '好', '很好'], ['дом', '#<до', '#дом', '#ом>', '#<дом', '#дом>'])
     """
     text = unicodedata.normalize("NFKC", text).casefold()
-    return [*dict.fromkeys(_WORD.findall(text) + _PAIR.findall(text))]
+    words = [*dict.fromkeys(_WORD.findall(text) + _PAIR.findall(text))]
+    if not subwords:
+        return words
+    return [*dict.fromkeys([*words, *(part for word in words for part in _parts(word))])]
+
+
+@lru_cache(maxsize=1 << 16)
+def _parts(word: str) -> list[str]:
+    """Return a word's character n-grams, as fastText does (Bojanowski et al. 2017)."""
+    if len(word) < 3:
+        return []
+    marked = f"<{word}>"
+    return [
+        f"#{marked[n : n + size]}" for size in SUBWORD_SIZES for n in range(len(marked) - size + 1)
+    ]
+
+
+def needs_subwords(texts: Sequence[str]) -> bool:
+    """Check whether many words are beyond ASCII, in languages that mostly give a word many forms.
+
+    >>> needs_subwords(["новые дома"]), needs_subwords(["new houses"]), needs_subwords(["新房子"])
+    (True, False, False)
+    """
+    words = [word for text in texts for word in split_words(text) if word[0].isalpha()]
+    return sum(len(word) > 2 and not word.isascii() for word in words) > FOREIGN_SHARE * len(words)
 
 
 def count_words(text: str) -> float:
@@ -41,9 +70,9 @@ def count_words(text: str) -> float:
     return len(text.split()) + len(_PAIR.findall(text)) / 2
 
 
-def hash_words(text: str, num_buckets: int, max_tokens: int) -> list[int]:
+def hash_words(text: str, num_buckets: int, max_tokens: int, subwords: bool = False) -> list[int]:
     """Return the buckets of a text's first distinct words."""
-    words = islice(split_words(text), max_tokens)
+    words = islice(split_words(text, subwords), max_tokens)
     return [zlib.crc32(word.encode(errors="replace")) % num_buckets for word in words]
 
 

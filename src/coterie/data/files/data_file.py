@@ -8,15 +8,16 @@ import io
 import lzma
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, TypeVar
 
 from coterie.config.data_names import COMPRESSIONS, uncompressed
 from coterie.config.installed import require_package
+from coterie.config.text_encoding import NAME_ENCODING, as_unicode, parse_text
 from coterie.data.files.size_limits import check_expansion, check_record
 from coterie.data.progress import progress
 from coterie.data.tables.excel import sheet_as_csv
@@ -27,7 +28,10 @@ EXCEL = ".xlsx"
 PARQUET = ".parquet"
 UNSUPPORTED = (".xls", ".xlsb", ".ods", ".tar", ".tgz", ".7z", ".rar")
 WITHOUT_LINES = (EXCEL, PARQUET, ".json", ".npy", ".npz")
+BINARY = (EXCEL, PARQUET, ".npy", ".npz", *UNSUPPORTED)
 CHUNK_BYTES = 1 << 20
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -37,6 +41,8 @@ class DataFile:
     path: Path
     name: str
     part: str = ""
+    encoding: str = ""  # It applies only if the file is not in Unicode.
+    skips_sums: bool = False  # whether a row that adds up the others is skipped with any label
 
     def __str__(self) -> str:
         return self.name
@@ -53,6 +59,14 @@ class DataFile:
             return uncompressed(self.path.name).suffix.lower()
         with _decompressing(), zipfile.ZipFile(self.path) as archive:
             return PurePath(self._member(archive)).suffix.lower()
+
+    def parse(self, name: str, parse: Callable[[str], T]) -> T:
+        """Parse the text of the file, or raise JobError if it needs an encoding that is unknown."""
+        return parse_text(self.read_unicode(), name, parse, NAME_ENCODING)
+
+    def read_unicode(self) -> bytes:
+        """Return the content of a text file, converted from its encoding if that is known."""
+        return as_unicode(self.read_bytes(), self.encoding)
 
     def read_bytes(self) -> bytes:
         """Return the decompressed content. A sheet is returned as CSV in UTF-8."""

@@ -6,13 +6,15 @@ import glob
 import hashlib
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coterie.config.data_names import is_on_hub, split_part, uncompressed
-from coterie.data.files.data_file import DataFile
+from coterie.config.legacy_encodings import describe, sample_fields, standard_name
+from coterie.config.text_encoding import detect_encoding
+from coterie.data.files.data_file import BINARY, DataFile
 from coterie.data.files.hub_dataset import HubSplit
 from coterie.errors import JobError, quoted
 from coterie.runs.log.event_text import join_some
@@ -24,6 +26,8 @@ class DataSource:
 
     names: tuple[str, ...]
     root: Path = Path()
+    encoding: str = ""  # This and `skips_sums` are passed on to each `DataFile`.
+    skips_sums: bool = False
 
     @classmethod
     def of(
@@ -38,6 +42,10 @@ class DataSource:
             re.sub(r"[/\\]+", "/", n).replace("/", "//", 1) if is_on_hub(n) else n for n in texts
         )
         return cls(tuple(restored), Path(root))
+
+    def read_as(self, encoding: str | None, skips_sums: bool = False) -> DataSource:
+        """Return the source with a job's rules for reading its files."""
+        return replace(self, encoding=encoding or "", skips_sums=skips_sums)
 
     def __str__(self) -> str:
         return join_some([n if is_on_hub(n) else str(self.root / n) for n in self.names], ", ")
@@ -65,7 +73,10 @@ class DataSource:
             for file in (file for name in self.names for file in self._expand(name)):
                 if found.setdefault((os.path.abspath(file.path), file.part), file) is not file:
                     raise JobError(f"The file {file} is named twice. Name it only once.")
-        return [*found.values()]
+        return [
+            replace(file, encoding=self.encoding, skips_sums=self.skips_sums)
+            for file in found.values()
+        ]
 
     def exists(self) -> bool:
         """Check whether all files are present, apart from those on the Hub."""
@@ -140,6 +151,47 @@ Data = Path | DataFile | DataSource
 def files_of(data: Data) -> list[DataFile]:
     """Return the files of a path or a source."""
     return [data] if isinstance(data, DataFile) else DataSource.of(data).files()
+
+
+def choose_encoding(
+    data: Sequence[Data], given: str | None, words: Collection[str] = (), usual: str | None = None
+) -> tuple[str, list[str]]:
+    """Return the encoding of the files that are not in Unicode, and a note if it was detected.
+
+    If it is unclear, the result is "", and a reader that depends on it names the candidates.
+
+    Args:
+        data: The files, which must not differ in their encoding.
+        given: The encoding that the user has named, if any.
+        words: Cells that the files should have, such as the names of columns.
+        usual: The encoding of the data on which the model was trained.
+    """
+    if given:
+        try:
+            return standard_name(given), []
+        except ValueError as error:
+            raise JobError(str(error)) from None
+    chosen = first_name = example = ""
+    for file in (file for each in data for file in files_of(each)):
+        with reading(file):
+            if not file.path.is_file() or file.suffix in BINARY:  # A pipe can be read only once.
+                continue
+            found = detect_encoding(content := file.read_bytes(), words, chosen or usual or "")
+        if found and not chosen:
+            chosen = found
+            first_name = file.name
+            example = b", ".join(sample_fields(content)[:4]).decode(found, "replace")
+        elif found not in ("", chosen):
+            raise JobError(
+                f"{first_name} is in {describe(chosen)}, but {file} seems to be in "
+                f"{describe(found)}. Save the files as UTF-8, or name their common encoding with "
+                "--encoding."
+            )
+    note = (
+        f"{first_name} is read as {describe(chosen)}, which gives {example!r:.50}. If that is "
+        "wrong, name another encoding with --encoding."
+    )
+    return chosen, [note] if chosen else []
 
 
 @contextmanager

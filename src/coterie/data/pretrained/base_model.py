@@ -142,6 +142,11 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
             "`task.data_version` cannot change when a run resumes, because it decides which "
             f"records are held out. Set it to {data_version}, or start a new run."
         )
+    if len({spec.encoding, before.encoding} - {None}) > 1:
+        raise JobError(
+            "`task.encoding` cannot change when a run resumes, because the model has learned the "
+            f"text. Set it to {before.encoding}, or start a new run."
+        )
     if spec.model_version not in (None, before.model_version):
         raise JobError(
             "`task.model_version` cannot change when a run resumes, because it decides which "

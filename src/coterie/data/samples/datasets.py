@@ -20,7 +20,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.text_encoding import parse_legacy_text
 from coterie.data.features.column_cells import spelling
 from coterie.data.files.data_file import EXCEL, DataFile
-from coterie.data.files.sources import files_of
+from coterie.data.files.sources import Data, DataSource, choose_encoding, files_of
 from coterie.data.samples.arrays import convert_numbers
 from coterie.data.samples.images import convert_image, decode_image, list_images
 from coterie.data.samples.sample_files import reading, warn
@@ -38,6 +38,7 @@ def read_table(
     classes: Sequence[str] = (),
     *,
     dtype: torch.dtype = torch.float32,
+    encoding: str | None = None,
 ) -> TensorDataset:
     """Read a CSV, Excel or Parquet file as a dataset of inputs and labels.
 
@@ -51,6 +52,8 @@ def read_table(
         classes: The class names. A label becomes its index in this list. If the list is empty,
             labels are read as numbers.
         dtype: The dtype of the inputs.
+        encoding: The encoding of a CSV file that is not in Unicode. By default, it is the one in
+            which the file has the names of the columns and classes.
 
     Returns:
         A dataset of the inputs and, if `label` is given, the labels.
@@ -59,11 +62,15 @@ def read_table(
         JobError: If the file cannot be read, a column is missing, or a cell is invalid. The message
             names the line and column of the first invalid cell.
     """
-    return read_adjusted_table(Path(path), columns, label, classes, dtype, lambda table: table)
+    source = DataSource.of(path)
+    names = [*columns, label or "", *classes]
+    if encoding or not all(map(str.isascii, names)):  # Otherwise, every encoding gives one result.
+        source = source.read_as(choose_encoding([source], encoding, names)[0])
+    return read_adjusted_table(source, columns, label, classes, dtype, lambda table: table)
 
 
 def read_adjusted_table(
-    path: Path,
+    path: Data,
     columns: Sequence[str],
     label: str | None,
     classes: Sequence[str],
@@ -98,14 +105,14 @@ def read_adjusted_table(
             numbers_SC, texts = _read_parquet(file, numeric, wanted[len(numeric) :], adjust)
             tensors = as_tensors(numbers_SC, texts)
         else:
-            tensors = parse_legacy_text(file.read_bytes(), parse)
+            tensors = parse_legacy_text(file.read_unicode(), parse)
     dataset = TensorDataset(*tensors)
     vars(dataset).update(columns=tuple(columns), classes=tuple(classes))  # for the signature
     mark_raw(tensors[0])
     return dataset
 
 
-def _only_file(path: Path) -> DataFile:
+def _only_file(path: Data) -> DataFile:
     file, *others = files_of(path)
     if others:
         raise JobError("This task reads its table from one file. Name a single file.")

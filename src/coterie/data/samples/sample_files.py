@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 
 from coterie.config.column_spec import ColumnSpec
 from coterie.config.installed import require_package
-from coterie.config.text_encoding import parse_legacy_text, parse_text
+from coterie.config.text_encoding import parse_legacy_text
+from coterie.data.features.column_cells import without_marks
 from coterie.data.features.table_encoding import (
     known_values,
     read_columns,
@@ -107,7 +108,7 @@ class FileReader:
                 )
                 return table.select([column]).column(column)
 
-            return parse_text(file.read_bytes(), "a table", parse)
+            return file.parse("a table", parse)
 
     @property
     def _reads_records(self) -> bool:
@@ -119,6 +120,7 @@ class FileReader:
                 "The model reads records by column name. Save them as CSV, Excel, Parquet or JSON."
             )
         table = read_records(file, self.columns, known_values(self.encoding), by_position=True)
+        table = without_marks(table, {column.name: column.missing for column in self.encoding})
         samples, notes = self._from_records(table)
         warn(file, [*table.notes, *notes, *unfamiliar_values(table, samples, self.encoding)])
         return samples
@@ -174,7 +176,7 @@ class FileReader:
             warn(file, [*table.notes, *self._note_column_order(table)])
             return table, table.numbers()
 
-        table, numbers = parse_legacy_text(file.read_bytes(), parse)
+        table, numbers = parse_legacy_text(file.read_unicode(), parse)
         warn(file, table.number_notes())
         if table.names:
             return self._fit([numbers], len(numbers))
@@ -203,7 +205,7 @@ class FileReader:
                 wanted
             )
 
-        table = parse_text(file.read_bytes(), "a table", parse)
+        table = file.parse("a table", parse)
         rows = zip(table.line_numbers, table.rows, strict=True)
         empty = [line for line, row in rows if not all(map(str.strip, row))]
         warn(file, [*table.notes, *note_lines("The model is given an empty text", empty)])
@@ -218,7 +220,7 @@ class FileReader:
         def inputs(text: str) -> tuple[list[Any], int | None]:
             return parse_json(text, is_lines).inputs(self.specs, self.columns)
 
-        return self._fit(*parse_text(file.read_bytes(), "JSON", inputs))
+        return self._fit(*file.parse("JSON", inputs))
 
     def _read_parquet(self, file: DataFile) -> Samples:
         self._refuse_for_images("a table")
@@ -229,7 +231,7 @@ class FileReader:
     def _read_lines(self, file: DataFile) -> Samples:
         if self._content != "text":
             return self._read_table(file)  # spreadsheets save tab-separated tables as .txt
-        text = parse_text(file.read_bytes(), "texts", lambda text: text)
+        text = file.parse("texts", lambda text: text)
         lines = [line.rstrip("\n") for line in io.StringIO(text, newline=None)]
         filled = {number: line for number, line in enumerate(lines, start=1) if line.strip()}
         skipped = [n for n in range(1, max(filled, default=0)) if n not in filled]
@@ -289,9 +291,9 @@ def _has_frames(path: Path) -> bool:
         return False
 
 
-def expand_folder(path: Path | DataFile) -> list[DataFile]:
+def expand_folder(path: Data) -> list[DataFile]:
     """Return the images below a folder, or else the files that a name stands for."""
-    if isinstance(path, DataFile) or not path.is_dir():
+    if not isinstance(path, Path) or not path.is_dir():
         return files_of(path)
     images, notes = list_images(path)
     warn(path, notes)

@@ -18,7 +18,9 @@ USUAL_NUMBERS = {
 }
 _USUAL = re.compile("|".join(USUAL_NUMBERS.values()))
 _SPACED = re.compile(r"[-+]?\d{1,3}([ '’]\d{3})+([.,]\d*)?")  # 1 234 567
-_SPELLINGS = str.maketrans("−\uff0d\uff0e\u00a0\u202f\u2009", "--.   ")
+_SPELLINGS = str.maketrans("−\uff0d\uff0b\uff0e\u066b\u00a0\u202f\u2009", "--+..   ")
+# Unlike a comma, the full-width and the Arabic separator are never decimal marks.
+_LOCAL_GROUPS = re.compile(r"[-+]?\d{1,3}([\uff0c\u066c]\d{3})+(\.\d*)?")
 _TRUTH = {"true": 1.0, "false": 0.0}
 _MISSING = {"nan", "na", "n/a", "#n/a", "null", "none", "?", "-", "\\n", "inf", "-inf", "infinity"}
 
@@ -33,8 +35,8 @@ def readings(cell: str) -> tuple[float | None, float | None]:
         value = _finite(float(cell))
         return value, value
     text = cell.strip().translate(_SPELLINGS)
-    if _SPACED.fullmatch(text):
-        text = re.sub("[ '’]", "", text)
+    if _SPACED.fullmatch(text) or _LOCAL_GROUPS.fullmatch(text):
+        text = re.sub("[ '’\uff0c\u066c]", "", text)
     return _parse(text, ".", ","), _parse(text, ",", ".")
 
 

@@ -5,6 +5,7 @@ Shape suffixes: S is the number of samples, and V the number of distinct values.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
@@ -63,6 +64,10 @@ class Column:
         values_V, codes_S = self.distinct
         return np.array([function(value) for value in values_V], dtype)[codes_S]
 
+    def contains(self, pattern: str) -> NDArray[np.bool_]:
+        """Return whether each cell has a match of a pattern that Python and Arrow read alike."""
+        return self.map(lambda cell: re.search(pattern, cell) is not None, bool)
+
     def replaced(self, function: Callable[[str], str]) -> Column:
         """Return the column with a function applied to each cell."""
         return Column(self.map(function, object).tolist())
@@ -105,6 +110,11 @@ class ArrowColumn(Column):
     def _encode(self) -> tuple[Any, NDArray[np.int32]]:
         encoded = self.array.dictionary_encode().combine_chunks()
         return encoded.dictionary, encoded.indices.to_numpy()
+
+    def contains(self, pattern: str) -> NDArray[np.bool_]:
+        from pyarrow import compute
+
+        return np.asarray(compute.match_substring_regex(self.array, pattern), bool)
 
     def replaced(self, function: Callable[[str], str]) -> Column:
         values_V, codes_S = self.distinct

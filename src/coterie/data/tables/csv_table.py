@@ -616,7 +616,7 @@ def _usual(widths: Iterable[int]) -> int:
 
 def _normalize(name: str) -> str:
     visible = name.replace("\ufeff", "").replace("\u200b", "")
-    return unicodedata.normalize("NFC", " ".join(visible.split()).casefold())
+    return unicodedata.normalize("NFKC", " ".join(visible.split()).casefold())
 
 
 def find_totals(
@@ -673,11 +673,12 @@ def _adds_up(row: Cells, rows: Sequence[Cells], above: NDArray[np.int64]) -> boo
         return Column([rows[n][place] for n in above.tolist() if place < len(rows[n])]).readings
 
     stated = enumerate(map(readings, row))
-    matches = [_is_total(total, numbers(place)) for place, total in stated if any(total)]
+    matches = [is_total(total, numbers(place)) for place, total in stated if any(total)]
     return 2 * sum(matches) > len(matches)
 
 
-def _is_total(stated: Sequence[float | None], column: Sequence[Numbers]) -> bool:
+def is_total(stated: Sequence[float | None], column: Sequence[Numbers]) -> bool:
+    """Check whether a number is a column's sum, mean or count, with either decimal mark."""
     for total, numbers in zip(stated, column, strict=True):
         values = numbers[~np.isnan(numbers)].tolist()
         if total is not None and values:

@@ -89,7 +89,10 @@ def _folder(data: Data) -> Path | None:
     if not (parent := os.environ.get(FOLDER_VARIABLE)):
         return None
     states = ((file, file.path.stat()) for file in files_of(data))
-    key = [(str(f.path.resolve()), f.part, s.st_size, s.st_mtime_ns) for f, s in states]
+    key = [
+        (str(f.path.resolve()), f.part, f.encoding, f.skips_sums, s.st_size, s.st_mtime_ns)
+        for f, s in states
+    ]
     return Path(parent, hashlib.sha256(json.dumps(key).encode()).hexdigest())
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from coterie.config.installed import require_package
-from coterie.config.text_encoding import parse_text
+from coterie.config.text_encoding import NAME_ENCODING, parse_text
 from coterie.data.files.data_file import EXCEL, DataFile
 from coterie.data.files.data_file import PARQUET as PARQUET
 from coterie.data.files.sources import Data, files_of, reading
@@ -29,6 +29,7 @@ from coterie.data.tables.csv_table import (
 )
 from coterie.data.tables.joined_tables import join_tables
 from coterie.data.tables.kept_tables import kept_table
+from coterie.data.tables.sum_rows import without_sums
 from coterie.errors import JobError, quoted
 from coterie.runs.log.event_text import join_some
 
@@ -55,7 +56,7 @@ def read_records(
             return replace(parquet_cells(read_parquet(file, names), names), decimal=".")
         if file.suffix in JSON_SUFFIXES:
             return _read_json(file, lambda _: names)
-        return _parse_table(file, file.read_bytes(), names, known, select)
+        return _parse_table(file, file.read_unicode(), names, known, select)
 
     return kept_table(data, names, known) or _read_each(data, read)
 
@@ -94,7 +95,7 @@ def _read_chosen(file: DataFile, needed: Sequence[str], choose: Choose) -> CsvTa
         return replace(parquet_cells(chosen, names), decimal=".")
     if file.suffix in JSON_SUFFIXES:
         return _read_json(file, choose)
-    content = file.read_bytes()
+    content = file.read_unicode()
     if names := _header_without(content, needed):
         choose(names)  # This reports a mistyped name before the rest of the file is parsed.
     return _parse_table(file, content, needed, (), lambda table: table.select(choose(table.names)))
@@ -118,10 +119,13 @@ def _parse_table(
 ) -> CsvTable:
     is_sheet = file.suffix == EXCEL
     if not is_sheet and (table := parse_large_csv(content, wanted, known)):
-        return select(table)
-    return parse_text(
-        content, "a table", lambda text: select(parse_csv(text, wanted, (), known, is_sheet))
-    )
+        return select(without_sums(table, known, file.skips_sums))
+
+    def parse(text: str) -> CsvTable:
+        table = parse_csv(text, wanted, (), known, is_sheet)
+        return select(without_sums(table, known, file.skips_sums))
+
+    return parse_text(content, "a table", parse, NAME_ENCODING)
 
 
 def _read_json(file: DataFile, choose: Choose) -> CsvTable:
@@ -131,7 +135,7 @@ def _read_json(file: DataFile, choose: Choose) -> CsvTable:
         names = dict.fromkeys(name for each in records if isinstance(each, dict) for name in each)
         return json_cells(samples, choose([*names]))
 
-    return parse_text(file.read_bytes(), "JSON", parse)
+    return file.parse("JSON", parse)
 
 
 def read_parquet(file: Path | DataFile, names: Sequence[str] | None) -> Any:

@@ -15,7 +15,7 @@ from coterie.config.data_names import is_on_hub
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
 from coterie.config.overrides import with_overrides
-from coterie.data.files.sources import DataSource
+from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
 from coterie.data.pretrained.gguf_files import refuse_gguf
@@ -136,6 +136,8 @@ def _finetuning_job(
     resumed = resumed_task_of(_draft(name, task, lr, overrides)[0])
     if (version := resumed.chat_options.data_version if resumed else DATA_VERSION) > 1:
         task = {**task, "data_version": version}
+    encoding, detected = _encoding(spec, job.root, resumed)
+    task = {**task, "encoding": encoding} if encoding else task
     spec = _draft(name, task, lr, overrides)[1].with_prompts(resumed, date.today())
     check_base(spec, job.root, is_resumed=resumed is not None)
     task = {**task, "max_length": max_length}
@@ -144,14 +146,14 @@ def _finetuning_job(
         options = spec.template_options if resumed else checked.template_options
         task = {**task, "template_options": dict(options)} if options else task
         values = _complete_values(name, task, lr, overrides, checked.num_train)
-        lines = [*checked.description, describe_trained(spec, job.root)]
+        lines = [*detected, *checked.description, describe_trained(spec, job.root)]
         shown = checked.example, checked.rejected
         return FinetuningJob(values, lines, checked.notes, None, tokenizer, spec, *shown)
     data = load_job_examples(spec, job.root, tokenizer, max_length)
     if options := (spec if resumed else data).template_options:
         task = {**task, "template_options": dict(options)}
     values = _complete_values(name, task, lr, overrides, len(data.train))
-    description = _describe(data, max_length, tokenizer, spec.template_date)
+    description = [*detected, *_describe(data, max_length, tokenizer, spec.template_date)]
     description.append(describe_trained(spec, job.root))
     if spec.lora is not None and data.sample.messages:
         description += _end_token_warning(
@@ -160,6 +162,16 @@ def _finetuning_job(
     sample = Sample.of(data.sample, tokenizer, job_vision(spec, job.root))
     example = example_parts(tokenizer, data.train[0])
     return FinetuningJob(values, description, data.notes, sample, tokenizer, spec, example)
+
+
+def _encoding(
+    spec: LanguageModelSpec, root: str, resumed: LanguageModelSpec | None
+) -> tuple[str, list[str]]:
+    """Return the encoding of the job's files, and a line that reports it if it was detected."""
+    names = (each for each in (spec.train, spec.validation) if isinstance(each, str | list))
+    data = [DataSource.of(each, root) for each in names]
+    given = spec.encoding or (resumed.encoding if resumed else None)
+    return choose_encoding(data, given, [*spec.columns.values()])
 
 
 def _complete_values(

@@ -25,6 +25,7 @@ class FinetuneSettings(RunSettings):
     lr: float | None = None
     max_length: int | None = None
     validation: float | str | Path | None = None
+    encoding: str | None = None
     columns: Mapping[str, str] | None = None
     keep: Sequence[str] | None = None
     ignore: Sequence[str] | None = None
@@ -58,6 +59,7 @@ class FinetuneSettings(RunSettings):
             "validation": None
             if self.validation is None
             else _fraction_or_file(str(self.validation)),
+            "encoding": self.encoding or None,
             "columns": dict(self.columns or {}) or None,
             "keep": list(self.keep or ()) or None,
             "ignore": [n.strip() for each in self.ignore or () for n in each.split(",")] or None,

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from coterie.config.table_spec import TableSpec
+from coterie.data.features.column_cells import without_marks
 from coterie.data.features.column_dates import fit_date_format
+from coterie.data.features.dates import YEARLESS
 from coterie.data.features.table_encoding import known_values, labelled_rows, read_values
 from coterie.data.features.table_fitting import FittedTable
 from coterie.data.features.table_split import Split
@@ -48,7 +50,10 @@ class HeldOutOptions:
             raise JobError(f"The rows cannot be split by their label {name}. Name another column.")
         if self.group:
             return Split("group", name)
-        return Split("time", name, (fit_date_format(table, name, date_order) or {}).get("order"))
+        order = (fit_date_format(table, name, date_order) or {}).get("order")
+        if order == YEARLESS:
+            raise JobError(f"The dates in {name} have no year, so their order is unknown. Add it.")
+        return Split("time", name, order)
 
 
 def with_validation(fitted: FittedTable, test: DataSource) -> FittedTable:
@@ -57,6 +62,7 @@ def with_validation(fitted: FittedTable, test: DataSource) -> FittedTable:
     with reading(test):
         known = known_values(spec.inputs, spec.classes)
         table = read_records(test, [*spec.column_names, spec.label], known)
+        table = without_marks(table, spec.missing_marks)
         read_values(table, spec.inputs)  # A wrong cell must stop the job from being written.
         rows = labelled_rows(table, spec)
     notes = [*fitted.notes, *fitted.labelled.note_overlap(table, rows)]

@@ -13,7 +13,7 @@ from coterie.config.installed import require_package
 from coterie.data.features.column_cells import spelling
 from coterie.data.features.table_fitting import FittedTable, fit_table
 from coterie.data.features.table_split import Split
-from coterie.data.files.sources import DataSource
+from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.samples.sample_files import reading
 from coterie.data.tables.csv_table import find_columns, list_columns
 from coterie.data.tables.kept_tables import keep_table
@@ -31,10 +31,12 @@ DEFAULT_SPLIT = HeldOutOptions()
 
 @dataclass(frozen=True)
 class SchemaOptions:
-    """The order of ambiguous dates, and the pretrained model for texts."""
+    """How a table is written, and the pretrained model for its texts."""
 
     date_order: str | None = None
     model: str = ""
+    encoding: str = ""
+    missing: Sequence[str] = ()
 
 
 def table_job(
@@ -49,6 +51,11 @@ def table_job(
     """Return the keys of a job in the folder `root`, and lines that describe the choices."""
     require_package("sklearn", "training on a table", "tables")
     test = held_out.test_data(DataSource.of(path))
+    names = [label, *ignored, held_out.column]
+    encoding, detected = choose_encoding([path, *filter(None, [test])], schema.encoding, names)
+    path = DataSource.of(path).read_as(encoding, skips_sums=True)
+    test = test and test.read_as(encoding, skips_sums=True)
+    missing = [mark for mark in schema.missing if mark.strip()]
     choose = partial(_choose_columns, label=label, ignored=ignored, split_column=held_out.column)
     with reading(path):
         table = read_all_columns(path, [label] if label else [], choose)
@@ -57,20 +64,22 @@ def table_job(
         is_unused = held_out.group or spelling(held_out.time) in map(spelling, ignored)
         unused = (split.column or "") if is_unused else ""
         fitted = fit_table(
-            table, table.names[-1], is_classification, schema.date_order, split, unused
+            table, table.names[-1], is_classification, schema.date_order, split, unused, missing
         )
     fitted = with_validation(fitted, test) if test else fitted
     split_keys = {"test": test.job_value(root)} if test else fitted.split.job_keys()
     keep_table(path, table, table.names[-1])
     train = DataSource.of(path).job_value(root)
     model = {"call": "coterie.tasks.tabular:network", "with": {"width": 128, "depth": 2}}
-    task = {"kind": "table", "train": train, **split_keys, "model": model}
+    rules = {**({"encoding": encoding} if encoding else {}), "data_version": 2}
+    task = {"kind": "table", "train": train, **rules, **split_keys, "model": model}
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
     if schema.model:
         values = with_encoder(values, table, schema.model, root)
     else:
         values = with_embeddings(values)
     return values, [
+        *detected,
         *_describe(fitted),
         *describe_schema(values["task"], fitted.reasons),
         *fitted.notes,

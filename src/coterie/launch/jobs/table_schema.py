@@ -53,7 +53,8 @@ def _details(column: ColumnSpec, pretrained: str | None) -> str:
         return f"{column.bins[0]:.10g} to {column.bins[-1]:.10g}{unit}{mark}"
     if column.kind == "text":
         tokens = f"tokens, read by {pretrained}" if pretrained else "distinct words"
-        return f"up to {column.max_tokens} {tokens}"
+        parts = " and parts of words" if column.subwords and not pretrained else ""
+        return f"up to {column.max_tokens} {tokens}{parts}"
     if column.kind == "category":
         names = [name[:20] for name in column.categories or ()]
         if column.buckets:
@@ -106,6 +107,7 @@ def with_encoder(job: dict[str, Any], table: CsvTable, name: str, root: Path) ->
         lengths = [*map(len, tokenize(sample_cells(table.cells(column["name"])), limit))]
         column["max_tokens"] = min(limit, 32 * math.ceil(np.quantile(lengths, 0.99) / 32))
         del column["buckets"]
+        column.pop("subwords", None)
     if all(column["type"] in ("text", "ignored") for column in columns):
         task["model"] = {**task["model"], "with": {"depth": 0}}
     task["pretrained"] = relative_path(Path(name), root) if Path(name).is_dir() else name

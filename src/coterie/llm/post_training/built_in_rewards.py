@@ -12,6 +12,8 @@ from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.config.text_encoding import parse_text
+from coterie.data.features.text_tokens import UNSPACED
+from coterie.data.tables.cell_amounts import in_unit, join_compounds
 from coterie.errors import JobError, quoted
 
 Check = Callable[[str, Any], bool]  # gets the response's text and the record's answer
@@ -20,7 +22,9 @@ WITH_ANSWER = ("exact", "number")
 WITH_ARGUMENT = ("regex", "schema")
 MAX_DIGITS = 400
 _UNSIGNED = r"(?:\d{1,3}(?:,\d{3})+(?!\d)|\d+)(?:\.\d+)?|(?<![\w.])\.\d+"
-_NUMBER = re.compile(rf"((?<![\w)])-[$€£]?)?({_UNSIGNED})(?:/(\d+))?((?:[eE][-+]?\d{{1,3}})?)")
+_NUMBER = re.compile(
+    rf"((?<![\w)\uff09])-[$€£¥]?)?({_UNSIGNED})(?:/(\d+))?((?:[eE][-+]?\d{{1,3}})?)"
+)
 _FRACTION = re.compile(r"\\[dt]?frac(?:\{(-?\d+)\}|(\d))(?:\{(\d+)\}|(\d))")
 _BOXED = re.compile(r"\\boxed\s*\{")
 # The signs and units of LaTeX that leave a number's value unchanged
@@ -33,9 +37,19 @@ _FORMULA = re.compile(
     r"|[-+/]\s|[\w)][+/]\D"  # operators
     r"|\d-(?!\w)|\(\d+\)"  # the negative numbers of accountants
 )
-_RESULT = re.compile(r"=|(?i:answer(?: is)?:|answer is)")
+_RESULT = re.compile(r"=|(?i:answer(?: is)?:|answer is)|答案[是为為:]+|答えは")
 _DECIMAL_COMMA = re.compile(r"-?(0,\d+|\d+,(\d\d?|\d{4,}))")
 _ONE_SEPARATOR = re.compile(r"-?[1-9]\d{0,2}[,.]\d{3}")
+# The full-width comma stays, because it usually ends a clause.
+_SPELLINGS = str.maketrans(
+    "\u2212\u2013\ufe63\uff0d\uff0b\uff0e\uff0f\uff1a\uff1d\uffe5\u066b\u066c", "----+./:=¥.,"
+)
+_WIDE_GROUP = re.compile(r"(?<=[\uff10-\uff19])\uff0c(?=[\uff10-\uff19]{3}(?!\d))")
+_LETTER = rf"[{UNSPACED}\uac00-\ud7af]"  # Korean attaches its particles without a space too.
+_RANGE = re.compile(rf"(?<=\d)({_LETTER}{{1,2}})-(?=[\d.]+\1)")  # 3月-5月
+_MINUS_WORD = re.compile(r"(?<![\d胜勝正])(?:[负負]|零下|マイナス|영하|마이너스) ?(?=\d)")
+_WORD_BORDER = re.compile(rf"(?<={_LETTER})(?=[-a-z])|(?<=[a-z])(?={_LETTER})")
+_WITH_MAGNITUDE = re.compile(r"(?<![\d.])\d+(?:,\d{3})*(?:\.\d+)? ?(?:[千百]?[万萬만]亿?|[亿億억])")
 _FENCED = re.compile(r"```(?:json)?\s*(.*?)\s*```", re.DOTALL)
 
 
@@ -62,8 +76,30 @@ def built_in(name: str, root: Path) -> Check:
     if kind == "schema":
         return _schema_check(root / argument)
     if kind == "number":
-        return lambda text, answer: final_number(text) == expected_number(answer)
+        return _has_number
     return lambda text, answer: text.strip() == expected_text(answer)
+
+
+def _has_number(text: str, answer: Any) -> bool:
+    """Compare numbers. 3万 is 30000, or 3 if the other side leaves the 万 to the question."""
+    expected = expected_text(answer)
+    full_text, full_answer = _multiplied(text), _multiplied(expected)
+    in_full = final_number(full_text), expected_number(full_answer)
+    as_written = final_number(text), expected_number(expected)
+    has_two_magnitudes = all(a != b for a, b in zip(in_full, as_written, strict=True))
+    return in_full[0] == in_full[1] or (as_written[0] == as_written[1] and not has_two_magnitudes)
+
+
+def _multiplied(text: str) -> str:
+    return _WITH_MAGNITUDE.sub(lambda found: in_unit(found[0], ""), _western(text))
+
+
+def _western(text: str) -> str:
+    """Write the signs of other scripts in ASCII, and set them apart from the words before them."""
+    if text.isascii():
+        return text
+    text = join_compounds(_WIDE_GROUP.sub(",", text.translate(_SPELLINGS)))
+    return _WORD_BORDER.sub(" ", _MINUS_WORD.sub(" -", _RANGE.sub(r"\1~", text)))
 
 
 def check_answer(name: str, answer: Any) -> None:
@@ -151,13 +187,13 @@ def _last_boxed(text: str) -> str | None:
 
 
 def _plain(text: str) -> str:
-    """Write the fractions, signs and separators of LaTeX as plain text does."""
+    """Write the fractions, signs and separators of LaTeX and of other scripts as ASCII does."""
 
     def fraction(found: re.Match[str]) -> str:
         is_mixed = text[: found.start()][-1:].isdigit()
         return " " * is_mixed + "/".join(filter(None, found.groups()))
 
-    plain = re.sub("[\N{MINUS SIGN}\N{EN DASH}]", "-", _FRACTION.sub(fraction, text))
+    plain = _western(_FRACTION.sub(fraction, text))
     return re.sub(r"\{,\}|,\\!\s*|(?<=\d)\\,(?=\d{3})", ",", plain).replace("\\$", "$")
 
 

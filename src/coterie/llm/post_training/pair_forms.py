@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from coterie.config.chat_options import ChatOptions
+from coterie.config.chat_options import DATA_VERSION, ChatOptions
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import check_text
 from coterie.llm.training_data.chat_forms import (
@@ -37,6 +37,36 @@ def pair_headers(options: ChatOptions) -> list[tuple[str, ...]]:
     """Return the sets of columns by which the header of a table is found."""
     own = [field_name(options.columns.get(role, role)) for role in ("chosen", "rejected")]
     return [tuple(own), *PAIR_NAMES, *((name,) for name in ONLY_REJECTED)]
+
+
+def split_rejected(record: object, options: ChatOptions) -> list[object]:
+    """Return one record for each of several rejected responses, or else the record itself."""
+    if options.data_version < 4 or not isinstance(record, dict):
+        return [record]
+    keys = {field_name(key): key for key in record}
+    names = next((each for each in pair_headers(options) if keys.keys() >= {*each}), ())
+    if names[:-1] and len(_alternatives(record[keys[names[0]]])) > 1:
+        raise JobError(
+            "The record has several chosen responses. Write one record for each, or join them if "
+            "they are parts of one response."
+        )
+    responses = _alternatives(record[keys[names[-1]]]) if names else []
+    return [{**record, keys[names[-1]]: each} for each in responses] or [record]
+
+
+def _alternatives(value: object) -> list[Any]:
+    """Return the items of a list of responses. A cell's list may itself be the text of one."""
+    items = value if isinstance(value, list) else messages_in_cell(value, DATA_VERSION)
+    if not isinstance(items, list):
+        return []
+    if are_messages(items):  # A response that calls a tool continues in the next message.
+        is_answer = (
+            _role(each) in ("assistant", "gpt") and not is_filled(each.get("tool_calls"))
+            for each in items
+        )
+        return items if all(is_answer) else []
+    is_response = (isinstance(e, str) or (isinstance(e, list) and are_messages(e)) for e in items)
+    return items if all(is_response) else []
 
 
 def parse_pair(place: str, record: object, options: ChatOptions) -> tuple[Chat, Chat, list[str]]:
@@ -104,8 +134,12 @@ def _side(
 
 
 def _starts_conversation(messages: Sequence[Any]) -> bool:
-    first = fields_of(messages[0])
-    return str(first.get("role", first.get("from"))).lower() in ("system", "user", "human")
+    return _role(messages[0]) in ("system", "user", "human")
+
+
+def _role(message: object) -> str:
+    fields = fields_of(message)
+    return str(fields.get("role", fields.get("from"))).lower()
 
 
 def _transcript(text: str) -> list[dict[str, str]]:

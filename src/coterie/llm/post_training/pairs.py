@@ -15,7 +15,7 @@ from coterie.data.files.sources import reading
 from coterie.data.progress import progress
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate
 from coterie.llm.chat.template_options import Options, check_options
-from coterie.llm.post_training.pair_forms import pair_headers, parse_pair
+from coterie.llm.post_training.pair_forms import pair_headers, parse_pair, split_rejected
 from coterie.llm.post_training.records import RecordReader
 from coterie.llm.training.token_tree import shared_length
 from coterie.llm.training_data.chat_endings import Endings
@@ -27,6 +27,7 @@ from coterie.llm.training_data.image_examples import ExampleTokens
 
 Parsed = tuple[Chat, Chat, list[str]]
 
+SEVERAL_REJECTED = "Each of several rejected responses is paired with the chosen one"
 PLAIN_TEXTS = (
     "These pairs have no prompt, so they are trained as plain texts from where they differ, "
     "without the chat template"
@@ -65,16 +66,25 @@ def load_pairs(
 ) -> Pairs:
     """Read, tokenize and split a job's pairs. Raise JobError for a bad file or record."""
     options = spec.chat_options
-    reader = RecordReader[Parsed](spec, root, pair_headers(options))
+    reader = RecordReader[list[Parsed]](spec, root, pair_headers(options))
 
-    def parse(place: str, record: Any) -> Parsed:
-        return parse_pair(place, record, options)
+    def parse(place: str, record: Any) -> list[Parsed]:
+        first, *others = split_rejected(record, options)
+        places = [place, *(f"{place}, pair {n}" for n in range(2, len(others) + 2))]
+        return [parse_pair(*each, options) for each in zip(places, [first, *others], strict=True)]
+
+    def read(names: str | list[str], is_training: bool) -> list[tuple[DataFile, list[Parsed]]]:
+        files = reader.read(names, parse, is_training)
+        for file, records in files:
+            several = [pairs[0][0].place for pairs in records if len(pairs) > 1]
+            reader.note(file, note_places(SEVERAL_REJECTED, several))
+        return [(file, [pair for pairs in records for pair in pairs]) for file, records in files]
 
     check_options(tokenizer, spec.template_options)
     tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
     template = ChatTemplate(tokenizer, spec.template_options, spec.template_date)
-    train = reader.read(spec.train, parse, is_training=True)
-    held_out = reader.read(names, parse, False) if (names := reader.validation_files) else []
+    train = read(spec.train, is_training=True)
+    held_out = read(names, False) if (names := reader.validation_files) else []
     chats = [each[0] for _, parsed in train for each in parsed if each[0].messages]
     template = template.with_variables(choose_options(template, Endings(template, stop_ids), chats))
     tokenizing = _Tokenizing(reader, template, Endings(template, stop_ids), max_length)
@@ -85,7 +95,7 @@ def load_pairs(
 
 @dataclass(frozen=True)
 class _Tokenizing:
-    reader: RecordReader[Parsed]
+    reader: RecordReader[list[Parsed]]
     template: ChatTemplate
     endings: Endings
     max_length: int

@@ -35,7 +35,7 @@ class RecordReader(Generic[Item]):
         self, names: str | list[str], parse: Callable[[str, Any], Item], is_training: bool
     ) -> list[tuple[DataFile, list[Item]]]:
         """Parse the records that meet the job's `keep`, given their places."""
-        files = files_of(DataSource.of(names, self.root))
+        files = files_of(DataSource.of(names, self.root).read_as(self.spec.encoding))
         return [(file, self._read_file(file, parse, is_training)) for file in files]
 
     def _read_file(

@@ -74,9 +74,13 @@ def load_job_examples(
     spec: LanguageModelSpec, root: str | Path, tokenizer: Any, max_length: int
 ) -> ChatExamples:
     """Call `load_examples` with the keys of a job."""
-    train = DataSource.of(spec.train, root)
+    train = DataSource.of(spec.train, root).read_as(spec.encoding)
     given = spec.validation
-    validation = DataSource.of(given, root) if isinstance(given, str | list) else given
+    validation = (
+        DataSource.of(given, root).read_as(spec.encoding)
+        if isinstance(given, str | list)
+        else given
+    )
     options = replace(spec.chat_options, vision=job_vision(spec, root))
     model = locate(spec, root)
     if not options.has_former_prompts:
@@ -238,7 +242,7 @@ class _Reader:
             if chosen or any(former(*each) != served(*each) for each in sample_responses(chats)):
                 note = (
                     "With this chat template, responses are not trained as the model is served. "
-                    "Set `task.data_version` to 3 in a new run."
+                    "Set `task.data_version` to 4 in a new run."
                 )
                 self.notes.append((None, note))
 
@@ -286,7 +290,7 @@ class _Reader:
         train = [record for n, record in enumerate(records) if n not in chosen]
         held_out = [records[n] for n in sorted(chosen)]
         if not is_grouped:
-            self._report_overlap(train, held_out, "Set `task.data_version` to 3 in a new run.")
+            self._report_overlap(train, held_out, "Set `task.data_version` to 4 in a new run.")
         return train, held_out
 
     def _report_overlap(self, train: list[Record], held_out: list[Record], remedy: str) -> None:

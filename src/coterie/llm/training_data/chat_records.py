@@ -9,7 +9,6 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
-from coterie.config.text_encoding import parse_text
 from coterie.data.files.data_file import DataFile
 from coterie.data.samples.json_samples import parse_json
 from coterie.data.tables.csv_table import MAX_TITLE_ROWS, CsvText, parse_csv
@@ -54,7 +53,7 @@ def read_records(file: DataFile, forms: Forms) -> tuple[Records, list[str]]:
             raise JobError("The file is empty. Check its path.")
         return parsers[suffix](re.sub("\r\n?", "\n", text), forms)
 
-    return parse_text(file.read_bytes(), "the data", parse)
+    return file.parse("the data", parse)
 
 
 def _json_records(text: str, forms: Forms, is_lines: bool = False) -> tuple[Records, list[str]]:

@@ -230,7 +230,7 @@ class _Parser:
             f"({len(self.excluded):,} in all)"
         )
         disregarded = (
-            "Responses are trained on even if they are marked as bad. Set `task.data_version` to 3 "
+            "Responses are trained on even if they are marked as bad. Set `task.data_version` to 4 "
             "to respect these fields"
         )
         unused = (path for path in marks.unused if path not in marks.used)

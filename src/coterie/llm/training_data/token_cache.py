@@ -34,7 +34,7 @@ SOURCES = (
     "llm/training_data/*.py",
     "data/**/*.py",
     "config/chat_options.py",
-    "config/text_encoding.py",
+    "config/*_encoding*.py",
 )
 
 Arrays = dict[str, NDArray[Any]]
@@ -49,7 +49,7 @@ def cached_arrays(
 ) -> Arrays:
     """Return what `compute` has returned for the same files, tokenizer and settings, or call it."""
     paths = [file.path for file in files]
-    parts = [file.part for file in files]
+    parts = [(file.part, file.encoding) for file in files]
     if not _is_described_by_state(tokenizer) or (contents := _contents(paths)) is None:
         return compute()
     described = json.dumps([contents, parts, settings, _state(tokenizer), _code()], default=str)

@@ -33,6 +33,9 @@ PREPROCESSING_KEYS = {
     "label",
     "label_mean",
     "label_std",
+    "label_missing",
+    "missing",
+    "data_version",
     "classes",
     "columns",
     "size",
@@ -115,7 +118,11 @@ def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
         spec.model_dump(include=PREPROCESSING_KEYS, exclude={"columns": {"__all__": {"other"}}})
         for spec in (previous, job.task)
     )
-    if changed := [key for key in after if after[key] != before[key]]:
+    changed = [key for key in {**after, **before} if after.get(key) != before.get(key)]
+    # Without an encoding, the files are in Unicode, to which they may have been converted.
+    if len({getattr(spec, "encoding", None) for spec in (previous, job.task)} - {None}) > 1:
+        changed.append("encoding")
+    if changed:
         raise JobError(
             f"`task.{changed[0]}` cannot change when a run resumes, because its weights depend on "
             f"it. Restore it from {previous_job_file}, or start a new run."

@@ -5,16 +5,22 @@ A text model also reads text pairs, and an image model also reads pixel values.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
 
+from coterie.config.table_spec import TableSpec
+from coterie.data.features.table_encoding import known_values
 from coterie.data.files.data_file import DataFile
+from coterie.data.files.sources import Data, DataSource, choose_encoding, reading
 from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.images import IMAGES
 from coterie.data.samples.sample_files import FileReader, Samples, expand_folder
 from coterie.errors import JobError
+from coterie.runs.log.event_text import printable
 from coterie.serving.models.model import ServedModel, is_language_model
 
 Form = tuple[TensorSpec, ...]
@@ -84,7 +90,26 @@ def _mentions(file: Path | DataFile, name: str) -> bool:
     return name.encode() in content.replace(b"\0", b"").lower()  # UTF-16 has zeros in between.
 
 
-def read_files(paths: Sequence[Path | DataFile], model: ServedModel) -> tuple[Samples, list[str]]:
+def as_run_reads(
+    data: DataSource, spec: object, encoding: str = "", columns: Sequence[str] = ()
+) -> DataSource:
+    """Give new data its encoding, and the rules by which the run has read its own data."""
+    table = spec if isinstance(spec, TableSpec) else None
+    known = known_values(table.inputs, table.classes) if table else ()
+    words = [*columns, *(table.column_names if table else ()), *known]
+    texts = [file for file in data.files() if file.path.is_file() and _is_text(file)]
+    encoding, notes = choose_encoding(texts, encoding, words, getattr(spec, "encoding", None))
+    for note in notes:
+        print(printable(note), file=sys.stderr)
+    return data.read_as(encoding, bool(table and table.skips_sums))
+
+
+def _is_text(file: DataFile) -> bool:
+    with reading(file):
+        return file.suffix not in IMAGES
+
+
+def read_files(paths: Sequence[Data], model: ServedModel) -> tuple[Samples, list[str]]:
     """Return the samples of all files in order, and the file of each unless one file was named."""
     files = [file for path in paths for file in expand_folder(path)]
     parts = read_in_any_form(

@@ -29,7 +29,7 @@ REASONING = "reasoning"
 
 
 def predict_chats(
-    model: object, paths: Sequence[Path], options: ChatOptions, id_column: str
+    model: object, paths: Sequence[Path | DataSource], options: ChatOptions, id_column: str
 ) -> list[Prediction] | None:
     """Return a response to each record, or None if the files hold plain texts or token ids."""
     if not isinstance(model, LanguageModel) or not paths:

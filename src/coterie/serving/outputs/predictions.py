@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import json
@@ -102,7 +103,7 @@ def predict_files(
     return predictions
 
 
-def predict_with_ids(model: ServedModel, paths: Sequence[Path], column: str) -> list[Prediction]:
+def predict_with_ids(model: ServedModel, paths: Sequence[Data], column: str) -> list[Prediction]:
     """Predict the rows of tables, and begin each prediction with the row's text in a column."""
     inputs, files, ids = read_with_column(paths, model, column)
     predictions = predict_files(model, inputs, files, paths[0])
@@ -180,6 +181,8 @@ def write_predictions(predictions: Iterable[Prediction], path: Path) -> int:
     else:
         lines = [json.dumps(as_json_values(found), ensure_ascii=False)]
     content = "".join(f"{line}\n" for line in lines).encode(errors="backslashreplace")
+    if path.suffix.lower() == ".csv" and not content.isascii():
+        content = codecs.BOM_UTF8 + content  # Without it, Excel assumes the system's code page.
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)

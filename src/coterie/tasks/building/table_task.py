@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.column_spec import is_compact
 from coterie.config.table_spec import TableSpec
+from coterie.data.features.column_cells import without_marks
 from coterie.data.features.table_encoding import (
     encode_labelled,
     known_values,
@@ -120,13 +121,17 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
 
 def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
     """Return the training set and the test set."""
-    path = DataSource.of(spec.train, root)
+
+    def source(names: str | list[str]) -> DataSource:
+        return DataSource.of(names, root).read_as(spec.encoding, spec.skips_sums)
+
+    path = source(spec.train)
     if spec.test is None:
         return _read_and_split(path, spec, root)
     train = read_dataset(path, spec, root=root)
     if spec.test == spec.train:
         return train, train
-    return train, read_dataset(DataSource.of(spec.test, root), spec, is_training=False, root=root)
+    return train, read_dataset(source(spec.test), spec, is_training=False, root=root)
 
 
 def _read_and_split(path: Data, spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
@@ -145,7 +150,8 @@ def _read_and_split(path: Data, spec: TableSpec, root: str) -> tuple[TensorDatas
 
 def _read_table(path: Data, spec: TableSpec, extra: str | None = None) -> CsvTable:
     names = dict.fromkeys([*spec.column_names, spec.label, extra or spec.label])
-    return read_records(path, [*names], known_values(spec.inputs, spec.classes))
+    table = read_records(path, [*names], known_values(spec.inputs, spec.classes))
+    return without_marks(table, spec.missing_marks)
 
 
 def read_dataset(
@@ -161,7 +167,7 @@ def read_dataset(
     A federated guest passes `read`, which translates its names and values, and its own `remedy`.
     """
     with reading(path):
-        table = read() if read else _read_table(path, spec)
+        table = without_marks(read(), spec.missing_marks) if read else _read_table(path, spec)
     is_new_data = read is not None or not is_training  # The bins were chosen without it.
     return _encode(path, table, spec, root, is_training, is_new_data, remedy)
 

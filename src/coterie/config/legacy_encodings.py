@@ -1,0 +1,178 @@
+"""Finds the encodings in which a file that is not in Unicode may have been saved."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Collection, Sequence
+
+WINDOWS = "cp1252"  # what editors on Western Windows call ANSI
+MULTI_BYTE = {
+    "gb18030": "Simplified Chinese",
+    "cp950": "Traditional Chinese",
+    "cp932": "Japanese",
+    "euc_jp": "Japanese",
+    "cp949": "Korean",
+}
+# Of encodings that give the same text, the first is chosen.
+LANGUAGES = {
+    WINDOWS: "Western European",
+    "cp1250": "Central European",
+    "cp1251": "Cyrillic",
+    "cp1253": "Greek",
+    "cp1254": "Turkish",
+    "cp1255": "Hebrew",
+    "cp1256": "Arabic",
+    "cp1257": "Baltic",
+    "cp1258": "Vietnamese",
+    "cp874": "Thai",
+    "koi8-r": "Cyrillic",
+    "cp866": "Cyrillic",
+    **MULTI_BYTE,
+}
+# Windows writes these supersets under the names of the standards.
+SUPERSETS = {
+    "gb2312": "gb18030",
+    "gbk": "gb18030",
+    "big5": "cp950",
+    "shift_jis": "cp932",
+    "euc_kr": "cp949",
+}
+MIN_LEAD = 1.5  # An encoding is chosen if the detector is this many times as sure as of any other.
+MAX_DAMAGED_SHARE = 0.05
+NUM_TOP_LINES = 50
+NUM_SAMPLED_LINES = 5000
+MAX_LINE_BYTES = 1 << 16
+MAX_SAMPLE_BYTES = 10_000
+_SEPARATORS = re.compile(rb'[,;\t"]+')  # No character of several bytes contains one of these.
+_WESTERN_SIGNS = "€£°\N{NO-BREAK SPACE}".encode(WINDOWS)
+# Other encodings almost never form these words of UTF-8 by chance.
+_UTF8_WORD = re.compile(
+    rb"([\xe0-\xef][\x80-\xbf]{2}){4}|([\xd0\xd1\xd8\xd9][\x80-\xbf]){5}"
+    rb"|[a-z][\xc3-\xc5][\x80-\xbf][a-z]"
+)
+
+
+def standard_name(name: str) -> str:
+    """Return the codec that reads an encoding, or raise ValueError.
+
+    >>> standard_name("GBK"), standard_name("Windows-1251")
+    ('gb18030', 'cp1251')
+    """
+    try:
+        "a".encode(name)
+    except (LookupError, ValueError):
+        raise ValueError(
+            f"{name!r:.40} is not an encoding. Name one such as gb18030, big5, shift_jis, euc-kr "
+            "or cp1251."
+        ) from None
+    codec = codecs.lookup(name).name
+    return SUPERSETS.get(codec, codec)
+
+
+def describe(encoding: str) -> str:
+    """Name an encoding with the language that it is used for."""
+    return f"{encoding} ({LANGUAGES[encoding]})" if encoding in LANGUAGES else encoding
+
+
+def sample_fields(content: bytes) -> list[bytes]:
+    """Return distinct cells from all over a file that are not in ASCII, starting with its header.
+
+    Numbers, markup and repeated values would only mislead the detector.
+    """
+    lines = [line for line in content.splitlines() if not line.isascii()]
+    lines = lines[:NUM_TOP_LINES] + lines[:: 1 + len(lines) // NUM_SAMPLED_LINES]
+    fields = (field for line in lines for field in _split(line) if not field.isascii())
+    return [*dict.fromkeys(field.strip() for field in fields)]
+
+
+def _split(line: bytes) -> list[bytes]:
+    fields = _SEPARATORS.split(line[:MAX_LINE_BYTES])
+    return fields[:-1] if len(line) > MAX_LINE_BYTES and len(fields) > 1 else fields
+
+
+def has_utf8(fields: Sequence[bytes]) -> bool:
+    """Check whether a file is damaged UTF-8, or mixes it with another encoding."""
+    text = b" ".join(fields).decode(errors="replace")
+    num_invalid = text.count("\N{REPLACEMENT CHARACTER}")
+    num_valid = len(text) - len(text.encode("ascii", "ignore")) - num_invalid
+    if num_valid > 4 * num_invalid:
+        return True
+    return any(_UTF8_WORD.search(field) and decoded(field, "utf-8") for field in fields)
+
+
+def likely_encodings(
+    fields: Sequence[bytes], words: Collection[str] = (), usual: str = ""
+) -> list[str]:
+    """Return the encodings that the fields may have, the most likely first.
+
+    Args:
+        fields: The result of `sample_fields`.
+        words: Cells that the file is expected to have, such as the names of its columns.
+        usual: The encoding of related files, which decides if the detector is unsure.
+
+    >>> likely_encodings(["城市".encode("gbk")], words=["城市"])
+    ['gb18030']
+    """
+    if not fields or has_utf8(fields):
+        return []
+    if all(field.translate(None, _WESTERN_SIGNS).isascii() for field in fields):
+        return [usual or WINDOWS]
+    names = [*dict.fromkeys(filter(None, (usual, *LANGUAGES)))]
+    if wanted := {word.strip() for word in words if not word.isascii()}:
+        counts = {n: len(wanted.intersection(decoded(f, n) for f in fields)) for n in names}
+        if most := max(counts.values()):
+            names = [name for name in names if counts[name] == most]
+            return _choose(fields, names, usual, allows_others=False) or names
+    return _choose(fields, names, usual, allows_others=True)
+
+
+def _choose(
+    fields: Sequence[bytes], names: Sequence[str], usual: str, allows_others: bool
+) -> list[str]:
+    sample = _intact_sample(fields)
+    known = {decoded(sample, name): name for name in reversed(names)}
+    if len(known) == 1:
+        return [*known.values()]
+    scores = {
+        text: score for text, score in _scores(sample).items() if allows_others or text in known
+    }
+    best = max((score for score, _ in scores.values()), default=0.0)
+    close = {text: name for text, (score, name) in scores.items() if MIN_LEAD * score >= best}
+    # A rare encoding, such as one of the classic Mac OS, counts only if no common one comes close.
+    found = [known[text] for text in close if text in known] or [*close.values()]
+    return [usual] if usual in found else found
+
+
+def _scores(sample: bytes) -> dict[str, tuple[float, str]]:
+    """Return the detector's confidence in each reading of the sample, and its encoding."""
+    import chardet
+
+    scores: dict[str, tuple[float, str]] = {}
+    for result in chardet.detect_all(sample, ignore_threshold=True):
+        name = result["encoding"] or ""
+        if decoded(sample, name) and (text := decoded(sample, name := standard_name(name))):
+            scores.setdefault(text, (result["confidence"], name))
+    return scores
+
+
+def _intact_sample(fields: Sequence[bytes]) -> bytes:
+    """Join the first fields without a few damaged ones, which would rule out the right encoding."""
+    kept = []
+    size_bytes = 0
+    for field in fields:
+        kept.append(field)
+        if (size_bytes := size_bytes + len(field)) > MAX_SAMPLE_BYTES:
+            break
+    damaged = min(({f for f in kept if not decoded(f, name)} for name in MULTI_BYTE), key=len)
+    if len(damaged) <= MAX_DAMAGED_SHARE * len(kept) + (len(kept) > 4):
+        kept = [field for field in kept if field not in damaged]
+    return b" ".join(kept)
+
+
+def decoded(content: bytes, encoding: str) -> str:
+    """Return the text, or nothing if the content is not valid in this encoding."""
+    try:
+        return content.decode(encoding)
+    except (ValueError, LookupError):
+        return ""
