@@ -11,6 +11,7 @@ from coterie.scripts.user_loop.batches.prefetch import pin_if_asked
 from coterie.scripts.user_loop.steps.gradient_edits import GradientWatch
 from coterie.sync import fragments, parse
 from coterie.sync.codecs import Fp16, Int8
+from coterie.sync.drift import DriftMonitor, Replica
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.table_features import TableFeatures
 from coterie.training.gradient_buckets import stream_backward
@@ -228,3 +229,23 @@ def test_a_step_on_two_agents_costs_little_more_than_a_plain_one(gpu, desk, kind
         assert usual.launches <= 1.2 * expected
         limit_bytes = (0.3 if "int8" in strategy else 1.01) * GRADIENT_BYTES
         assert usual.to_host_bytes <= limit_bytes
+
+
+@pytest.mark.parametrize("factor", [1 + 3e-5, 1.001])
+def test_a_gpu_is_compared_with_a_cpu(gpu, factor):
+    gpu.configure(no_float64=True)
+    group = train(make_group(["cpu", "cuda"]), MEAN)
+    platforms = [worker.learner.ready().platform for worker in group.workers.values()]
+    assert DriftMonitor().needs_sketches(platforms)
+    cpu, cuda = group.workers.values()
+    cuda.learner.trained.parameters[1].detach().mul_(factor)
+    with gpu.count() as counts:
+        sketch = cuda.sketch()
+    assert counts.waits == 1, counts.places
+    replicas = {"a": Replica(cpu.digest(), cpu.sketch()), "b": Replica(cuda.digest(), sketch)}
+    verdict = DriftMonitor().judge(replicas)
+    is_drift = factor < 1.001
+    assert (verdict.diverged, [*verdict.tensors]) == (((), [1]) if is_drift else (("b",), []))
+    order = messages.Realign(group_version=1, source="a", targets=("b",), tensors=verdict.tensors)
+    group.send(order)
+    assert (cpu.digest() == cuda.digest()) == is_drift

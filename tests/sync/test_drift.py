@@ -27,7 +27,8 @@ def changed(index, change, dtype=torch.float32):
 
 def judge(*models, monitor=None, is_exact=False):
     replicas = [Replica(digest_of(each), None if is_exact else sketch_of(each)) for each in models]
-    return (monitor or DriftMonitor()).judge(dict(zip("abcd", replicas, strict=False)))
+    verdict = (monitor or DriftMonitor()).judge(dict(zip("abcd", replicas, strict=False)))
+    return verdict._replace(tensors=tuple(verdict.tensors))
 
 
 def next_up(values):

@@ -57,6 +57,10 @@ class TensorSketch(NamedTuple):
             return math.inf
         return max(math.dist(self.projections, other.projections), abs(self.norm - other.norm))
 
+    def needs_realignment(self, other: TensorSketch) -> bool:
+        """Return whether another copy has drifted far enough to be replaced by this one."""
+        return self.distance(other) > REALIGNED_FRACTION * self.tolerance * self.norm
+
 
 def encode_sketch(tensors: Sequence[TensorSketch]) -> str:
     """Encode the sketches of a model's tensors for a message."""
@@ -93,7 +97,8 @@ class Verdict(NamedTuple):
     source: str  # the replica whose weights count
     diverged: tuple[str, ...] = ()  # the replicas that need its whole state
     drifted: tuple[str, ...] = ()  # the other replicas that differ from it
-    tensors: tuple[int, ...] = ()  # the indices of the tensors to copy to those
+    # The tensors to copy to those, by index, and the distance up to which each has only drifted.
+    tensors: Mapping[int, float] = {}
     warning: str = ""
 
 
@@ -148,12 +153,12 @@ class DriftMonitor:
         self._drifts.append(max(filter(math.isfinite, others.values()), default=0.0))
         drifted = tuple(name for name, drift in others.items() if drift <= limit)
         near = [sketches[digest] for digest in {digests[name] for name in drifted}]
-        tensors = tuple(
-            index
-            for index, own in enumerate(sketches[right])
-            for allowed in [REALIGNED_FRACTION * own.tolerance * own.norm]
-            if any(own.distance(other[index]) > allowed for other in near)
-        )
+        own = sketches[right]
+        tensors = {
+            index: limit * allowed
+            for index, allowed in enumerate(_allowed_distances(own))
+            if any(own[index].needs_realignment(other[index]) for other in near)
+        }
         warning = ""
         if (fast := [name for name in drifted if others[name] > 1]) and not self._has_warned:
             warning = FAST_DRIFT_WARNING.format(names=" and ".join([source, *fast]), source=source)
@@ -175,14 +180,17 @@ def _num_invalid(sketch: Sequence[TensorSketch]) -> float:
     return sum(each.num_invalid for each in sketch) if sketch else math.inf
 
 
+def _allowed_distances(sketch: Sequence[TensorSketch]) -> list[float]:
+    """Return the largest distance of each tensor that rounding explains."""
+    typical = statistics.median_high([s.norm / math.sqrt(s.size or 1) for s in sketch] or [0.0])
+    return [s.tolerance * max(s.norm, MIN_SCALE * typical * math.sqrt(s.size)) for s in sketch]
+
+
 def _drift(one: Sequence[TensorSketch], other: Sequence[TensorSketch]) -> float:
-    """Return the largest distance between two models' tensors, as a multiple of its tolerance."""
+    """Return the largest distance between two models' tensors, as a multiple of the allowed one."""
     if len(one) != len(other) or not one:
         return math.inf
-    typical = statistics.median_high(each.norm / math.sqrt(each.size or 1) for each in one)
-    drift = 0.0
-    for own, theirs in zip(one, other, strict=True):
-        if distance := own.distance(theirs):
-            scale = max(own.norm, MIN_SCALE * typical * math.sqrt(own.size))
-            drift = max(drift, distance / (own.tolerance * scale) if scale else math.inf)
-    return drift
+    pairs = zip(map(TensorSketch.distance, one, other), _allowed_distances(one), strict=True)
+    return max(
+        distance and (distance / allowed if allowed else math.inf) for distance, allowed in pairs
+    )

@@ -166,7 +166,7 @@ FROM_COORDINATOR: list[WireMessage] = [
     SetAside(reason="Its connection to b has failed.", retry_s=5.0),
     BLOCK,
     FinishSync(group_version=2),
-    Realign(group_version=2, source="ann", targets=("bob",), tensors=(0, 3)),
+    Realign(group_version=2, source="ann", targets=("bob",), tensors={0: 0.5, 3: 0.0}),
     Evaluate(group_version=2),
     OfferEpoch(group_version=2, data_epoch=3, epoch_loss=0.5),
     SendState(group_version=2, ticket=7, includes_model=True),

@@ -7,6 +7,8 @@ its residuals, its environments and the state of its script.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import torch
 from torch import Tensor
 
@@ -15,7 +17,9 @@ from coterie.agents.group.recovery import BLOCK_BYTES, is_plain, receive_bytes, 
 from coterie.agents.group.step import finish_sync
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
+from coterie.sync.drift import decode_sketch
 from coterie.training.serialization import pack_state, unpack_state
+from coterie.training.sketches import sketch_of
 from coterie.transport.control.messages import Realign
 
 WEIGHT = ".weight"  # Any other key names a part of the optimizer's state.
@@ -28,12 +32,12 @@ def realign(member: GroupMember, order: Realign) -> effects.EffectGenerator[None
         return
     began_s = yield effects.Now()
     shared = member.shared_names()
-    names = [shared[index] for index in order.tensors if index < len(shared)]
+    limits = {shared[index]: each for index, each in order.tensors.items() if index < len(shared)}
     try:
         if member.name == order.source:
-            yield from _send(member, names, order.targets)
+            yield from _send(member, [*limits], order.targets)
         else:
-            yield from _receive(member, order.source)
+            yield from _receive(member, limits, order.source)
     except Aborted:
         yield from wait_for_membership(member)
     else:
@@ -54,13 +58,21 @@ def _send(
         yield effects.SendTensor(peer, torch.tensor([0]))
 
 
-def _receive(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
+def _receive(
+    member: GroupMember, limits: Mapping[str, float], peer: str
+) -> effects.EffectGenerator[None]:
     follows_global = member.global_params_N is not None and member.has_global_params()
     try:
         while size := int((yield effects.ReceiveTensor(peer, torch.zeros(1, dtype=torch.int64)))):
             data = yield from receive_bytes(peer, size, BLOCK_BYTES)
             name, received = unpack_state(data.numpy().tobytes())
-            for key, own in _tensors_of(member, name).items():
+            if name not in limits:
+                continue
+            tensors = _tensors_of(member, name)
+            own_sketch, sent_sketch = decode_sketch(sketch_of([tensors[WEIGHT], received[WEIGHT]]))
+            if own_sketch.distance(sent_sketch) > limits[name]:
+                continue  # One of them has changed since the check. The next check finds out which.
+            for key, own in tensors.items():
                 if key in received and received[key].shape == own.shape:
                     own.detach().copy_(received[key])
     finally:

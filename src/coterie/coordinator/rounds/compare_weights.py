@@ -92,7 +92,7 @@ def send_realignment(run: Run, last_round: int) -> None:
     source, _, drifted, tensors, _ = verdict
     run.outbox.log(events.Realignment(source=source, members=drifted, num_tensors=len(tensors)))
     order = messages.Realign(
-        group_version=group.version, source=source, targets=drifted, tensors=tensors
+        group_version=group.version, source=source, targets=drifted, tensors=dict(tensors)
     )
     for name in (source, *drifted):
         if name in run.membership.members:

@@ -24,6 +24,7 @@ class RemoteStage:
     passes_s: float = 0.0  # of training, in the current period of `StepTimes`
     num_tokens: int = 0  # in those passes
     service: str = "train"
+    platform: str = ""  # differs between agents that are known to round differently
 
     async def call(
         self,

@@ -25,6 +25,7 @@ from coterie.stages.pool import StageFailed
 from coterie.stages.training.codecs import EXACT
 from coterie.stages.training.compression import choose_codec
 from coterie.stages.training.placement import Placement
+from coterie.stages.training.replicas import ReplicaChecks
 from coterie.stages.training.snapshot import Snapshot
 from coterie.stages.training.step import Pipelines
 from coterie.stages.training.task import SplitTask, StoredTask
@@ -70,6 +71,7 @@ class SplitLearner:
         self._cause = "first plan"  # of the next plan
         self._codec: str | None = None  # It is chosen again after each split and evaluation.
         self._loss_scale = LossScale()
+        self._replica_checks = ReplicaChecks(log)
         self._unsaved_s = self.snapshot_s = 0.0
         self.snapshot_pause_s = 0.0  # for which the last snapshot held training up
         self._background: tuple[Snapshot, asyncio.Task[None]] | None = None
@@ -207,7 +209,9 @@ class SplitLearner:
         await self._protect_snapshot()
         self._loss_scale.accept(scale)
         await pipelines.apply_gradient(step.groups, norm, self._task.max_grad_norm, scale)
-        return loss, time.perf_counter() - began_s
+        seconds = time.perf_counter() - began_s
+        await self._replica_checks.check_if_due(pipelines, step.number)
+        return loss, seconds
 
     async def _current_codec(self, pipelines: Pipelines) -> str:
         plan = self._placement.plan

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 
 from coterie.errors import CoterieError
+from coterie.machine.libraries import library_warning, loaded_libraries
 from coterie.model_split import PlannedStage, SplitPlan, StageMachine, Training
 from coterie.planner.split.less_memory import obeys_limits, with_less_memory
 from coterie.planner.split.memory import SAFETY_FACTOR
@@ -86,6 +87,8 @@ class Placement:
         self._rebalanced: _Choice | None = None  # whose weights the agents already have
         self._num_rebalances = 0
         self._load_s = 0.0  # the longest time that an agent has taken to build a shard
+        # The versions that each agent has loaded. The coordinator prepares the samples.
+        self._libraries = {"the coordinator": loaded_libraries()}
 
     def reason_to_move(self) -> str:
         """Return why a clearly better plan is ready to be loaded, or else "". It never waits.
@@ -276,8 +279,13 @@ class Placement:
             "shapes": self._task.layout.shapes,
         }
         began_s = time.perf_counter()
-        await stage.call("load", values)
+        loaded = (await stage.call("load", values)).values
         self._load_s = max(self._load_s, time.perf_counter() - began_s)
+        stage.platform = loaded["platform"]
+        if self._libraries.get(planned.agent) != loaded["libraries"]:
+            self._libraries[planned.agent] = loaded["libraries"]
+            if warning := library_warning(planned.agent, self._libraries):
+                self._log(events.RunWarning(text=warning))
 
     async def _unload(self, agent: RemoteAgent) -> None:
         """Free a shard, and wait for that only if another agent may need the memory."""

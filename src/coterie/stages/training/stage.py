@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from coterie.config.job import parse_job
 from coterie.errors import Aborted
+from coterie.machine.libraries import loaded_libraries
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
 from coterie.model_split import Shard
 from coterie.shards.objective import ObjectiveShard
@@ -25,7 +26,9 @@ from coterie.stages.training.state import GRADIENT, WEIGHT, packed, unpacked
 from coterie.stages.training.task import TrainedShard, optimizer_factory, split_task_type
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command, side_command
+from coterie.training.checksums import digest_of
 from coterie.training.shard_optimizer import set_hyperparameters, whole_optimizer
+from coterie.training.sketches import describe_platform, sketch_of
 from coterie.transport.data.stage_passes import StagePasses
 from coterie.types import Layout
 
@@ -79,7 +82,7 @@ class TrainingStage:
         self.duty_fraction = context.duty.fraction  # A throttled agent rests after each command.
 
     @command
-    def load(self, request: Message) -> None:
+    def load(self, request: Message) -> Message:
         """Build a shard and its optimizer. The old shard is reused if it will be restored."""
         values = request.values
         description = request.values["description"]
@@ -103,6 +106,8 @@ class TrainingStage:
         self.target_bytes = values["target_bytes"] if self._context.device == "cpu" else 0
         self._keeps_freed_memory = bool(self.target_bytes) and values["has_spare_memory"]
         release_freed_memory()
+        platform = describe_platform(torch.device(self._context.device))
+        return Message({"platform": platform, "libraries": loaded_libraries()})
 
     @command
     def unload(self, request: Message) -> None:
@@ -302,8 +307,16 @@ class TrainingStage:
         self._held.snapshot = {}
 
     @_of_current_plan
-    def read_gradient(self, request: Message) -> Message:
-        """Return slices of flattened gradients. A missing gradient counts as zero."""
+    def digest(self, request: Message) -> Message:
+        """Return a digest of the trained weights, and a sketch of them if it is requested."""
+        names = [*self._held.parameters]
+        weights = [*self._held.parameters.values()]
+        sketch = sketch_of(weights) if request.values["has_sketch"] else None
+        return Message({"names": names, "digest": digest_of(weights), "sketch": sketch})
+
+    @_of_current_plan
+    def read_slices(self, request: Message) -> Message:
+        """Return slices of the current flattened tensors. A missing gradient counts as zero."""
         tensors = {}
         for number, (name, key, _, start, stop) in enumerate(request.values["slices"]):
             value = self._values_of(name)[key]

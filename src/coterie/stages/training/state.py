@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -130,7 +130,7 @@ async def sum_gradients(replicas: Sequence[RemoteStage]) -> None:
     entries = {e[0]: e for each in described for e in each.values["entries"] if e[1] == GRADIENT}
 
     async def add_up(values: Mapping[str, Any]) -> None:
-        total, *others = await run_all([stage.call("read_gradient", values) for stage in replicas])
+        total, *others = await run_all([stage.call("read_slices", values) for stage in replicas])
         for other in others:
             for number, flat in other.tensors.items():
                 total.tensors[number] += flat
@@ -139,6 +139,22 @@ async def sum_gradients(replicas: Sequence[RemoteStage]) -> None:
     async with Window[None](max(stage.agent.window_bytes for stage in replicas)) as window:
         for slices in _messages(entries.values(), MESSAGE_VALUES):
             await window.add(add_up({"slices": slices}), _size_bytes(slices))
+
+
+async def copy_parameters(
+    source: RemoteStage, targets: Sequence[RemoteStage], names: Collection[str]
+) -> None:
+    """Give other replicas of a shard some weights of one, and the optimizer's tensors for them."""
+    described = await source.call("describe")
+    entries = [each for each in described.values["entries"] if each[0] in names]
+
+    async def copy(values: Mapping[str, Any]) -> None:
+        tensors = (await source.call("read_slices", values)).tensors
+        await run_all(stage.call("write", values, tensors) for stage in targets)
+
+    async with Window[None](source.agent.window_bytes) as window:
+        for slices in _messages(entries, MESSAGE_VALUES):
+            await window.add(copy({"slices": slices}), _size_bytes(slices))
 
 
 def _size_bytes(slices: Sequence[Slice]) -> int:

@@ -476,7 +476,7 @@ class Realign(WireMessage):
     group_version: int
     source: str
     targets: tuple[str, ...]
-    tensors: tuple[Count, ...]  # indices into the shared parameters
+    tensors: dict[int, float]  # by index into the shared parameters: the largest distance to undo
 
 
 class Introduction(WireMessage):

@@ -10,6 +10,7 @@ from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.runs.folder.written_files import timestamp_ns
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import State
+from coterie.scripts.ranks.restore.drift import DriftChecks
 from coterie.scripts.ranks.restore.logs import log_ends
 from coterie.scripts.ranks.restore.loops import finished_loops, loop_indices, outermost_index
 from coterie.scripts.ranks.restore.observe import Training
@@ -88,6 +89,9 @@ class Saver:
     began_s: float  # as if all steps had been taken in this process
     saved_step: int = 0
 
+    def __post_init__(self) -> None:
+        self._drift = DriftChecks(self.training, self.peers, self.link)
+
     @property
     def num_steps_late(self) -> int:
         """The number of steps since a meeting became due, which is negative before."""
@@ -109,8 +113,11 @@ class Saver:
         if self.link.take_save_request() or stop_reason or follows_script:
             schedule.save_at_s = 0.0
         own = [schedule.next_stride(now_s, num_steps), now_s >= schedule.save_at_s, stop_reason]
+        own.append(self.peers.size > 1 and now_s >= self._drift.check_at_s)
         plan = self.peers.meet(num_steps, own, schedule.patience_s(now_s, num_steps))
-        stride, should_save, agreed_reason = plan or (None, False, "")
+        stride, should_save, agreed_reason, should_compare = plan or (None, False, "", False)
+        if should_compare:
+            self._drift.check()
         if should_save:
             start_s = time.monotonic()
             self._save(source)

@@ -1,0 +1,87 @@
+"""Keeps the weights of ranks on unlike machines together, which DDP assumes but does not check.
+
+A script may keep different weights on purpose, as with local SGD. Weights are therefore copied only
+while they differ by no more than rounding, and ranks on like machines are left alone.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from coterie.machine.libraries import library_warning, loaded_libraries
+from coterie.scripts.ranks.contract import RankLink
+from coterie.scripts.ranks.restore.capture import is_dense
+from coterie.scripts.ranks.restore.observe import Training
+from coterie.scripts.ranks.restore.peers import Peers
+from coterie.sync.drift import DriftMonitor, Replica, Verdict, pause_after_s
+from coterie.training.checksums import digest_of
+from coterie.training.sketches import describe_platform, sketch_of
+
+DIVERGED_WARNING = (
+    "The weights of {names} differ from those of {source} by more than rounding, so Coterie no "
+    "longer keeps them together. Unless that is intended, make all ranks change their weights "
+    "alike, or use `--script-mode shared-batches`."
+)
+DETERMINISTIC_WARNING = (
+    "The ranks run on unlike machines, whose weights can drift apart by rounding. Coterie does not "
+    "correct that with deterministic algorithms, so that the run can be repeated. Use like "
+    "machines for long deterministic runs."
+)
+
+
+@dataclass
+class DriftChecks:
+    """Compares the ranks' weights at their meetings. Rank 0 decides when."""
+
+    training: Training
+    peers: Peers
+    link: RankLink
+    check_at_s: float = 0.0
+    _are_unlike: bool | None = field(default=None, init=False)
+
+    def check(self) -> None:
+        """Compare the weights, and copy those that have drifted. All ranks must call this."""
+        if self._are_unlike is None:
+            self._are_unlike = self._compare_machines()
+        began_s = time.monotonic()
+        is_continued = self._are_unlike and self._realign()
+        pause_s = pause_after_s(time.monotonic() - began_s) if is_continued else float("inf")
+        self.check_at_s = time.monotonic() + pause_s
+
+    def _compare_machines(self) -> bool:
+        """Warn of other libraries, and return whether drift has to be corrected."""
+        is_deterministic = torch.are_deterministic_algorithms_enabled()
+        own = describe_platform(self.training.device), loaded_libraries(), is_deterministic
+        platforms, libraries, are_deterministic = zip(*self.peers.share(own), strict=True)
+        name = f"rank {self.peers.rank}"
+        if warning := library_warning(name, {"rank 0": libraries[0], name: own[1]}):
+            self.link.warn(warning)
+        are_unlike = len(set(platforms)) > 1
+        if are_unlike and any(are_deterministic):
+            self.link.warn(DETERMINISTIC_WARNING)
+        return are_unlike and not any(are_deterministic)
+
+    def _realign(self) -> bool:
+        """Copy the tensors that have drifted from rank 0, and return whether to check again."""
+        weights = self._weights()
+        reports = self.peers.gather((digest_of(weights), sketch_of(weights)))
+        replicas = {f"rank {rank}": Replica(*each) for rank, each in enumerate(reports)}
+        # A new monitor accepts no more than rounding, however often a difference returns.
+        verdict = DriftMonitor().judge(replicas) if replicas else Verdict("")
+        if verdict.diverged:
+            names = " and ".join(verdict.diverged)
+            self.link.warn(DIVERGED_WARNING.format(names=names, source=verdict.source))
+        indices = self.peers.scatter(lambda _: None if verdict.diverged else [*verdict.tensors])
+        for index in indices or ():
+            own = weights[index]
+            own.copy_(self.peers.scatter(lambda _, own=own: own))  # type: ignore[misc]
+        return indices is not None
+
+    def _weights(self) -> list[Tensor]:
+        # Changes through `data` leave a graph valid that the script has already built.
+        parameters = self.training.model.parameters()
+        return [each.data for each in parameters if each.requires_grad and is_dense(each)]
