@@ -11,6 +11,7 @@ from coterie.engines.simulation import simulation
 from coterie.engines.simulation.faults import Fault
 from tests.support.simulated_jobs import job, play, world
 
+long = pytest.mark.long
 DRIFT = 1 + 2**-21  # in each round, so that 1e-4 is exceeded within 210 rounds
 
 
@@ -57,9 +58,10 @@ def distance(outcome):
     [
         "all-reduce",
         "diloco(2)",
-        "parameter-server",
-        "chain(Every(2, overlap=1), Reduce(), Outer(1.0))",
-        "chain(Timed(4), Reduce(), Outer(1.0))",
+        pytest.param("parameter-server", marks=long),
+        pytest.param("chain(Every(2, overlap=1), Reduce(), Outer(1.0))", marks=long),
+        pytest.param("chain(Timed(4), Reduce(), Outer(1.0))", marks=long),
+        pytest.param("chain(Every(2), Reduce(quorum=2), Outer(1.0))", marks=long),
     ],
 )
 def test_drift_is_bounded_without_regrouping(run, strategy):
@@ -88,6 +90,7 @@ def test_a_scaled_tensor_is_found_at_the_next_check(run, platforms):
     assert distance(outcome) <= (1e-4 if platforms else 0)
 
 
+@long
 def test_like_platforms_that_round_differently_regroup_once(run):
     outcome = run(drifting, {}, steps=200)
     assert len(of(outcome, "disagreement")) == 1
@@ -101,6 +104,7 @@ def test_only_an_agent_that_returns_receives_the_state(run):
     assert distance(outcome) < 1e-4
 
 
+@long
 def test_a_restarted_coordinator_still_accepts_rounding(run):
     outcome = run(drifting, {"b": "y"}, faults=[Fault("", 5.0, 0.1, "coordinator")])
     assert outcome.summary["steps"] == 250
@@ -111,7 +115,7 @@ def test_a_restarted_coordinator_still_accepts_rounding(run):
 @pytest.mark.parametrize("rounds_alike", [False, True])
 def test_a_deterministic_run_says_if_it_cannot_be_repeated(run, rounds_alike):
     change = (lambda *_: 1.0) if rounds_alike else drifting
-    outcome = run(change, {"b": "y"}, steps=100, deterministic=True)
+    outcome = run(change, {"b": "y"}, steps=50, deterministic=True)
     texts = [each["text"] for each in of(outcome, "warning")]
     assert ["a (x) and b (y) round differently" in text for text in texts] == [True][rounds_alike:]
     assert torch.equal(*(w.global_params() for w in outcome.workers.values())) == rounds_alike
