@@ -81,7 +81,7 @@ def decode_sketch(text: str) -> list[TensorSketch]:
     except (ValueError, struct.error):
         return []
     is_valid = all(math.isfinite(sum(row)) and min(row[:4]) >= 0 for row in rows)
-    return [TensorSketch(*row[:4], projections=row[4:]) for row in rows] if is_valid else []
+    return [TensorSketch._make((*row[:4], row[4:])) for row in rows] if is_valid else []
 
 
 class Replica(NamedTuple):

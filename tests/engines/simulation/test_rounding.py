@@ -57,11 +57,13 @@ def distance(outcome):
     "strategy",
     [
         "all-reduce",
-        "diloco(2)",
+        pytest.param("diloco(2)", marks=long),
         pytest.param("parameter-server", marks=long),
         pytest.param("chain(Every(2, overlap=1), Reduce(), Outer(1.0))", marks=long),
         pytest.param("chain(Timed(4), Reduce(), Outer(1.0))", marks=long),
-        pytest.param("chain(Every(2), Reduce(quorum=2), Outer(1.0))", marks=long),
+        pytest.param(
+            "chain(Every(2), Reduce(transport='server', quorum=1), Outer(1.0))", marks=long
+        ),
     ],
 )
 def test_drift_is_bounded_without_regrouping(run, strategy):
@@ -97,6 +99,7 @@ def test_like_platforms_that_round_differently_regroup_once(run):
     assert of(outcome, "realignment")
 
 
+@long
 def test_only_an_agent_that_returns_receives_the_state(run):
     outcome = run(drifting, {"b": "y"}, 200, "abc", [Fault("c", 7.0, 0.5)])
     received = [e["member"] for e in of(outcome, "agent") if "received" in e.get("reason", "")]

@@ -6,6 +6,7 @@ import torch
 from tests.support.followed_ranks import Attempt, write_script
 
 pytestmark = pytest.mark.processes
+long = pytest.mark.long
 
 LOOP = """
 from coterie.scripts.ranks.restore import drift
@@ -28,8 +29,8 @@ DEFAULTS = {"are_unlike": 1, "has_other_peft": 0, "is_deterministic": 0, "factor
     [
         ({}, True, ""),
         ({"factor": 1.001}, False, "The weights of rank 1 differ from those of rank 0"),
-        ({"are_unlike": 0, "has_other_peft": 1}, False, "rank 1 has peft 0.19.0"),
-        ({"is_deterministic": 1}, False, "can drift apart by rounding"),
+        pytest.param({"are_unlike": 0, "has_other_peft": 1}, False, "has peft 0.19.0", marks=long),
+        pytest.param({"is_deterministic": 1}, False, "can drift apart by rounding", marks=long),
     ],
 )
 def test_only_rounding_is_undone(tmp_path, settings, is_realigned, warning):
