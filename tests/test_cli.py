@@ -586,12 +586,10 @@ class TestRun:
         self, script: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         became: list[list[str]] = []
-        monkeypatch.setattr("os.name", "posix")
-        monkeypatch.setattr("os.execv", lambda _, words: became.append(words))
-        monkeypatch.setattr("subprocess.call", lambda words: became.append(words) or 3)
+        monkeypatch.setattr("os.execve", lambda _, words, __: became.append(words) or sys.exit(3))
         result = coterie("run", "--alone", "--agents", 1, script, "--lr", 0.1)
         assert became[0] == [sys.executable, str(script), "--lr", "0.1"]
-        assert result.exit_code == 3  # as where no process can become another
+        assert result.exit_code == 3
 
     @pytest.mark.parametrize("words", [("--agents", 2), ("--resume",), ("--set", "seed=1")])
     def test_alone_refuses_options_for_agents(

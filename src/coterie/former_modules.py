@@ -124,6 +124,7 @@ MOVED = {
     ("api", "launch"): "options",
     ("cli.machines", "launch.display"): "invite_codes",
     ("serving.http.generation", "llm.chat"): "history",
+    ("engines.processes", "machine"): "fork_client fork_server",
 }
 RENAMED = {
     "agents.process": "launch.agent_process",

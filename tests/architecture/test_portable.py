@@ -1,16 +1,29 @@
-"""One machine needs nothing that only Linux has: everything runs without it."""
+"""Only `machine/` uses what Windows lacks, and runs work on a stand-in for that system."""
 
 from __future__ import annotations
 
-import os
-import subprocess
+import ast
+import signal
 import sys
-from pathlib import Path
 
-from tests.support.like_windows import LIKE_WINDOWS
+import psutil
+import pytest
 
-SRC = Path(__file__).resolve().parents[2] / "src"
+from tests.support import interrupted_runs, process_checks
+from tests.support.like_windows import POSIX_MODULES, POSIX_NAMES
+from tests.support.other_desk import imitating_windows
+from tests.support.source_tree import MODULES, dotted, imports, nodes, tree
+
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="The stand-in runs on Linux.")
+LACKING = {f"{module}.{name}" for module, names in POSIX_NAMES.items() for name in names.split()}
+# Windows has these, but they do something else there.
+DIFFERENT = {"os.kill", "os.execl", "os.execv", "os.execve", "os.execvp", "os.waitpid"}
+STARTERS = {"Popen", "create_subprocess_exec", "create_subprocess_shell"}
+METHODS = {"add_signal_handler", "create_unix_server", "madvise", "recvmsg", "sendmsg"}
+ARGUMENTS = {"creationflags", "pass_fds", "preexec_fn", "process_group", "start_new_session"}
 USES = """
+import importlib, os, pathlib, pkgutil, tempfile, torch, typer.testing
+from torch import nn
 import coterie
 for found in pkgutil.walk_packages(coterie.__path__, "coterie."):
     if not found.name.endswith(("__main__", "ray.serve_app")):  # the latter imports Ray
@@ -58,12 +71,66 @@ print("well")
 """
 
 
-def test_one_machine_works_without_features_of_linux() -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", LIKE_WINDOWS + USES],
-        capture_output=True,
-        text=True,
-        check=False,
-        env={**os.environ, "PYTHONPATH": str(SRC)},
+def unportable_names(root):
+    found = set(imports(root)) & (POSIX_MODULES | LACKING | DIFFERENT)
+    for node in nodes(root):
+        if isinstance(node, ast.Attribute):
+            found |= {f"{getattr(node.value, 'id', '')}.{node.attr}"} & (LACKING | DIFFERENT)
+        elif isinstance(node, ast.Call):
+            name = getattr(node.func, "attr", None) or getattr(node.func, "id", "")
+            found |= {name} & (STARTERS | METHODS)
+            found |= {each.arg for each in node.keywords} & ARGUMENTS
+    return found
+
+
+def test_only_the_portable_layer_uses_what_windows_lacks():
+    words = POSIX_MODULES | LACKING | DIFFERENT | STARTERS | METHODS | ARGUMENTS
+    words |= {f"from {module} import" for module in POSIX_NAMES}
+    texts = {path: path.read_text("utf-8") for path in MODULES if "machine" not in path.parts[-2:]}
+    others = [path for path, text in texts.items() if any(word in text for word in words)]
+    found = {dotted(path): names for path in others if (names := unportable_names(tree(path)))}
+    assert not found, "Use the functions of machine/, or add one there."
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import fcntl",
+        "from os import killpg",
+        "code == -signal.SIGKILL",
+        "os.kill(pid, 0)",
+        "subprocess.Popen(words)",
+        "subprocess.run(words, pass_fds=[3])",
+        "loop.add_signal_handler(2, stop)",
+    ],
+)
+def test_each_kind_of_use_is_found(source):
+    assert len(unportable_names(ast.parse(source))) == 1
+
+
+@needs_linux
+@pytest.mark.processes
+@pytest.mark.parametrize("is_windows", [True, False])
+def test_processes_signals_and_locks_behave_alike(desk, is_windows):
+    desk = imitating_windows(desk) if is_windows else desk
+    done = desk.finish(desk.python(process_checks.__file__, "check_all"))
+    assert (done.code, done.out) == (0, "well 你好\n"), done.err
+
+
+@needs_linux
+@pytest.mark.processes
+def test_one_machine_works_without_features_of_linux(desk):
+    desk = imitating_windows(desk)
+    done = desk.finish(desk.python("-c", USES))
+    assert (done.code, done.out) == (0, "well\n"), done.err
+
+
+@needs_linux
+@pytest.mark.processes
+@pytest.mark.smoke
+def test_a_run_survives_its_coordinator_and_is_saved_on_ctrl_c(desk):
+    interrupted_runs.kill_and_interrupt(
+        imitating_windows(desk),
+        kill=psutil.Process.kill,
+        press_ctrl_c=lambda command: command.send_signal(signal.SIGINT),
     )
-    assert (done.returncode, done.stdout) == (0, "well\n"), done.stderr

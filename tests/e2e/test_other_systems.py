@@ -10,7 +10,7 @@ import pytest
 
 from coterie.runs.log.audit import audit
 from tests.conftest import TASK
-from tests.support.like_windows import LIKE_WINDOWS
+from tests.support.other_desk import imitating_windows
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 
@@ -34,11 +34,15 @@ if __name__ == "__main__":
 """
 
 
-def train_with(desk: Any, up_arguments: list[Any], prelude: str, *join_options: Any) -> None:
+def train_with(
+    desk: Any, up_arguments: list[Any], prelude: str, *join_options: Any, other: Any = None
+) -> None:
     options = "--listen", "127.0.0.1:0", "--json", "--runs", desk.runs
     up = desk.start("up", *options, *up_arguments)
     join = shlex.split(next(line for line in up.stderr if "coterie join" in line))[1:]
-    joined = desk.finish(desk.python("-c", prelude + MAIN, *join, "--name=other", *join_options))
+    joined = desk.finish(
+        (other or desk).python("-c", prelude + MAIN, *join, "--name=other", *join_options)
+    )
     assert joined.code == 0, joined.err
     finished = desk.finish(up)
     assert finished.code == 0, finished.err
@@ -51,9 +55,10 @@ def test_an_agent_joins_with_the_files_and_the_console_of_windows(desk: Any) -> 
     root.mkdir()
     (desk.folder / "shop.py").write_text(code, "utf-8", newline="\n")
     (root / "shop.py").write_text(code, "utf-8", newline="\r\n")
-    prelude = LIKE_WINDOWS if sys.platform == "linux" else ""
-    prelude += "import sys; sys.stdout.reconfigure(encoding='cp1252')"
-    train_with(desk, [desk.job(agents={"local": 1}, deterministic=True)], prelude, "--root", root)
+    other = imitating_windows(desk) if sys.platform == "linux" else desk
+    train_with(
+        desk, [desk.job(agents={"local": 1}, deterministic=True)], "", "--root", root, other=other
+    )
 
 
 def test_a_shipped_script_loads_data_in_workers_that_are_not_forked(desk: Any) -> None:

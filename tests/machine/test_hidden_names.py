@@ -251,6 +251,13 @@ def digest(module, _):
     assert module.model_digest(model) != before
 
 
+def interpreter(module, _):
+    module.sys = SimpleNamespace(platform="win32", executable="venv", _base_executable="real")
+    command, options = module._for_this_system(["venv"], False, {"env": {"A": "1"}})
+    started = command[0], options["env"].get("__PYVENV_LAUNCHER__")
+    assert started in (("real", "venv"), ("venv", None))
+
+
 def process_exit(module, monkeypatch):
     steps = []
     module.os = SimpleNamespace(_exit=lambda code: steps.append("os") or sys.exit(code))

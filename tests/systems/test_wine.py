@@ -2,11 +2,242 @@
 
 from __future__ import annotations
 
+import ast
+import json
+import re
+import signal
+import urllib.request
+from pathlib import Path
+
 import pytest
+
+from coterie.runs.log.audit import audit
+from tests.support import interrupted_runs, process_checks
+from tests.support.other_desk import OtherDesk
+from tests.support.source_tree import MODULES, dotted, nodes, tree
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 
+INVITE = "--invite", "--set", "listen=127.0.0.1:0", "--json"
+CHINESE = "你好世界"
+KILL = """
+import os, psutil, sys
+for each in psutil.process_iter(["cmdline"]):
+    if sys.argv[1] in (each.info["cmdline"] or ()) and each.pid != os.getpid():
+        if "-m" in each.info["cmdline"]:
+            os.kill(each.pid, 1)  # the exit code that Task Manager sets
+            break
+"""
+DDP_SCRIPT = """
+import shop, torch, torch.distributed as dist
 
-def test_the_other_system_is_windows(other):
-    done = other.finish(other.python("-c", "import sys, coterie; print(sys.platform)"))
-    assert done.out.split() == ["win32"], done.err
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(shop.net())
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+data = shop.from_disk(ms_per_sample=5)
+loader = torch.utils.data.DataLoader(data, 32, sampler=torch.utils.data.DistributedSampler(data))
+for epoch in range(10):
+    for inputs, targets in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+    print("轮次", epoch)
+"""
+
+
+class WineDesk(OtherDesk):
+    """Starts commands as users do, through coterie.exe and the launcher of its environment."""
+
+    def start(self, *words):
+        wine = Path(self.command[0]).with_name("wine")
+        return self.launch(wine, r"C:\venv\Scripts\coterie.exe", *words)
+
+    def press_ctrl_c(self, command):
+        """Wine turns SIGINT into the console's event. A console's launchers would ignore it."""
+        words = [*map(str, command.args[2:])]
+        own = [each for each in self.processes() if set(words) <= set(each.cmdline())]
+        max(own, key=lambda each: each.create_time()).send_signal(signal.SIGINT)
+
+    def kill(self, module):
+        """Kill a process that runs a module, as Task Manager does."""
+        assert self.finish(self.python("-c", KILL, module)).code == 0
+
+    def succeed(self, *words):
+        done = self.run(*words)
+        assert done.code == 0, done.out + done.err
+        return done
+
+
+@pytest.fixture
+def windows(other):
+    return WineDesk(other.folder, other.begun, other.command)
+
+
+def await_text(stream, pattern):
+    seen = ""
+    for line in stream:
+        if found := re.search(pattern, line):
+            return found[0]
+        seen += line
+    raise AssertionError(f"{pattern} was not printed: {seen}")
+
+
+def ask_server(windows, words, path, body=None):
+    """Start a server, send it one request, and stop it with Ctrl-C."""
+    server = windows.start(*words, "--port", 0, "--json")
+    url, _, token = await_text(server.stdout, r'http://127\.0\.0\.1:[^"]+').partition("/#token=")
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {token}"}
+    request = urllib.request.Request(url + path, body and json.dumps(body).encode(), headers)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
+        content = response.read().decode()
+    windows.press_ctrl_c(server)
+    stopped = windows.finish(server)
+    assert stopped.code == 0, stopped.err
+    assert not windows.await_empty()
+    return content
+
+
+def join_by_code(machine, owner, run, name):
+    code = await_text(run.stderr, r"(?<=coterie join )\d+-\w+-\w+")
+    endpoint = owner.await_event(lambda event: event.get("endpoint"), name)["endpoint"]
+    return machine.start("join", code, "--at", endpoint, "--name=other", "--accept-code")
+
+
+def write_language_model(folder):
+    """Write a tiny model whose words are Chinese, and conversations in which it repeats one."""
+    transformers = pytest.importorskip("transformers")
+    import tokenizers
+
+    words = ["</s>", "未知", "user", "assistant", CHINESE, "再见", *map(str, range(58))]
+    backend = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({word: at for at, word in enumerate(words)}, "未知")
+    )
+    backend.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="</s>")
+    tokenizer.chat_template = (
+        "{% for m in messages %}{{ m.role }} {{ m.content }} </s> {% endfor %}"
+        "{% if add_generation_prompt %}assistant {% endif %}"
+    )
+    tokenizer.save_pretrained(folder / "model")
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2}
+    config = transformers.LlamaConfig(
+        vocab_size=64, num_attention_heads=2, eos_token_id=0, initializer_range=0.2, **sizes
+    )
+    transformers.set_seed(0)
+    transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
+    chats = [{"question": word, "answer": word} for word in (CHINESE, "再见") * 40]
+    problems = [{"prompt": str(n), "answer": str(2 * n)} for n in range(28)]
+    for name, records in {"chats": chats, "problems": problems}.items():
+        lines = (json.dumps(each, ensure_ascii=False) for each in records)
+        (folder / f"{name}.jsonl").write_text("\n".join(lines), "utf-8")
+
+
+def test_processes_signals_and_locks_behave_as_elsewhere(windows):
+    done = windows.finish(windows.python(process_checks.__file__, "check_all"))
+    assert (done.code, done.out) == (0, "well 你好\n"), done.err
+
+
+def test_windows_has_the_functions_that_are_used_outside_the_portable_layer(windows):
+    names = {
+        (node.value.id, node.attr)
+        for path in MODULES
+        if not dotted(path).startswith("coterie.machine.")
+        for node in nodes(tree(path))
+        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name)
+        if node.value.id in ("errno", "mmap", "os", "select", "signal", "socket", "time")
+    }
+    names = [(module, name) for module, name in names if hasattr(__import__(module), name)]
+    program = f"print([(m, n) for m, n in {names} if not hasattr(__import__(m), n)])"
+    assert windows.finish(windows.python("-c", program)).out == "[]\n"
+
+
+def test_a_run_survives_its_coordinator_is_saved_on_ctrl_c_and_resumes(windows):
+    num_steps = interrupted_runs.kill_and_interrupt(
+        windows,
+        kill=lambda _: windows.kill("coterie.launch.processes.coordinator_process"),
+        press_ctrl_c=windows.press_ctrl_c,
+    )
+    interrupted_runs.resume(windows, num_steps + 10)
+
+
+def test_the_demo_kills_an_agent_and_goes_on(windows):
+    done = windows.succeed("demo", "--json")
+    events = windows.events(next(windows.runs.iterdir()).name)
+    assert any(event["kind"] == "fault" for event in events)
+    assert done.answer["metrics"]["accuracy"] > 0.9
+    assert audit(events).is_exact
+
+
+def test_a_new_job_is_trained_and_shown_in_the_dashboard(windows):
+    windows.succeed("init")
+    windows.succeed("train", "job.yaml", "--set", "until.steps=5")
+    assert 'run="job"' in ask_server(windows, ["dashboard"], "/metrics")
+
+
+def test_a_table_is_trained_and_served(windows):
+    rows = [f"{n},{'北京' if n % 2 else '上海'},{'高' if n % 2 else '低'}" for n in range(200)]
+    (windows.folder / "people.csv").write_text("\n".join(["age,city,income", *rows]), "utf-8")
+    windows.succeed("train", "people.csv", "--label", "income")
+    body = {"instances": [{"age": 3, "city": "北京"}]}
+    response = ask_server(windows, ["serve", "people"], "/v1/models/people:predict", body)
+    assert json.loads(response)["predictions"][0]["prediction"] == "高"
+
+
+def test_a_fine_tuned_model_chats_in_chinese_through_pipes_and_is_served(windows):
+    write_language_model(windows.folder)
+    options = "--name", "support", "--steps", 60, "--lr", 0.01
+    windows.succeed("finetune", "model", "chats.jsonl", *options)
+    chat = windows.start("chat", "support", "--temperature", 0, "--max-tokens", 1)
+    chat.stdin.write(f"{CHINESE}\n/clear\n再见\n")
+    done = windows.finish(chat)
+    assert done.out.split() == [CHINESE, "再见"], done.err
+    body = {"messages": [{"role": "user", "content": CHINESE}], "temperature": 0, "max_tokens": 1}
+    response = ask_server(windows, ["serve", "support"], "/v1/chat/completions", body)
+    assert json.loads(response)["choices"][0]["message"]["content"].strip() == CHINESE
+
+
+def test_a_model_is_trained_with_a_reward(windows):
+    write_language_model(windows.folder)
+    options = "--reward", "number", "--steps", 2, "--max-new-tokens", 4, "--json"
+    assert windows.succeed("finetune", "model", "problems.jsonl", *options).answer["steps"] == 2
+    assert not windows.await_empty()
+
+
+def test_a_script_invites_a_machine_and_survives_a_killed_rank(windows):
+    (windows.folder / "train.py").write_text(DDP_SCRIPT, "utf-8")
+    run = windows.start("run", *INVITE, "train.py")
+    joined = join_by_code(windows, windows, run, "train")
+    windows.await_event(lambda event: "轮次 1" in event.get("text", ""), "train")
+    windows.kill("coterie.scripts.ranks")
+    done = windows.finish(run)
+    assert (done.code, done.answer["steps"]) == (0, 80), done.err
+    assert "killed by signal 9" in json.dumps(windows.events("train"))
+    assert windows.finish(joined).code == 0
+
+
+def test_windows_trains_in_a_run_on_linux_without_regrouping(desk, windows):
+    task = {"model": "shop:net", "train": "shop:samples", "test": "shop:samples"}
+    optimizer = {"call": "torch.optim:AdamW"}
+    desk.job(
+        task=task, optimizer=optimizer, agents={"local": 1, "use_all": True}, until={"steps": 600}
+    )
+    run = desk.start("train", "job.yaml", *INVITE)
+    joined = join_by_code(windows, desk, run, "small")
+    assert (desk.finish(run).code, windows.finish(joined).code) == (0, 0)
+    rounds = [event for event in desk.events() if event["kind"] == "committed"]
+    assert all("other" in event["leases"] for event in rounds)
+    assert len({event["term"] for event in rounds}) == 1
+    assert not any(event["kind"] == "disagreement" for event in desk.events())
+    assert audit(desk.events()).is_exact
+
+
+def test_a_model_is_split_between_windows_and_linux(desk, windows):
+    write_language_model(desk.folder)
+    options = "--name", "split", "--stages", 2, "--agents", 1, "--steps", 20, "--lr", 0.01
+    run = windows.start("finetune", "model", "chats.jsonl", *options, *INVITE)
+    joined = join_by_code(desk, windows, run, "split")
+    done = windows.finish(run)
+    assert (done.code, done.answer["steps"]) == (0, 20), done.err
+    assert desk.finish(joined).code == 0
+    losses = [event["loss"] for event in desk.events("split") if event["kind"] == "progress"]
+    assert losses[-1] < losses[0]

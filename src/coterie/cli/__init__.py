@@ -7,10 +7,7 @@
 
 from __future__ import annotations
 
-import io
 import os
-import sys
-from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -25,6 +22,9 @@ from coterie.cli.models import chat, evaluate, predict, serve
 from coterie.cli.planning import plan
 from coterie.cli.process_exit import exit_process
 from coterie.cli.training import finetune, init, train
+from coterie.machine.activity_meter import is_overloaded
+from coterie.machine.signals import receive_signals
+from coterie.machine.standard_streams import set_up_text_streams
 from coterie.machine.torch_import import allow_cpu_fallback, request_huge_pages
 
 app = typer.Typer(
@@ -39,10 +39,8 @@ app = typer.Typer(
 
 def main() -> None:
     """Run the command line. This is the entry point of the `coterie` script."""
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            # Windows pipes lack some characters; logs are read while their process runs.
-            stream.reconfigure(errors="replace", line_buffering=True)
+    set_up_text_streams()
+    receive_signals()
     _let_threads_sleep_if_busy()
     request_huge_pages()
     allow_cpu_fallback()
@@ -58,9 +56,8 @@ def _let_threads_sleep_if_busy() -> None:
     Spinning threads take the core from the thread that they wait for, which can make small steps 30
     times slower. OpenMP reads the setting when torch is imported, and agents inherit it.
     """
-    with suppress(AttributeError, OSError):  # not on all systems
-        if os.getloadavg()[0] > (os.cpu_count() or 1):
-            os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    if is_overloaded():
+        os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 
 def _print_version(is_wanted: bool) -> None:

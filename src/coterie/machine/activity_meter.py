@@ -1,7 +1,8 @@
-"""Tells whether this process has recently been computing or writing files."""
+"""Tells whether this process has been computing or writing files, and how busy the machine is."""
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import suppress
 from typing import Literal
@@ -34,3 +35,10 @@ def _read_counts() -> tuple[float, float, int]:
     with suppress(AttributeError, psutil.Error, OSError):  # macOS has no such counter.
         num_bytes = psutil.Process().io_counters().write_bytes
     return time.monotonic(), time.process_time(), num_bytes
+
+
+def is_overloaded() -> bool:
+    """Return whether more processes want to run than the machine has cores, if the system tells."""
+    with suppress(AttributeError, OSError):
+        return os.getloadavg()[0] > (os.cpu_count() or 1)
+    return False

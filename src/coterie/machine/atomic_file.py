@@ -72,3 +72,9 @@ def sync_folder(folder: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def start_writing(descriptor: int, start: int, num_bytes: int) -> None:
+    """Have Linux start to write a part of a file to the disk. It keeps those pages in memory."""
+    with suppress(AttributeError, OSError):
+        os.posix_fadvise(descriptor, start, num_bytes, os.POSIX_FADV_DONTNEED)

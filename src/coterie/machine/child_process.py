@@ -1,17 +1,30 @@
-"""Watches, kills and restarts child processes, and describes their exit codes."""
+"""Starts, watches, kills and restarts child processes, and describes their exit codes.
+
+On every system, `terminate` sends SIGTERM, and a negative exit code means a kill or a crash.
+"""
 
 from __future__ import annotations
 
+import atexit
 import os
+import signal
+import subprocess
+import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import psutil
 
-from coterie.machine.parent_process import is_alive
+from coterie.machine.parent_process import die_with_parent, is_alive
+from coterie.machine.signals import SIGABRT, SIGKILL, SIGSEGV, send_signal
+
+if TYPE_CHECKING:
+    import asyncio
 
 EXIT_DONE, EXIT_INTERRUPTED = 0, 130  # others are in coterie.errors
 EXIT_MODEL_LOST = 3  # of a coordinator whose run goes on from a checkpoint, or from its start
@@ -24,6 +37,124 @@ STABLE_AFTER_S = 30.0  # a process that ran for longer did not fail to start
 RETRY_AFTER_S = 600.0  # for an agent that has used up its restarts, since the cause may pass
 POLL_S = 0.01
 LOG_TAIL_BYTES = 4096  # in which the last line of a log is looked for
+OWN_EXIT_LINE = b"This process has ended by itself.\n"
+WINDOWS_KILL_CODES = (1, 3, 15)  # from Task Manager and taskkill, from abort(), and from psutil
+WINDOWS_CRASHES = {0xC0000005: SIGSEGV, 0xC00000FD: SIGSEGV, 0xC0000409: SIGABRT}
+CREATE_NEW_PROCESS_GROUP = 0x200
+
+
+def start_process(
+    command: Sequence[str],
+    is_detached: bool = False,
+    inherited: Sequence[int] = (),
+    stops_with_parent: bool = False,
+    **options: Any,
+) -> subprocess.Popen[Any]:
+    """Start a child process.
+
+    Args:
+        command: The program and its arguments.
+        is_detached: Whether it forms a group of its own, which Ctrl-C does not reach.
+        inherited: The descriptors that it receives, except on Windows.
+        stops_with_parent: Whether it receives SIGTERM when this process dies, on Linux.
+        options: Further arguments of `subprocess.Popen`.
+    """
+    command, options = _for_this_system(command, is_detached, options)
+    if sys.platform == "win32":
+        return _WindowsProcess(command, **options)
+    if stops_with_parent and sys.platform == "linux":
+        options["preexec_fn"] = partial(die_with_parent, os.getpid(), signal.SIGTERM)
+    return subprocess.Popen(command, pass_fds=inherited, **options)
+
+
+async def start_async_process(command: Sequence[str], **options: Any) -> asyncio.subprocess.Process:
+    """Start a detached child for the running event loop. Its exit code needs `signed_exit_code`."""
+    import asyncio
+
+    command, options = _for_this_system(command, True, options)
+    return await asyncio.create_subprocess_exec(*command, **options)
+
+
+def _for_this_system(
+    command: Sequence[str], is_detached: bool, options: dict[str, Any]
+) -> tuple[Sequence[str], dict[str, Any]]:
+    if sys.platform != "win32":
+        return command, {**options, "start_new_session": is_detached}
+    variables = dict(options.get("env") or os.environ)
+    if options.get("stderr") is not None:  # Logs are read as UTF-8.
+        variables["PYTHONIOENCODING"] = "utf-8"
+    # In a virtual environment, python.exe only starts the real interpreter, whose process ID we
+    # need. Python's own `multiprocessing` bypasses it with the same variable.
+    interpreter = getattr(sys, "_base_executable", sys.executable)
+    if command[0] == sys.executable != interpreter:
+        variables["__PYVENV_LAUNCHER__"] = sys.executable
+        command = [interpreter, *command[1:]]
+    flags = CREATE_NEW_PROCESS_GROUP if is_detached else 0
+    return command, {**options, "env": variables, "creationflags": flags}
+
+
+class _WindowsProcess(subprocess.Popen[Any]):
+    """A child that receives signals, and reports its end, as it would on other systems."""
+
+    _was_killed = False
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            self._was_killed |= number == SIGKILL
+            send_signal(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(SIGKILL)
+
+    def poll(self) -> int | None:
+        if (code := super().poll()) is not None:
+            code = exit_code_if_silent(code) if self._was_killed else code
+            self.returncode = signed_exit_code(code)
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Poll for the end, because no signal handler runs during Windows' own wait."""
+        began_s = time.monotonic()
+        while (code := self.poll()) is None:
+            if timeout is not None and time.monotonic() >= began_s + timeout:
+                raise subprocess.TimeoutExpired(self.args, timeout)
+            time.sleep(POLL_S)
+        return code
+
+
+def signed_exit_code(code: int) -> int:
+    """Turn the status of a crash on Windows into the negative number of a signal.
+
+    >>> [signed_exit_code(code) for code in (0, 2, -15, 0xC0000005, 0xFFFFFFFF)]
+    [0, 2, -15, -11, -9]
+    """
+    return -WINDOWS_CRASHES.get(code, SIGKILL) if code >= 1 << 31 else code
+
+
+def exit_code_if_silent(code: int) -> int:
+    """Return the exit code of a process that would have said so if it had ended by itself.
+
+    On Windows, a killed process has the same exit code as one that has raised an exception.
+    """
+    return -SIGKILL if sys.platform == "win32" and code in WINDOWS_KILL_CODES else code
+
+
+def announce_own_exit() -> None:
+    """Have this process end its stderr with `OWN_EXIT_LINE` where an exit code tells too little."""
+    if sys.platform == "win32":
+        atexit.register(os.write, 2, OWN_EXIT_LINE)
+
+
+def shell_exit_code(code: int) -> int:
+    """Return the code with which a process passes on the exit code of its child.
+
+    >>> shell_exit_code(2), shell_exit_code(-15)
+    (2, 143)
+    """
+    return code if code >= 0 else 128 - code
 
 
 class AdoptedProcess:
@@ -66,6 +197,16 @@ def kill_and_wait(process: ProcessHandle) -> None:
     process.kill()
     AdoptedProcess(process.pid).wait()
     process.poll()  # collects the exit code, so that no zombie is left
+
+
+def kill_group(process: subprocess.Popen[Any]) -> None:
+    """Kill a detached child and the processes that it has started."""
+    if sys.platform == "win32":
+        kill_with_descendants(process)
+    else:
+        with suppress(OSError):
+            os.killpg(process.pid, SIGKILL)
+        process.kill()
 
 
 def kill_with_descendants(process: ProcessHandle) -> None:

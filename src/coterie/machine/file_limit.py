@@ -1,8 +1,10 @@
-"""Raises the limit on the number of open files."""
+"""Sets the limits of this process: its open files, CPU time and memory."""
+
+from contextlib import suppress
 
 try:
     import resource
-except ImportError:  # Windows has no such limit
+except ImportError:  # Windows has no such limits
     HAS_FILE_LIMIT = False
 else:
     HAS_FILE_LIMIT = True
@@ -18,3 +20,11 @@ def allow_many_connections() -> None:
     wanted = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_OPEN_FILES)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def limit_process(cpu_s: int, memory_bytes: int) -> None:
+    """Have the system end this process, without a core dump, when it exceeds a limit."""
+    limits = {"CORE": 0, "CPU": cpu_s, "AS": memory_bytes} if HAS_FILE_LIMIT else {}
+    for name, limit in limits.items():
+        with suppress(ValueError, OSError):  # macOS does not limit memory.
+            resource.setrlimit(getattr(resource, f"RLIMIT_{name}"), (limit, limit))

@@ -37,7 +37,7 @@ def machine_id() -> str:
     with suppress(OSError):  # No temporary folder is writable.
         disks.append(Path(tempfile.gettempdir()))
     disks += [Path("/dev/shm")] if os.name == "posix" else []  # for read-only containers
-    return fingerprint(homes, [disk / f"coterie-machine-{_user_id()}" for disk in disks])
+    return fingerprint(homes, [disk / f"coterie-machine-{user_id()}" for disk in disks])
 
 
 def fingerprint(homes: Iterable[Path], disks: Iterable[Path], hardware: Path = HARDWARE_ID) -> str:
@@ -63,7 +63,7 @@ def _read_or_create(folder: Path) -> bytes:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     found = folder.lstat()
     is_shared = os.name == "posix" and folder.parent.stat().st_mode & stat.S_IWOTH
-    if is_shared and (found.st_uid != _user_id() or not stat.S_ISDIR(found.st_mode)):
+    if is_shared and (found.st_uid != user_id() or not stat.S_ISDIR(found.st_mode)):
         raise PermissionError(f"Another user has created {folder}.")
     path = folder / KEY_FILE
     if not path.exists():
@@ -89,5 +89,6 @@ def _create(path: Path) -> None:
         os.unlink(draft)
 
 
-def _user_id() -> int:
+def user_id() -> int:
+    """Return the number of this process's user, or 0 on Windows."""
     return os.getuid() if hasattr(os, "getuid") else 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
+import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -108,3 +109,10 @@ def reachable_endpoint(endpoint: str) -> str:
     """Return the HOST:PORT to give to other machines, in which the host is never a wildcard."""
     host, port = split_host_port(endpoint)
     return format_host_port(reachable_hosts(host)[0], port)
+
+
+def tcp_info(connection: socket.socket, num_bytes: int) -> bytes:
+    """Return the start of Linux's `struct tcp_info` for a connection, or nothing elsewhere."""
+    if sys.platform != "linux":
+        return b""
+    return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, num_bytes)

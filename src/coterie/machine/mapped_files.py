@@ -53,6 +53,12 @@ def file_backed(tensors: Sequence[Tensor], folder: Path) -> Sequence[Tensor]:
     ]
 
 
+def release_pages(mapping: mmap.mmap) -> None:
+    """Give back the pages of one mapped file. Windows does so only when it needs them."""
+    if hasattr(mmap, "MADV_DONTNEED"):
+        mapping.madvise(mmap.MADV_DONTNEED)
+
+
 def release_mapped_pages() -> None:
     """Give back the pages of all mapped files. Those that are used again are read again."""
     if not hasattr(mmap, "MADV_DONTNEED"):  # Windows

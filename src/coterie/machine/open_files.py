@@ -1,4 +1,4 @@
-"""Writes the buffered data of files that the user's code has left open."""
+"""Flushes the files that the user's code has left open, and opens files in memory."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import io
 import os
 import stat
 from contextlib import suppress
+from typing import IO
 
 COMPRESSING_MODULES = ("gzip", "bz2", "lzma")
 
@@ -28,3 +29,8 @@ def flush_open_files(is_exiting: bool = False) -> None:
 
 def _is_compressed(file: io.IOBase) -> bool:
     return type(file).__module__ in COMPRESSING_MODULES
+
+
+def memory_file(name: str) -> IO[bytes] | None:
+    """Return a new file that has no path and needs no disk, if the system has such files."""
+    return open(os.memfd_create(name), "r+b", 0) if hasattr(os, "memfd_create") else None

@@ -8,7 +8,6 @@ from __future__ import annotations
 import ctypes
 import math
 import os
-import signal
 import sys
 import threading
 import time
@@ -17,8 +16,9 @@ from dataclasses import dataclass
 
 import psutil
 
+from coterie.machine.signals import SIGKILL, send_signal
+
 _PR_SET_PDEATHSIG = 1
-_KILL_SIGNAL = getattr(signal, "SIGKILL", signal.SIGTERM)  # Windows has no SIGKILL
 _POLL_S = 0.5
 
 
@@ -52,13 +52,15 @@ def is_alive(pid: int) -> bool:
     >>> is_alive(os.getpid())
     True
     """
+    if sys.platform == "win32":  # It has no zombies, and finding a status is slow there.
+        return pid != 0 and psutil.pid_exists(pid)
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
 
 
-def die_with_parent(parent_pid: int, signal_number: int = _KILL_SIGNAL) -> None:
+def die_with_parent(parent_pid: int, signal_number: int = SIGKILL) -> None:
     """Receive a signal when the process that started this one dies, or if it has died already."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal_number)
@@ -70,4 +72,4 @@ def die_with_parent(parent_pid: int, signal_number: int = _KILL_SIGNAL) -> None:
 def _signal_after(pid: int, signal_number: int) -> None:
     while is_alive(pid):
         time.sleep(_POLL_S)
-    signal.raise_signal(signal_number)
+    send_signal(os.getpid(), signal_number)

@@ -1,21 +1,79 @@
-"""Handles the signals that stop a run or wake the coordinator."""
+"""Sends and handles the signals that stop a run or wake the coordinator.
+
+Windows cannot send a signal to one process. There, a process waits for named events instead, and
+raises SIGTERM or SIGINT in itself, so that the same handlers work on every system.
+"""
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
-# Asks a process to save its state and stop; Windows delivers SIGTERM to no process.
-GRACEFUL_STOP_SIGNAL: int = getattr(signal, "SIGBREAK", signal.SIGTERM)
+import psutil
 
+from coterie.machine import windows
 
+SIGKILL, SIGSEGV, SIGABRT = 9, 11, 6  # Exit codes use these numbers on every system.
 # Whether a checkpoint can be saved is not yet known when this is printed.
 STOPPING_TEXT = "Stopping the run. Press Ctrl-C again to stop without saving."
+
+
+@functools.cache
+def receive_signals() -> None:
+    """Let other processes reach this one with `send_signal`, which would otherwise kill it."""
+    if sys.platform == "win32":
+        for number in (signal.SIGINT, signal.SIGTERM):
+            deliver = functools.partial(send_signal, os.getpid(), number)
+            windows.watch_event(_event_name(os.getpid(), number), deliver)
+
+
+def send_signal(pid: int, number: int) -> None:
+    """Send SIGINT, SIGTERM or SIGKILL to a process, unless it has ended."""
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+    elif pid == os.getpid() and number != SIGKILL and signal.getsignal(number) != signal.SIG_DFL:
+        signal.raise_signal(number)
+    elif pid == os.getpid() or not windows.set_event(_event_name(pid, number)):
+        with suppress(psutil.Error):  # Windows denies access to a process that is ending.
+            psutil.Process(pid).kill()
+
+
+def _event_name(pid: int, number: int) -> str:
+    return f"coterie-signal-{pid}-{number:d}"
+
+
+def stop_advice(pid: object) -> str:
+    """Say how a user can make a command save its state and stop."""
+    return "press Ctrl-C in its window" if sys.platform == "win32" else f"use `kill {pid}`"
+
+
+class Alarm:
+    """Interrupts the main thread with a function after a time. It does nothing on Windows."""
+
+    def __init__(self, ring: Callable[[], object]) -> None:
+        is_main = threading.current_thread() is threading.main_thread()
+        self._is_active = is_main and hasattr(signal, "SIGALRM")
+        if self._is_active:
+            self._previous = signal.signal(signal.SIGALRM, lambda *_: ring())
+
+    def set(self, seconds: float) -> None:
+        """Start the timer again, or stop it with 0."""
+        if self._is_active:
+            # The timer repeats, because a signal just before a blocking call does not interrupt it.
+            signal.setitimer(signal.ITIMER_REAL, seconds, seconds)
+
+    def close(self) -> None:
+        """Stop the timer, and restore the earlier handler."""
+        self.set(0.0)
+        if self._is_active:
+            signal.signal(signal.SIGALRM, self._previous)
 
 
 @contextmanager
@@ -45,24 +103,24 @@ def signal_main_thread(number: signal.Signals) -> None:
 @contextmanager
 def _answered(signalled: threading.Event, *numbers: int) -> Iterator[None]:
     """Print a notice when a signal arrives, even if the main thread is in a long call."""
-    read_fd, write_fd = os.pipe()
-    if os.name == "posix":
-        os.set_blocking(write_fd, False)
+    reader, writer = socket.socketpair()
+    reader.setblocking(True)
+    writer.setblocking(False)
 
     def answer() -> None:
-        with open(read_fd, "rb", buffering=0) as reader:
-            while received := reader.read(1):  # to the end, as a closed pipe would break others
+        with reader, suppress(ConnectionError):
+            while received := reader.recv(1):  # to the end, as a closed socket would break others
                 if received[0] in numbers and not signalled.is_set():
                     signalled.set()
                     print(f"{STOPPING_TEXT}\n", end="", file=sys.stderr, flush=True)
 
     threading.Thread(target=answer, daemon=True).start()
-    previous = signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
+    previous = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
     try:
         yield
     finally:
         signal.set_wakeup_fd(previous)
-        os.close(write_fd)
+        writer.close()
 
 
 @contextmanager
@@ -90,7 +148,7 @@ def _handled(on_interrupt: Callable[[], object]) -> Iterator[None]:
 def wake_on_signals(on_stop_signal: Callable[[int], None]) -> Iterator[socket.socket]:
     """Yield a socket that becomes readable when a child process ends or a signal arrives.
 
-    `GRACEFUL_STOP_SIGNAL` and SIGINT call `on_stop_signal` with their number.
+    SIGTERM and SIGINT call `on_stop_signal` with their number.
     """
     wakeup_socket, signal_socket = socket.socketpair()
     wakeup_socket.setblocking(False)
@@ -98,7 +156,7 @@ def wake_on_signals(on_stop_signal: Callable[[int], None]) -> Iterator[socket.so
     previous = signal.set_wakeup_fd(signal_socket.fileno())
     if hasattr(signal, "SIGCHLD"):  # elsewhere the end of a child is noticed at the next tick
         signal.signal(signal.SIGCHLD, lambda *_: None)
-    for number in (GRACEFUL_STOP_SIGNAL, signal.SIGINT):
+    for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda number, _: on_stop_signal(number))
     try:
         yield wakeup_socket

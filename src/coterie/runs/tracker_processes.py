@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
+from coterie.machine.child_process import start_process
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import EventCallback, printable, texts_of
 
@@ -104,7 +105,7 @@ class TrackerProcesses:
         try:
             with (self._cwd / self._log(name)).open("a+b") as log:
                 start_bytes = log.tell()
-                with subprocess.Popen(
+                with start_process(
                     [*self._command, name, str(self._folder)],
                     bufsize=0,
                     stdin=subprocess.PIPE,
@@ -112,7 +113,7 @@ class TrackerProcesses:
                     stderr=log,
                     cwd=self._cwd,
                     # Ctrl-C must stop only the run, so that its end is tracked too.
-                    start_new_session=True,
+                    is_detached=True,
                 ) as process:
                     self._processes[name] = process
                     if self._has_ended.is_set():

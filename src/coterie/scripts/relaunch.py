@@ -18,6 +18,8 @@ import psutil
 
 from coterie.machine.child_process import EXIT_RELAUNCH, RELAUNCH_KEY_VARIABLE
 from coterie.machine.open_files import flush_open_files
+from coterie.machine.process_replacement import RestartableCommand
+from coterie.transport.connection.locator import addresses_environment
 from coterie.transport.control.channel import ControlClient, identity_environment
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.rank_messages import Relaunch
@@ -27,21 +29,19 @@ class JoinCommand:
     """A `coterie join` command, with the environment, folder and output that it started with."""
 
     def __init__(self, arguments: Sequence[str], key: Path | JoinKey) -> None:
-        self._words = [sys.executable, "-P", "-m", "coterie.cli", "join", *arguments]
-        self._environment = dict(os.environ)
-        self._folder = Path.cwd()
+        words = [sys.executable, "-P", "-m", "coterie.cli", "join", *arguments]
         if isinstance(key, Path):
-            self._words += ["--key", str(key)]
+            self._command = RestartableCommand([*words, "--key", str(key)], {})
         else:
-            self._environment[RELAUNCH_KEY_VARIABLE] = key.text()
-        self._outputs = {number: os.dup(number) for number in (1, 2)}
+            self._command = RestartableCommand(words, {RELAUNCH_KEY_VARIABLE: key.text()})
+
+    def prepare(self) -> None:
+        """Make `run_again` possible for an agent that no run restarts."""
+        self._command.prepare(addresses_environment())
 
     def run_again(self) -> NoReturn:
         """Replace this process with the command."""
-        for number, saved in self._outputs.items():
-            os.dup2(saved, number)
-        os.chdir(self._folder)
-        os.execve(sys.executable, self._words, self._environment | identity_environment())
+        self._command.restart(identity_environment())
 
 
 def exit_for_relaunch() -> NoReturn:

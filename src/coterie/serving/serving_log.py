@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
+from coterie.machine.signals import send_signal
 from coterie.runs.folder.find_run import reserve_folder
 from coterie.runs.folder.requests import drop_requests, take_request
 from coterie.runs.folder.run_lock import exclusive_use, find_user
@@ -87,7 +88,7 @@ def reporting(
 
 def _end_if_asked(folder: Path) -> None:
     if take_request(folder, "stop"):  # sent by the dashboard's stop button
-        os.kill(os.getpid(), signal.SIGTERM)
+        send_signal(os.getpid(), signal.SIGTERM)
 
 
 @contextmanager

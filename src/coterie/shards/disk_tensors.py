@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from coterie.errors import JobError
+from coterie.machine.mapped_files import release_pages
 
 MIN_BYTES = 1 << 16  # smaller tensors stay in memory
 FILE_BYTES = 1 << 30  # tensors share sparse files, because each mapping keeps a file open
@@ -49,8 +50,8 @@ class DiskTensors(TorchFunctionMode):
                     "TMPDIR to a folder on a disk that has room for the whole model."
                 ) from error
         if isinstance(result, Tensor | tuple) and not isinstance(result, torch.Size):
-            for mapping in self._mappings if hasattr(mmap, "MADV_DONTNEED") else ():  # not Windows
-                mapping.madvise(mmap.MADV_DONTNEED)
+            for mapping in self._mappings:
+                release_pages(mapping)
         return result
 
     def __del__(self) -> None:

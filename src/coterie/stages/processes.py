@@ -15,7 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import EXIT_REFUSED, JobError
-from coterie.machine.child_process import RestartCounter, describe_exit
+from coterie.machine.child_process import (
+    RestartCounter,
+    describe_exit,
+    signed_exit_code,
+    start_async_process,
+)
 from coterie.machine.devices import gpu_environment, visible_gpus
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.resources import granted_cores
@@ -135,13 +140,12 @@ async def _run(command: ReplicaCommand) -> int:
     """Run a replica until it exits, and kill it if this task is cancelled."""
     with ExitStack() as stack:
         log = stack.enter_context(command.log.open("ab")) if command.log else None
-        process = await asyncio.create_subprocess_exec(
-            *command.arguments,
+        process = await start_async_process(
+            command.arguments,
             stdin=asyncio.subprocess.PIPE,
             stdout=log,
             stderr=log,
             env={**os.environ, **command.environment},
-            start_new_session=True,  # Signals to this process group must not reach it.
         )
     assert process.stdin is not None
     try:
@@ -149,7 +153,7 @@ async def _run(command: ReplicaCommand) -> int:
             process.stdin.write(command.standard_input)
             await process.stdin.drain()
             process.stdin.close()
-        return await process.wait()
+        return signed_exit_code(await process.wait())
     finally:
         with suppress(ProcessLookupError):
             process.kill()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +13,18 @@ import pytest
 from coterie.engines.ray.remote_agents import PLACER_LOG_NAME, RESTART_DELAY_S, RayAgents
 
 
+def pipe_with(data: bytes) -> io.FileIO:
+    read_end, write_end = os.pipe()
+    os.write(write_end, data)
+    os.close(write_end)
+    return io.FileIO(read_end)
+
+
 class Placer:
     """A placer that has written some reports."""
 
     def __init__(self, *reports: dict[str, Any], code: int | None = None) -> None:
-        self.stdout = io.BytesIO(b"".join(json.dumps(line).encode() + b"\n" for line in reports))
+        self.stdout = pipe_with(b"".join(json.dumps(line).encode() + b"\n" for line in reports))
         self.stdin = io.BytesIO()
         self.code = code
 
@@ -67,7 +75,7 @@ def test_partial_lines_are_joined(agents: RayAgents, events: list[Any]) -> None:
     whole = json.dumps({"kind": "warning", "text": "no room"}).encode() + b"\n"
     for part in (whole[:9], whole[9:]):
         agents.placer = Placer()  # type: ignore[assignment]
-        agents.placer.stdout = io.BytesIO(part)
+        agents.placer.stdout = pipe_with(part)
         assert list(agents.reap(0.0, 1.0)) == []
     assert events == [("warning", {"text": "no room"})]
 

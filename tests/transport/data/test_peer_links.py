@@ -10,7 +10,8 @@ from contextlib import ExitStack, closing, suppress
 import psutil
 import pytest
 
-from coterie.transport.data import peer_contacts, peer_link, peer_socket, peer_streams
+from coterie.machine import local_sockets
+from coterie.transport.data import peer_link, peer_socket, peer_streams
 from coterie.transport.data.peer_channel import DIRECT, PeerChannel
 from coterie.transport.data.peer_contacts import Contact, key_of
 from coterie.transport.data.peer_links import PeerLinks
@@ -102,8 +103,8 @@ def test_equal_addresses_do_not_turn_encryption_off(make, stack, monkeypatch, tm
         monkeypatch.setattr(peer_socket, "is_listening", lambda path: False)
     else:
         (folder := tmp_path / "open").mkdir(mode=0o755)
-        assert not peer_contacts._make_private(folder)
-        monkeypatch.setattr(peer_contacts, "_make_private", lambda folder: False)
+        assert not local_sockets._make_private(folder)
+        monkeypatch.setattr(local_sockets, "_make_private", lambda folder: False)
     tap, open_group = tapped(*make(1, 1), stack)
     assert deliver(*open_group("1"), SECRET) == SECRET
     assert len(seen := b"".join(tap.seen)) > len(SECRET)
@@ -116,13 +117,13 @@ def test_processes_of_one_machine_use_a_socket_file(make, stack):
     assert deliver(*open_group("1"), SECRET) == SECRET
     assert not tap.seen
     ann.close()
-    assert not peer_contacts.local_path(Contact.parse(ann.contact).key).exists()
+    assert not local_sockets.local_path(Contact.parse(ann.contact).key).exists()
 
 
 def test_only_the_socket_files_of_dead_processes_are_removed(make):
-    alive = peer_contacts.local_path(Contact.parse(make(1)[0].contact).key)
+    alive = local_sockets.local_path(Contact.parse(make(1)[0].contact).key)
     with socket.socket(socket.AF_UNIX) as killed:
-        killed.bind(str(dead := peer_contacts.local_path(os.urandom(32))))
+        killed.bind(str(dead := local_sockets.local_path(os.urandom(32))))
     for path in (alive, dead):
         os.utime(path, (0, 0))
     make(1)

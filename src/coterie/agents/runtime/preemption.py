@@ -5,7 +5,6 @@ Schedulers signal the processes of a job in any order, and some of them more tha
 
 from __future__ import annotations
 
-import functools
 import os
 import signal
 import threading
@@ -14,6 +13,7 @@ from collections.abc import Callable
 
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import EXIT_TERMINATED
+from coterie.machine.fork_safety import protect_forked_children
 from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.messages import LeaveRequest
 
@@ -60,26 +60,3 @@ def wait_for_dismissal(client: ControlClient) -> None:
         client.send(LeaveRequest())
         if client.dismissed.wait(REPEAT_S):
             return
-
-
-@functools.cache
-def protect_forked_children() -> None:
-    """Make children such as DataLoader workers survive a SIGTERM that the agent did not send.
-
-    The agent needs them for its last steps, and PyTorch raises an exception when a worker dies.
-    """
-    if hasattr(signal, "sigtimedwait"):  # only this call tells who sent a signal
-        os.register_at_fork(after_in_child=_defer_sigterm)
-
-
-def _defer_sigterm() -> None:
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    threading.Thread(target=_end_with_parent, args=(os.getppid(),), daemon=True).start()
-
-
-def _end_with_parent(parent_pid: int) -> None:
-    """After a SIGTERM, end this process once its parent has sent one too, or has ended."""
-    received: signal.struct_siginfo | None = signal.sigwaitinfo({signal.SIGTERM})
-    while os.getppid() == parent_pid and not (received and received.si_pid == parent_pid):
-        received = signal.sigtimedwait({signal.SIGTERM}, REPEAT_S)
-    os._exit(0)  # as DataLoader workers do; PyTorch reports any other exit code as an error

@@ -300,6 +300,7 @@ def _join_as_agent(
     command = JoinCommand(arguments, join_key)
     files = None
     if not int(pid):
+        command.prepare()
         files = RunFiles(endpoint, join_key, agent_name, options.root, options.runs)
     allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
     shares_models = options.accept_code or bool({"*", MODELS_PERMISSION} & {*allowed_modules})

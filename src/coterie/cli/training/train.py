@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import shlex
-import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -44,6 +43,7 @@ from coterie.launch.display.screens import showing_run
 from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.start.early_imports import fork_server, fork_server_for, fork_server_for_file
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
+from coterie.machine.process_replacement import run_instead
 from coterie.machine.terminal import outliving_terminal
 from coterie.runs.log.event_text import EventCallback
 from coterie.tracebacks import split_traceback
@@ -379,19 +379,11 @@ def run(
         job = script_job(Path(words[0]), words[1:], {}, overrides)
         if options.alone:
             options.reject_run_options()
-            raise typer.Exit(run_plain_python(words))
+            raise typer.Exit(run_instead([sys.executable, *words], os.environ))
         job = options.settings().with_invitation(job, overrides)
         job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
-
-
-def run_plain_python(arguments: Sequence[str]) -> int:
-    """Run a script with plain Python, replacing this process where the system allows it."""
-    command = [sys.executable, *arguments]
-    if os.name == "posix":
-        os.execv(command[0], command)
-    return subprocess.call(command)
 
 
 @dataclass(frozen=True)

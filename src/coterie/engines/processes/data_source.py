@@ -16,7 +16,12 @@ from pathlib import Path
 
 from coterie.config.job import Job
 from coterie.errors import TrainingError
-from coterie.machine.child_process import RestartCounter, describe_exit, kill_and_wait
+from coterie.machine.child_process import (
+    RestartCounter,
+    describe_exit,
+    kill_and_wait,
+    start_process,
+)
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE, read_message, write_message
 
@@ -47,7 +52,7 @@ class DataSourceProcess:
         # Local agents use the same hash seed, which decides the order of sets.
         env = {"PYTHONHASHSEED": "0", **os.environ, "OMP_NUM_THREADS": "1"}
         with (self._run_folder / LOG_FILE).open("ab") as log:
-            self._popen = popen = subprocess.Popen(
+            self._popen = popen = start_process(
                 command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
             )
         self._starts.record_start(time.monotonic())

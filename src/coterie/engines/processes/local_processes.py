@@ -16,12 +16,6 @@ import psutil
 from coterie.config.job import Job
 from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.processes.activity import ActivityMonitor
-from coterie.engines.processes.fork_client import (
-    ForkedProcess,
-    ForkServer,
-    ModuleCommand,
-    agent_environment,
-)
 from coterie.errors import EXIT_REFUSED
 from coterie.machine.child_process import (
     EXIT_DONE,
@@ -37,6 +31,12 @@ from coterie.machine.child_process import (
     last_log_line,
 )
 from coterie.machine.devices import gpu_environment, visible_gpus
+from coterie.machine.fork_client import (
+    ForkedProcess,
+    ForkServer,
+    ModuleCommand,
+    agent_environment,
+)
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import granted_cores
 from coterie.machine.throttle import THROTTLED_FRACTION as THROTTLED_FRACTION

@@ -37,6 +37,7 @@ from coterie.machine.addresses import (
     local_address,
     split_host_port,
 )
+from coterie.machine.child_process import start_process
 from coterie.machine.devices import visible_gpus
 from coterie.machine.resources import granted_cores
 
@@ -230,13 +231,13 @@ def listen_address(address: str, listen: str) -> str:
 
 
 def _start_client(action: str, address: str, env: Mapping[str, str]) -> subprocess.Popen[str]:
-    return subprocess.Popen(
+    return start_process(
         [sys.executable, "-m", "coterie.engines.ray", action, address],
         env={**with_token_auth(os.environ), **env},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE if action == "count" else subprocess.DEVNULL,
-        text=True,
+        encoding="utf-8",
     )
 
 

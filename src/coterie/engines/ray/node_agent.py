@@ -19,9 +19,10 @@ from pathlib import Path
 import psutil
 
 import coterie
-from coterie.engines.processes.fork_client import FAST_DNS_ENV
 from coterie.errors import JoinError
-from coterie.machine.child_process import EXIT_UNKNOWN, AdoptedProcess, last_log_line
+from coterie.machine.child_process import EXIT_UNKNOWN, AdoptedProcess, last_log_line, start_process
+from coterie.machine.fork_client import FAST_DNS_ENV
+from coterie.machine.identity import user_id
 from coterie.machine.memory_limit import limit_environment
 from coterie.transport.control.keys import JoinKey
 
@@ -79,7 +80,7 @@ class NodeAgent:
 
     def __init__(self, spec: AgentLaunchSpec) -> None:
         self._spec = spec
-        self._folder = Path(tempfile.gettempdir(), f"coterie-{os.getuid()}", spec.run_id, spec.name)
+        self._folder = Path(tempfile.gettempdir(), f"coterie-{user_id()}", spec.run_id, spec.name)
         self._pid = 0
 
     def pid(self) -> int:
@@ -111,7 +112,7 @@ class NodeAgent:
         """Make the agent's folder, which holds its key, unreadable for other users."""
         self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         for folder in (self._folder.parents[1], self._folder.parent, self._folder):
-            if folder.stat().st_uid != os.getuid():
+            if folder.stat().st_uid != user_id():
                 raise JoinError(
                     f"{folder} belongs to another user than the one that Ray runs as. Remove it, "
                     "or set TMPDIR."
@@ -124,14 +125,14 @@ class NodeAgent:
         JoinKey.parse(self._spec.key).write(key_file)
         limit = limit_environment(self._spec.memory_bytes)
         with log_file.open("ab") as log_stream:
-            shell = subprocess.Popen(
+            shell = start_process(
                 ["sh", "-c", LAUNCH_SCRIPT, "agent", *self._spec.command(key_file)],
                 cwd=self._folder,
                 env=agent_environment(os.environ, self._spec.cluster) | limit,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log_stream,
-                start_new_session=True,
+                is_detached=True,
             )
         assert shell.stdout is not None
         pid = int(shell.stdout.readline() or 0)

@@ -18,7 +18,8 @@ from typing import Any
 
 from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.ray.cluster_probe import with_token_auth
-from coterie.machine.child_process import last_log_line
+from coterie.machine.child_process import last_log_line, start_process
+from coterie.machine.standard_streams import read_available
 from coterie.runs.log import events
 
 PLACER_LOG_NAME = "ray"
@@ -43,12 +44,10 @@ class RayAgents(AgentSupervisor):
         command = [sys.executable, "-m", "coterie.engines.ray", "place"]
         pipe = subprocess.PIPE
         with (self.run_folder / f"{PLACER_LOG_NAME}.log").open("ab") as log:
-            self.placer = subprocess.Popen(
+            self.placer = start_process(
                 [*command, str(self.run_folder), self.endpoint, str(os.getpid())],
                 env=with_token_auth(os.environ), stdin=pipe, stdout=pipe, stderr=log,
             )  # fmt: skip
-        assert self.placer.stdout is not None
-        os.set_blocking(self.placer.stdout.fileno(), False)
         self.partial_line = b""
 
     def adopt(self, pids: Mapping[str, int]) -> None:
@@ -105,7 +104,7 @@ class RayAgents(AgentSupervisor):
     def _read_lines(self) -> list[bytes]:
         if self.placer is None or self.placer.stdout is None:
             return []
-        self.partial_line += self.placer.stdout.read() or b""
+        self.partial_line += read_available(self.placer.stdout.fileno())
         *lines, self.partial_line = self.partial_line.split(b"\n")
         return lines
 

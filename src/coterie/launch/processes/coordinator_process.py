@@ -41,7 +41,6 @@ from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.user_scripts import restore_division
 from coterie.engines.agent_supervisor import AgentSupervisor
 from coterie.engines.processes.data_source import DataSourceProcess
-from coterie.engines.processes.fork_client import ForkServer
 from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
 from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
@@ -52,10 +51,16 @@ from coterie.launch.processes.script_exits import (
     warn_of_late_errors,
 )
 from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
-from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, describe_exit
+from coterie.machine.child_process import (
+    EXIT_INTERRUPTED,
+    EXIT_MODEL_LOST,
+    announce_own_exit,
+    describe_exit,
+)
+from coterie.machine.fork_client import ForkServer
 from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.resources import granted_cores, memory_available_bytes
-from coterie.machine.signals import GRACEFUL_STOP_SIGNAL, drain, wake_on_signals
+from coterie.machine.signals import drain, receive_signals, wake_on_signals
 from coterie.monitor.knowledge_report import save_graph
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.best_weights import known_value
@@ -70,6 +75,7 @@ from coterie.runs.checkpoints.staged_files import (
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.run_folder import first_step_s, resumes_without_checkpoint, write_job_file
+from coterie.runs.folder.run_lock import share_lock
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.audit import UNAUDITED_KINDS, audit
@@ -266,7 +272,7 @@ class CoordinatorProcess:
             self._kill_at_s = float("inf")  # the drill took place already
 
     def _on_signal(self, number: int) -> None:
-        if number == GRACEFUL_STOP_SIGNAL:
+        if number == signal.SIGTERM:
             self._recorder.is_interrupted = True  # the signal may have arrived during a decision
             return
         self.close()  # stop at once, without saving the state
@@ -564,7 +570,8 @@ def main(
     `restart_mode` is "take over" after another coordinator has died. It is "restart" after all
     agents that held the model were lost, and the run then continues from its last checkpoint.
     """
-    die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # this signal saves the state first
+    share_lock(Path(run_folder))
+    die_with_parent(int(launcher_pid), signal.SIGTERM)  # this signal saves the state first
     process = None
     try:
         has_checkpoint = resume and not resumes_without_checkpoint(Path(resume))
@@ -591,6 +598,8 @@ def main(
 
 
 if __name__ == "__main__":
+    announce_own_exit()
+    receive_signals()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     gc.freeze()  # Collecting the imported modules would delay the exit.
     sys.exit(main(*sys.argv[1:]))

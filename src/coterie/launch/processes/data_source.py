@@ -20,6 +20,7 @@ from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.config.job import Job, load_job
 from coterie.errors import quoted
 from coterie.machine.parent_process import die_with_parent
+from coterie.machine.standard_streams import take_input, take_output
 from coterie.scripts.user_loop.api import current_agent
 from coterie.scripts.user_loop.main_module import as_main
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
@@ -88,9 +89,7 @@ def main(job_file: str, coordinator_pid: str) -> None:
     die_with_parent(int(coordinator_pid))
     for number in (signal.SIGINT, signal.SIGTERM):  # Agents need samples for their last steps.
         signal.signal(number, lambda *_: None)
-    server = SourceServer(os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb"))
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # The user's code must not touch the pipes.
-    os.dup2(2, 1)
+    server = SourceServer(os.fdopen(take_input(), "rb"), os.fdopen(take_output(), "wb"))
     torch.set_flush_denormal(True)  # as agents do
     inherit_backup_models()
     job = load_job(job_file)

@@ -7,12 +7,10 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 
-from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
+from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE, shell_exit_code, start_process
 from coterie.machine.devices import gpu_environment
-from coterie.machine.parent_process import die_with_parent
 from coterie.transport.connection.locator import addresses_environment
 from coterie.transport.control.admission import MAX_NAME_LENGTH
 from coterie.transport.control.keys import JoinKey
@@ -58,14 +56,9 @@ def join_with_gpus(
     finally:
         for number, handler in earlier.items():
             signal.signal(number, handler)
-    return next((code if code > 0 else 128 - code for code in codes if code), 0)
+    return next((shell_exit_code(code) for code in codes if code), 0)
 
 
 def _start(arguments: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    follow_parent = partial(die_with_parent, os.getpid(), signal.SIGTERM)
-    return subprocess.Popen(
-        [*JOIN_COMMAND, *arguments],
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        preexec_fn=follow_parent if sys.platform == "linux" else None,
-    )
+    command = [*JOIN_COMMAND, *arguments]
+    return start_process(command, stops_with_parent=True, env=environment, stdin=subprocess.DEVNULL)

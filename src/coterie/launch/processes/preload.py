@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from coterie.engines.processes.fork_server import serve
+from coterie.machine.fork_server import serve
 
 AGENT_MODULES = (
     "coterie.cli",

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 
+from coterie.machine.child_process import start_process
 from coterie.transport.pairing.discovery import Browser
 from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
 from coterie.transport.pairing.store import PairingStore, StoredPairing
@@ -101,7 +102,7 @@ class StayingMachine:
     def _run_agent(self, owner: StoredPairing, endpoint: str, grant: Grant) -> int:
         """Run an agent until it ends, its pairing changes, or another run replaces its run."""
         command = [*JOIN_COMMAND, endpoint, "--key=-", *owner.arguments]
-        agent = subprocess.Popen(command, cwd=owner.folder, stdin=subprocess.PIPE, text=True)
+        agent = start_process(command, cwd=owner.folder, stdin=subprocess.PIPE, text=True)
         try:
             assert agent.stdin is not None
             with suppress(OSError), agent.stdin:  # Other users could read a command line.

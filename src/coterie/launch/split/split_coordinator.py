@@ -22,7 +22,6 @@ from coterie.launch.split.split_run import SplitLoop
 from coterie.launch.split.split_stalls import SplitStalls
 from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
 from coterie.llm.post_training.user_process import RewardError
-from coterie.machine.signals import GRACEFUL_STOP_SIGNAL
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.run_folder import RunRefused
@@ -60,14 +59,14 @@ def train_split(
         except CoterieError as error:
             raise RunRefused(f"{error}\n{traceback_of(error)}".strip()) from None
         coordinator = _Coordinator(job, run, loop)
-        previous_handler = signal.signal(GRACEFUL_STOP_SIGNAL, lambda *_: coordinator.stop())
+        previous_handler = signal.signal(signal.SIGTERM, lambda *_: coordinator.stop())
         # The coordinator's own loop calls the user's dataset.
         watch = ProgressWatch(run, "the coordinator", loop.save_snapshot, Event())
         try:
             return watch.call(lambda: asyncio.run(coordinator.run()))
         finally:
             coordinator.close()
-            signal.signal(GRACEFUL_STOP_SIGNAL, previous_handler)
+            signal.signal(signal.SIGTERM, previous_handler)
 
 
 class _Coordinator:

@@ -10,17 +10,19 @@ from pathlib import Path
 from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.start.coordinator_supervisor import ERROR_HEADING
-from coterie.machine.child_process import EXIT_INTERRUPTED
+from coterie.machine.child_process import EXIT_INTERRUPTED, announce_own_exit
 from coterie.machine.parent_process import die_with_parent
-from coterie.machine.signals import GRACEFUL_STOP_SIGNAL
+from coterie.machine.signals import receive_signals
 from coterie.machine.torch_import import import_torch
 from coterie.runs.folder.liveness import clear_mark
 from coterie.runs.folder.run_folder import RunRefused
+from coterie.runs.folder.run_lock import share_lock
 
 
 def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:
     """Coordinate a run, and return its exit code."""
-    die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # This signal saves the state first.
+    share_lock(Path(run_folder))
+    die_with_parent(int(launcher_pid), signal.SIGTERM)  # This signal saves the state first.
     signal.signal(signal.SIGINT, _abort)
     os.dup2(2, 1)  # What the user's code prints goes to the coordinator's log.
     clear_mark()  # After a crash, loading the data again must not count as silence.
@@ -46,4 +48,6 @@ def _abort(number: int, frame: object) -> None:
 
 
 if __name__ == "__main__":
+    announce_own_exit()
+    receive_signals()
     sys.exit(main(*sys.argv[1:]))

@@ -12,7 +12,6 @@ from contextlib import closing
 from pathlib import Path
 from typing import IO, Any
 
-from coterie.engines.processes.fork_client import ForkServer
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.start.run_keys import remove_keys
@@ -20,8 +19,12 @@ from coterie.machine.child_process import (
     EXIT_DONE,
     EXIT_INTERRUPTED,
     EXIT_MODEL_LOST,
+    OWN_EXIT_LINE,
     RestartCounter,
+    exit_code_if_silent,
+    start_process,
 )
+from coterie.machine.fork_client import ForkServer
 from coterie.machine.signals import call_on_interrupt
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -35,11 +38,7 @@ from coterie.runs.recorder import unsaved_steps_warning
 from coterie.transport.connection.listen_addresses import remember_interfaces
 
 # Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
-CTRL_BREAK: int | None = getattr(signal, "CTRL_BREAK_EVENT", None)  # Windows has no other signal
-STOP_SIGNALS: tuple[int, ...] = (
-    (signal.SIGTERM, signal.SIGINT) if CTRL_BREAK is None else (CTRL_BREAK,)
-)
-NEW_PROCESS_GROUP: int = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 COMMAND = (sys.executable, "-m", "coterie.launch.processes.coordinator_process")
 # With -P, files in the user's folder cannot shadow the libraries that a model needs.
 SPLIT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.split.split_process")
@@ -143,14 +142,14 @@ class _CoordinatorSupervisor:
             command.append(self._fork_server.argument)
             descriptors += (self._fork_server.requests.fileno(),)
         remember_interfaces()
-        popen = subprocess.Popen(
+        popen = start_process(
             command,
+            is_detached=True,
+            inherited=descriptors,
             stdin=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
-            start_new_session=True,
-            creationflags=NEW_PROCESS_GROUP,
-            pass_fds=descriptors,
         )
+        self._has_announced_exit = False
         assert popen.stderr is not None
         self._output_lines: list[str] = []
         self._reader_thread = threading.Thread(
@@ -161,7 +160,10 @@ class _CoordinatorSupervisor:
 
     def _read_stderr(self, stderr: IO[bytes]) -> None:
         """Log the coordinator's output. Print warnings at once, and keep the rest for the end."""
-        for line in stderr:
+        for received in stderr:
+            self._has_announced_exit |= received.endswith(OWN_EXIT_LINE)
+            if not (line := received.removesuffix(OWN_EXIT_LINE)):
+                continue
             append_line(self._run_folder, COORDINATOR, line)
             text = line.decode(errors="replace")
             if text.startswith(WARNING_PREFIX):
@@ -175,6 +177,8 @@ class _CoordinatorSupervisor:
         """Wait for the coordinator to end, and return what it wrote to stderr."""
         self.popen.wait()
         self._reader_thread.join()
+        if not self._has_announced_exit:
+            self.popen.returncode = exit_code_if_silent(self.popen.returncode)
         return "".join(self._output_lines).strip()
 
     def restart_if_needed(self, has_decided: bool) -> bool:

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from coterie.engines.processes.fork_client import ForkServer
+from coterie.machine.fork_client import ForkServer
 
 if TYPE_CHECKING:
     from coterie.config.job import Job

@@ -6,7 +6,7 @@ can be interrupted in a thread. This file is also the script that the other proc
 
 from __future__ import annotations
 
-import contextlib
+import runpy
 import subprocess
 import sys
 import threading
@@ -25,10 +25,12 @@ def compile_error(grammar: str) -> str:
     """Return why a grammar cannot be compiled, or else ""."""
     import llguidance
 
+    from coterie.machine import file_limit
+
     packages = str(Path(llguidance.__file__).parents[1])
     try:
         done = subprocess.run(
-            [sys.executable, "-I", "-S", __file__, packages],
+            [sys.executable, "-I", "-S", __file__, packages, file_limit.__file__],
             input=grammar.encode(),
             capture_output=True,
             timeout=MAX_WAIT_S,
@@ -45,13 +47,8 @@ def _main() -> None:
     sys.path.append(sys.argv[1])
     from llguidance import LLMatcher
 
-    if sys.platform != "win32":
-        import resource
-
-        limits = {"CORE": 0, "CPU": MAX_CPU_S, "AS": MAX_MEMORY_BYTES}
-        for name, limit in limits.items():
-            with contextlib.suppress(ValueError, OSError):  # macOS does not limit memory.
-                resource.setrlimit(getattr(resource, f"RLIMIT_{name}"), (limit, limit))
+    # Importing the whole package would take longer than compiling a grammar.
+    runpy.run_path(sys.argv[2])["limit_process"](MAX_CPU_S, MAX_MEMORY_BYTES)
     grammar = sys.stdin.buffer.read().decode()
     errors = []
     threading.stack_size(STACK_BYTES)

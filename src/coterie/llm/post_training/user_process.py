@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -20,8 +19,10 @@ from typing import Any
 
 from coterie.errors import JobError, UserCodeError
 from coterie.llm.post_training.user_code import UserCode
-from coterie.machine.child_process import describe_exit
+from coterie.machine.child_process import describe_exit, kill_group, start_process
+from coterie.machine.fork_safety import call_in_forked_children
 from coterie.machine.parent_process import die_with_parent
+from coterie.machine.standard_streams import take_input, take_output
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tracebacks import where_thread_stands
 
@@ -37,11 +38,11 @@ class UserProcess:
 
     def __init__(self, root: str, rewards: Sequence[str], tools: Sequence[str]) -> None:
         self._lock = threading.Lock()
-        self._process = subprocess.Popen(
+        self._process = start_process(
             [sys.executable, "-P", "-m", __name__, str(os.getpid())],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C lets the run finish its step.
+            is_detached=True,  # Ctrl-C lets the run finish its step.
         )
         try:
             self.call("load", root, rewards, tools)
@@ -75,8 +76,7 @@ class UserProcess:
     def close(self) -> None:
         """End the process and its children, even during a call."""
         if self._process.returncode is None:  # Afterwards, its id may belong to another process.
-            with suppress(OSError):
-                os.killpg(self._process.pid, signal.SIGKILL)
+            kill_group(self._process)
         self._process.wait()
         for pipe in filter(None, (self._process.stdin, self._process.stdout)):
             with suppress(OSError):
@@ -111,12 +111,10 @@ class _SlowCalls:
 def main(parent_pid: int) -> None:
     """Respond to requests until the parent closes the pipe."""
     die_with_parent(parent_pid)
-    requests = os.fdopen(os.dup(0), "rb")
-    responses = os.fdopen(os.dup(1), "w")
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    os.dup2(2, 1)  # What the functions print goes to the log.
+    requests = os.fdopen(take_input(), "rb")
+    responses = os.fdopen(take_output(), "w")
     # A forked worker that kept the pipe open would hide a crash of this process.
-    os.register_at_fork(after_in_child=partial(os.dup2, 2, responses.fileno(), inheritable=False))
+    call_in_forked_children(partial(os.dup2, 2, responses.fileno(), inheritable=False))
     code: UserCode | None = None
     watching = _SlowCalls()
     for method, arguments in map(json.loads, requests):

@@ -14,6 +14,7 @@ import psutil
 
 from coterie.config.installed import require_package
 from coterie.errors import EXIT_FAILED, quoted
+from coterie.machine.standard_streams import take_input
 from coterie.monitor.trackers.backends import (
     MLflow,
     TensorBoard,
@@ -46,14 +47,14 @@ class Watchdog:
         self.has_run_ended = threading.Event()
         self._silence_s = silence_s
         self.extend()
-        threading.Thread(target=self._watch, daemon=True).start()
+        threading.Thread(target=self._watch, args=(take_input(),), daemon=True).start()
 
     def extend(self, more_s: float = 0.0) -> None:
         """Restart the timeout, and allow `more_s` additional seconds."""
         self._deadline_s = time.monotonic() + self._silence_s + more_s
 
-    def _watch(self) -> None:
-        os.read(sys.stdin.fileno(), 1)
+    def _watch(self, descriptor: int) -> None:
+        os.read(descriptor, 1)
         self.extend()
         self.has_run_ended.set()
         while (left_s := self._deadline_s - time.monotonic()) > 0:

@@ -5,7 +5,6 @@ An agent identifies such a file by a random token. Only the coordinator decides 
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import time
@@ -14,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from coterie.machine.atomic_file import start_writing
 from coterie.runs.checkpoints.file_data import BLOCK_BYTES
 
 STAGING_FOLDER = ".incoming"
@@ -57,15 +57,13 @@ def stage(folder: Path, token: str, blocks: Iterable[bytes | memoryview]) -> Sta
 
 def write_blocks(path: Path, blocks: Iterable[bytes | memoryview]) -> None:
     """Write a file. The disk starts at once, so that a later `fsync` has little left to do."""
-    advise = getattr(os, "posix_fadvise", None)
     start = 0
     with path.open("wb") as file:
         for block in (memoryview(each) for each in blocks):
             for offset in range(0, len(block), WRITE_BYTES):
                 file.write(block[offset : offset + WRITE_BYTES])
-                if advise is not None and (stop := file.tell()) >= start + WRITE_BYTES:
-                    with suppress(OSError):  # Linux starts to write dirty pages, and keeps them.
-                        advise(file.fileno(), start, stop - start, os.POSIX_FADV_DONTNEED)
+                if (stop := file.tell()) >= start + WRITE_BYTES:
+                    start_writing(file.fileno(), start, stop - start)
                     start = stop
 
 

@@ -13,23 +13,16 @@ import socket
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from coterie.errors import CoterieError
+from coterie.machine.file_locks import keep_parents_lock, lock, remove_and_unlock
+from coterie.machine.signals import stop_advice
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.requests import drop_requests
 from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
-
-try:
-    import fcntl
-except ImportError:  # on Windows, a lock holds as long as its process ID exists
-    HAS_FILE_LOCKS = False
-else:
-    HAS_FILE_LOCKS = True
 
 LOCK_FILE = ".in-use"
 JOIN_KEY_FILE = "join.key"  # as transport.control.admission names it
@@ -53,15 +46,17 @@ def exclusive_use(run_folder: Path) -> Iterator[None]:
         yield
     finally:
         del _descriptors[run_folder]
-        with suppress(OSError):
-            path.unlink(missing_ok=True)
-        os.close(descriptor)
+        remove_and_unlock(path, descriptor)
 
 
 def descriptors_to_inherit(run_folder: Path) -> tuple[int, ...]:
     """Return the file descriptors that a child needs to share the lock."""
-    is_held = run_folder in _descriptors and HAS_FILE_LOCKS
-    return (_descriptors[run_folder],) if is_held else ()
+    return (_descriptors[run_folder],) if run_folder in _descriptors else ()
+
+
+def share_lock(run_folder: Path) -> None:
+    """Hold the lock in a child that was started with `descriptors_to_inherit`."""
+    keep_parents_lock(run_folder / LOCK_FILE)
 
 
 def find_user(run_folder: Path) -> dict[str, Any] | None:
@@ -72,7 +67,7 @@ def find_user(run_folder: Path) -> dict[str, Any] | None:
     except OSError:
         return None
     try:
-        return None if _lock(descriptor, path, is_shared=True) else _read_user(path)
+        return None if lock(descriptor, is_shared=True) else _read_user(path)
     finally:
         os.close(descriptor)
 
@@ -86,7 +81,7 @@ def check_unused(run_folder: Path) -> None:
 def _take(path: Path, run_folder: Path) -> int:
     while True:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
-        if not _lock(descriptor, path):
+        if not lock(descriptor):
             user = _read_user(path)
             os.close(descriptor)
             raise CoterieError(_in_use_text(run_folder, user))
@@ -109,20 +104,6 @@ def _program() -> str:
     return "coterie" if path.name == "__main__.py" else path.name
 
 
-def _lock(descriptor: int, path: Path, is_shared: bool = False) -> bool:
-    """Try to take the lock with this descriptor, and return whether that succeeded."""
-    if not HAS_FILE_LOCKS:
-        user = _read_user(path)
-        return user.get("pid") in (None, os.getpid()) or not psutil.pid_exists(user["pid"])
-    try:
-        fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    except OSError:  # a file system without locks
-        return True
-    return True
-
-
 def _is_same_file(descriptor: int, path: Path) -> bool:
     try:
         return os.path.samestat(os.fstat(descriptor), path.stat())
@@ -132,7 +113,7 @@ def _is_same_file(descriptor: int, path: Path) -> bool:
 
 def _read_user(path: Path) -> dict[str, Any]:
     try:
-        found = json.loads(path.read_text())
+        found = json.loads(path.read_bytes())
     except (OSError, ValueError):  # the holder has not written it yet
         return {}
     return found if isinstance(found, dict) else {}
@@ -148,7 +129,7 @@ def _in_use_text(run_folder: Path, user: dict[str, Any]) -> str:
     if endpoint := _endpoint(run_folder):
         key = run_folder / JOIN_KEY_FILE
         text += f" To join that run, use `coterie join {endpoint} --key {key}`."
-    return f"{text} To save and stop it, use `kill {pid}`, and then try again."
+    return f"{text} To save and stop it, {stop_advice(pid)}, and then try again."
 
 
 def _endpoint(run_folder: Path) -> str:

@@ -6,15 +6,14 @@ import copy
 import csv
 import os
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 import torch
-from filelock import FileLock
 from torch import Tensor, nn
 
+from coterie.machine.file_locks import lock
 from coterie.machine.private_names import require, resolve
 from coterie.scripts.user_loop.steps.open_step import restore_buffers
 
@@ -45,15 +44,8 @@ def keep_csv_rows(writer: Any) -> None:
 
 def prepare_data_in_turns(prepare: Callable[[Any], None], connector: Any) -> None:
     """Call `prepare_data` under a lock, since agents on one machine download the same files."""
-    if sys.platform == "win32":  # A lock on the script would keep other agents from reading it.
-        with FileLock(os.path.join(tempfile.gettempdir(), "coterie-prepare-data.lock")):
-            prepare(connector)
-        return
-    with open(getattr(sys.modules["__main__"], "__file__", None) or __file__) as script:
-        with suppress(OSError):  # some file systems have no such locks
-            import fcntl
-
-            fcntl.flock(script, fcntl.LOCK_EX)
+    with open(getattr(sys.modules["__main__"], "__file__", None) or __file__, "rb") as script:
+        lock(script.fileno(), waits=True)
         prepare(connector)
 
 

@@ -17,13 +17,15 @@ from pydantic import TypeAdapter
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
-from coterie.agents.runtime.preemption import protect_forked_children
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.config.installed import install_advice
 from coterie.config.job import Job, parse_job
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
+from coterie.machine.fork_safety import protect_forked_children
 from coterie.machine.open_files import flush_open_files
 from coterie.machine.parent_process import die_with_parent
+from coterie.machine.signals import send_signal
+from coterie.machine.standard_streams import take_input
 from coterie.machine.torch_device import (
     active_accelerator,
     is_machine_error,
@@ -55,8 +57,7 @@ NETWORK_WORDS = ("gloo/transport", "Gloo connect", "DistNetworkError", "DistBack
 
 def main() -> None:
     """Run the script, and tell the agent why it failed before other ranks can notice that."""
-    requests = os.fdopen(os.dup(0), "rb", buffering=0)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    requests = os.fdopen(take_input(), "rb", buffering=0)
     if not (line := requests.readline()):
         return
     setup = TypeAdapter(RankSetup).validate_json(line)
@@ -114,7 +115,7 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
         """Let the agent decide when to leave, so that all ranks can save first."""
         if not link.is_termination_requested:  # The script's handler may call this one.
             link.is_termination_requested = True
-            os.kill(setup.agent_pid, signal.SIGTERM)
+            send_signal(setup.agent_pid, signal.SIGTERM)
 
     signal.signal(signal.SIGTERM, tell_agent)
     script_sigterm.agent_handler = tell_agent

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -17,7 +16,9 @@ import psutil
 from pydantic import TypeAdapter
 
 from coterie.errors import EXIT_FAILED
+from coterie.machine.child_process import exit_code_if_silent, kill_group, start_process
 from coterie.machine.devices import gpu_environment
+from coterie.machine.signals import SIGABRT
 from coterie.scripts.ranks.contract import RankSetup
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.transport.control.messages import ScriptOutput
@@ -65,14 +66,14 @@ class RankProcess:
         setup.reports.touch()
         self._reports = setup.reports.open("rb")
         self._partial_report = b""
-        self._popen = subprocess.Popen(
+        self._popen = start_process(
             RANK_COMMAND,
             bufsize=0,
             env={"PYTHONHASHSEED": "0", **os.environ, **variables},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            start_new_session=True,
+            is_detached=True,
         )
         self.request(TypeAdapter(RankSetup).dump_json(setup))
         pipes = {"stdout": self._popen.stdout, "stderr": self._popen.stderr}
@@ -104,10 +105,11 @@ class RankProcess:
             self.close()
             if self._error:
                 self.exit = RankExit(code=EXIT_FAILED, **self._error)
-            elif self._has_script_ended and code == -signal.SIGABRT:
+            elif self._has_script_ended and code == -SIGABRT:
                 self.exit = RankExit(code=0)  # Gloo's threads sometimes abort Python's shutdown.
             else:
                 code = self._popen.returncode
+                code = code if self._has_script_ended else exit_code_if_silent(code)
                 self.exit = RankExit(code=code, fault="machine" if code < 0 else "script")
         return reports
 
@@ -118,10 +120,8 @@ class RankProcess:
 
     def kill(self) -> None:
         """Kill the rank and the processes that it has started, such as its loaders' workers."""
-        if not self._reports.closed and hasattr(os, "killpg"):
-            with suppress(OSError):
-                os.killpg(self._popen.pid, signal.SIGKILL)
-        self._popen.kill()
+        if not self._reports.closed:
+            kill_group(self._popen)
 
     def close(self) -> None:
         """Kill the rank, and pass on the rest of its output."""

@@ -8,12 +8,9 @@ from __future__ import annotations
 import contextlib
 import inspect
 import math
-import signal
-import threading
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -21,6 +18,7 @@ from numpy.typing import NDArray
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import CheckpointError, CoterieError, JobError, TrainingError, quoted
+from coterie.machine.signals import Alarm
 from coterie.tasks.environments.base import Indices, Outcome
 from coterie.tasks.environments.layouts import Choices
 from coterie.tasks.environments.spaces import (
@@ -259,26 +257,19 @@ class Deadline:
         self._seconds = seconds
 
     def __enter__(self) -> Deadline:
-        is_main = threading.current_thread() is threading.main_thread()
-        self._is_active = is_main and hasattr(signal, "SIGALRM")
-        if self._is_active:
-            self._previous = signal.signal(signal.SIGALRM, self._interrupt)
+        self._alarm = Alarm(self._interrupt)
         self.renew()
         return self
 
     def renew(self) -> None:
         """Restart the timer, which is much cheaper than entering another block."""
-        if self._is_active:
-            # The timer repeats, because a signal just before a blocking call does not interrupt it.
-            signal.setitimer(signal.ITIMER_REAL, self._seconds, self._seconds)
+        self._alarm.set(self._seconds)
 
     def __exit__(self, *_: object) -> None:
-        if self._is_active:
-            signal.setitimer(signal.ITIMER_REAL, 0.0)
-            signal.signal(signal.SIGALRM, self._previous)
+        self._alarm.close()
 
-    def _interrupt(self, _signal: int, _frame: FrameType | None) -> None:
-        signal.setitimer(signal.ITIMER_REAL, 0.0)
+    def _interrupt(self) -> None:
+        self._alarm.set(0.0)
         raise StillRunning(f"The environment did not respond within {self._seconds:g} s.")
 
 

@@ -25,6 +25,7 @@ from coterie.machine.addresses import (
     resolve,
     split_host_port,
 )
+from coterie.machine.fork_safety import call_in_forked_children
 from coterie.machine.identity import machine_id
 from coterie.machine.interfaces import reachable_hosts
 from coterie.transport.connection import multicast
@@ -275,5 +276,4 @@ def _plain(host: str) -> str:
     return host.removeprefix("::ffff:")
 
 
-if hasattr(os, "register_at_fork"):  # A child has none of the threads that watch.
-    os.register_at_fork(after_in_child=Locator._shared.clear)
+call_in_forked_children(Locator._shared.clear)  # A child has none of the threads that watch.

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import socket
 import struct
-import sys
 from typing import NamedTuple
+
+from coterie.machine.interfaces import tcp_info
 
 PING_S = 1.0  # Both ends ping, so a healthy connection is never idle for longer.
 MIN_SILENCE_S, MAX_SILENCE_S = 3.0, 60.0
@@ -43,10 +44,8 @@ class TcpState(NamedTuple):
 
 def read_tcp_state(connection: socket.socket) -> TcpState | None:
     """Return the state of a connection, or None if it is closed or the system does not tell."""
-    if sys.platform != "linux":
-        return None
     try:
-        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        info = tcp_info(connection, _TCP_INFO.size)
         data_ms, ack_ms, round_trip_us = _TCP_INFO.unpack(info)
     except (OSError, struct.error):
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -17,6 +18,9 @@ from coterie.transport.connection.silence import PING_S
 LOOPBACK = "127.0.0.1"
 LINGER_MS = 1000  # to send queued messages after closing
 ENCRYPTION_BYTES = 1 << 10  # the most that encryption adds to a frame
+
+# On Windows, pyzmq warns that it uses tornado, which Coterie installs for that purpose.
+warnings.filterwarnings("ignore", "Proactor event loop does not implement", RuntimeWarning)
 
 
 class ClientKey(Protocol):

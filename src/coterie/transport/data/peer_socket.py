@@ -28,14 +28,12 @@ from coterie.machine.addresses import (
     resolve,
     split_host_port,
 )
+from coterie.machine.local_sockets import is_listening, local_path, remove_stale_files
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.silence import PING_S, RUN_SILENCE_S, TcpState, read_tcp_state
 from coterie.transport.connection.sockets import make_socket
 from coterie.transport.data.peer_contacts import (
     Contact,
-    is_listening,
-    local_path,
-    remove_stale_files,
 )
 
 MAX_CHUNK_BYTES = 1 << 20

@@ -20,8 +20,15 @@ from contextlib import ExitStack, suppress
 import torch
 from torch import Tensor
 
+from coterie.machine.local_sockets import (
+    local_path,
+    local_socket,
+    receive_descriptor,
+    send_descriptor,
+)
+from coterie.machine.open_files import memory_file
 from coterie.transport.data.peer_channel import PeerChannel
-from coterie.transport.data.peer_contacts import KEY_BYTES, local_path
+from coterie.transport.data.peer_contacts import KEY_BYTES
 from coterie.transport.data.peer_streams import PeerLost
 from coterie.transport.data.peer_tensors import combine_serially
 
@@ -100,7 +107,7 @@ def _offer(channel: PeerChannel, temporary: ExitStack) -> tuple[list[socket.sock
     if (path := local_path(key)) is not None:
         with suppress(OSError):
             file = _make_file(2 * channel.size * _block_bytes(channel.size), temporary)
-            listener = temporary.enter_context(socket.socket(socket.AF_UNIX))
+            listener = temporary.enter_context(local_socket())
             listener.bind(str(path))
             temporary.callback(path.unlink, missing_ok=True)
             listener.listen(channel.size)
@@ -110,7 +117,7 @@ def _offer(channel: PeerChannel, temporary: ExitStack) -> tuple[list[socket.sock
     sockets = [listener.accept()[0] for _ in others] if is_possible else []
     for each in sockets:
         each.setblocking(True)
-        socket.send_fds(each, [YES], [file])
+        send_descriptor(each, file)
     channel.wait([channel.send(rank, YES if is_possible else NO) for rank in others])
     return sockets, file
 
@@ -119,25 +126,24 @@ def _attach(channel: PeerChannel, temporary: ExitStack) -> tuple[list[socket.soc
     channel.wait([key := channel.receive(0, KEY_BYTES)])
     answer = NO
     if (path := local_path(bytes(key.result()))) is not None:
-        connection = temporary.enter_context(socket.socket(socket.AF_UNIX))
+        connection = temporary.enter_context(local_socket())
         connection.setblocking(False)
         answer = NO if connection.connect_ex(str(path)) else YES
     channel.wait([channel.send(0, answer), decision := channel.receive(0)])
     if decision.result() != YES:
         return [], -1
     connection.setblocking(True)
-    if not (files := socket.recv_fds(connection, 1, 1)[1]):
+    if (file := receive_descriptor(connection)) is None:
         raise PeerLost("the first member has left the group")
-    temporary.callback(os.close, files[0])
-    return [connection.dup()], files[0]
+    temporary.callback(os.close, file)
+    return [connection.dup()], file
 
 
 def _make_file(num_bytes: int, temporary: ExitStack) -> int:
     """Return the descriptor of a file without a name."""
-    if hasattr(os, "memfd_create"):  # It does not count against a container's small /dev/shm.
-        temporary.callback(os.close, file := os.memfd_create("coterie-sums"))
-    else:
-        file = temporary.enter_context(tempfile.TemporaryFile()).fileno()  # noqa: SIM115
+    # A file in memory does not count against a container's small /dev/shm.
+    opened = memory_file("coterie-sums") or tempfile.TemporaryFile()  # noqa: SIM115
+    file = temporary.enter_context(opened).fileno()
     os.ftruncate(file, num_bytes)
     return file
 

@@ -15,6 +15,8 @@ from typing import Annotated
 
 from pydantic import BaseModel, Field
 
+from coterie.machine.open_files import memory_file
+
 Certificate = Annotated[str, Field(pattern=r"^([0-9a-f]{2}){1,1024}$")]  # in DER
 # Certificates are pinned, so they never expire. A machine's clock may also be wrong.
 _VALID_FROM = datetime.datetime(1970, 1, 1)
@@ -99,8 +101,8 @@ def _side(is_run: bool) -> str:
 @contextmanager
 def _as_file(content: bytes) -> Iterator[str]:
     """Yield a private file, because `ssl` reads keys only from files. On Linux it needs no disk."""
-    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("key"), "wb", buffering=0) as file:
+    if os.path.isdir("/proc/self/fd") and (file := memory_file("key")):
+        with file:
             file.write(content)
             yield f"/proc/self/fd/{file.fileno()}"
     else:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from coterie.machine.child_process import NO_PID, AdoptedProcess
+from coterie.machine.child_process import NO_PID, AdoptedProcess, start_process
 
 # torch looks up the name of each address that it connects to; a slow DNS would delay each group.
 FAST_DNS_ENV = {"RES_OPTIONS": "timeout:1 attempts:1"}
@@ -46,9 +46,7 @@ class ModuleCommand:
         """Start the command in a new interpreter."""
         words = [sys.executable, "-m", *self.arguments]
         with self.log.open("ab") as log:
-            return subprocess.Popen(
-                words, env=self.environment, stdin=stdin, stdout=log, stderr=log
-            )
+            return start_process(words, env=self.environment, stdin=stdin, stdout=log, stderr=log)
 
 
 @dataclass(frozen=True)
@@ -65,14 +63,14 @@ class ForkServer:
         requests, theirs = _socket_pair()
         words = [sys.executable, "-m", module, str(theirs.fileno()), str(os.getpid()), *arguments]
         with theirs:
-            popen = subprocess.Popen(
+            popen = start_process(
                 [*words, " " * COMMAND_LINE_BYTES],
                 env=agent_environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,  # An import that fails here fails again in the agent.
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,  # Only the user's command handles Ctrl-C.
+                inherited=[theirs.fileno()],
+                is_detached=True,  # Only the user's command handles Ctrl-C.
             )
         with popen, requests:
             try:

@@ -1,0 +1,81 @@
+"""The calls of Windows that stand in for signals, `flock` and `select`."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import importlib
+import threading
+from collections.abc import Callable
+from typing import Any
+
+EVENT_MODIFY_STATE = 0x2
+INFINITE = 0xFFFF_FFFF
+LOCKFILE_FAIL_IMMEDIATELY, LOCKFILE_EXCLUSIVE_LOCK = 0x1, 0x2
+ERROR_LOCK_VIOLATION = 33
+# Nobody can read a locked byte, so the locks lie beyond the content of their files.
+LOCK_OFFSET_BYTES = 1 << 30
+
+
+class _Overlapped(ctypes.Structure):
+    _fields_ = (
+        ("status", ctypes.c_void_p),
+        ("num_bytes", ctypes.c_void_p),
+        ("offset", ctypes.c_uint64),
+        ("event", ctypes.c_void_p),
+    )
+
+
+@functools.cache
+def _kernel() -> Any:
+    kernel = ctypes.WinDLL("kernel32", use_last_error=True)  # type: ignore[attr-defined]
+    kernel.CreateEventW.restype = kernel.OpenEventW.restype = ctypes.c_void_p
+    return kernel
+
+
+def watch_event(name: str, on_set: Callable[[], object]) -> None:
+    """Create a named event, and call a function in a thread whenever a process sets it."""
+    event = ctypes.c_void_p(_kernel().CreateEventW(None, False, False, name))
+
+    def watch() -> None:
+        while _kernel().WaitForSingleObject(event, ctypes.c_uint32(INFINITE)) == 0:
+            on_set()
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+def set_event(name: str) -> bool:
+    """Set a named event, and return whether it exists."""
+    event = ctypes.c_void_p(_kernel().OpenEventW(EVENT_MODIFY_STATE, False, name))
+    if event:
+        _kernel().SetEvent(event)
+        _kernel().CloseHandle(event)
+    return bool(event)
+
+
+def lock_byte(descriptor: int, number: int, is_shared: bool, waits: bool) -> bool:
+    """Lock a byte of a file. Return False only if another descriptor holds its lock."""
+    flags = LOCKFILE_EXCLUSIVE_LOCK * (not is_shared) | LOCKFILE_FAIL_IMMEDIATELY * (not waits)
+    if _kernel().LockFileEx(_handle(descriptor), flags, 0, 1, 0, _place(number)):
+        return True
+    return bool(ctypes.get_last_error() != ERROR_LOCK_VIOLATION)  # type: ignore[attr-defined]
+
+
+def unlock_byte(descriptor: int, number: int) -> None:
+    """Release the lock of a byte."""
+    _kernel().UnlockFileEx(_handle(descriptor), 0, 1, 0, _place(number))
+
+
+def has_data(descriptor: int) -> bool:
+    """Return whether a pipe contains data."""
+    num_bytes = ctypes.c_uint32()
+    _kernel().PeekNamedPipe(_handle(descriptor), None, 0, None, ctypes.pointer(num_bytes), None)
+    return num_bytes.value > 0
+
+
+def _handle(descriptor: int) -> ctypes.c_void_p:
+    return ctypes.c_void_p(importlib.import_module("msvcrt").get_osfhandle(descriptor))
+
+
+def _place(number: int) -> Any:
+    return ctypes.pointer(_Overlapped(offset=LOCK_OFFSET_BYTES + number))
