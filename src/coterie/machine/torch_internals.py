@@ -14,6 +14,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from datetime import timedelta
 from typing import Any, cast
 
 import torch
@@ -260,6 +261,12 @@ def bind_gloo(address: str) -> None:
             _recent_gloo_groups.append((self, *require("torch", c10d, "_world.pg_map")))
 
     c10d.ProcessGroupGloo = BoundGloo
+
+
+def set_group_timeout(options: Any, timeout: timedelta) -> None:
+    """Set the time limit of collectives in the options of a new group, if torch allows that."""
+    with suppress(AttributeError):
+        options._timeout = timeout
 
 
 def never_compiled(function: Method) -> Method:

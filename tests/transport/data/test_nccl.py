@@ -42,6 +42,7 @@ class Nccl:
 
     def __init__(self, store: Any, rank: int, size: int, options: Any) -> None:
         assert not options.config.blocking
+        assert options._timeout.days, "A slow agent may take hours."
         if rank in self.broken_ranks:
             raise RuntimeError("ncclSystemError")
         gloo_options = dist.ProcessGroupGloo._Options()
@@ -218,3 +219,34 @@ def test_a_sum_that_cannot_finish_is_aborted(
         monkeypatch.setattr(Nccl, "get_error", lambda _: error, raising=False)
     with pytest.raises(Aborted, match="NCCL reports COMM_ERROR" if "NCCL" in cause else None):
         waits.result(DEADLINE_S)
+
+
+@pytest.mark.parametrize("cause", ["an urgent message", "a lost link"])
+def test_a_script_that_waits_for_the_gpu_is_freed_and_its_sums_are_discarded(
+    pair: list[Peer], monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr("coterie.transport.data.process_group.NCCL_POLL_S", 0.01)
+    monkeypatch.setattr("coterie.transport.data.peer_link.CONNECT_S", 0.1)
+    ann, bob = pair
+    form(pair, OWN)
+    total(pair)
+    has_begun = threading.Event()
+
+    def backward() -> Any:
+        sums = ann.transport.stream_all_reduce()
+        sums.add(torch.ones(3).as_subclass(OnGpu))
+        has_begun.set()
+        Streams().record_event().synchronize()  # as `torch.cuda.synchronize()` does
+        sums.add(torch.ones(2).as_subclass(OnGpu))
+        return sums
+
+    running = ann.begin(backward)
+    assert has_begun.wait(DEADLINE_S)
+    if cause == "a lost link":
+        bob.transport.links.close()
+    else:
+        ann.inbox.put(NEWS)
+    sums = running.result(DEADLINE_S)
+    with pytest.raises(Aborted):
+        ann.begin(sums.finish).result(DEADLINE_S)
+    assert 2 not in Nccl.summed

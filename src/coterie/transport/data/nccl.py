@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import psutil
@@ -16,10 +17,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from coterie.errors import Aborted
 from coterie.machine.interfaces import reachable_hosts
+from coterie.machine.torch_internals import set_group_timeout
 
 c10d: Any = dist  # torch has no types for the stores and groups used here
 CONNECT_TIMEOUT_S = 30.0  # agents that have failed wait for the others meanwhile
+SUM_TIMEOUT = timedelta(days=365)  # By default, torch gives up on a slow agent after ten minutes.
 # Read once by torch and NCCL, when they connect first.
 ENVIRONMENT = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # torch would end the process when an agent is lost
@@ -53,6 +57,9 @@ class NcclGroup:
         self._address = reachable_hosts(address)[0]
         self._group: Any = None
         self.store: Any = None  # which torch does not keep alive
+        self.failure: Aborted | None = None  # why its sums are no longer valid
+        self._last_done: Any = None
+        self._has_ended = threading.Event()
 
     def connect(self, store: Any, rank: int, size: int, probe: Tensor) -> None:
         """Connect, and test the connection with a small sum. Raise RuntimeError if that fails."""
@@ -61,6 +68,7 @@ class NcclGroup:
             os.environ.setdefault(name, value)
         options = c10d.ProcessGroupNCCL.Options()
         options.config.blocking = 0  # else nothing could interrupt connecting
+        set_group_timeout(options, SUM_TIMEOUT)
         self._group = c10d.ProcessGroupNCCL(store, rank, size, options)
         self._group.eager_connect_single_device(torch.device("cuda", torch.cuda.current_device()))
         self._stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
@@ -71,7 +79,27 @@ class NcclGroup:
         work = self._group.allreduce(tensors)
         with torch.cuda.stream(self._stream):
             work.wait()  # only this stream waits, not the caller's computations
-            return NcclWork(self._stream.record_event(), tensors)
+            self._last_done = self._stream.record_event()
+        return NcclWork(self._last_done, tensors)
+
+    def watch(
+        self, check: Callable[[], None], interval_s: float, notify: Callable[[], None]
+    ) -> None:
+        """Call `check` regularly while a sum is running, and abort the group if it raises Aborted.
+
+        A thread does this, because a script that waits for the whole GPU also waits for the sums.
+        """
+
+        def run() -> None:
+            while not self._has_ended.wait(interval_s):
+                try:
+                    if not self._last_done.query():
+                        check()
+                except (Aborted, RuntimeError) as error:
+                    self.abort(error)
+                    notify()
+
+        threading.Thread(target=run, daemon=True).start()
 
     def raise_if_failed(self) -> None:
         """Raise RuntimeError if torch's watchdog has found an error of NCCL."""
@@ -79,8 +107,13 @@ class NcclGroup:
         if get_error is not None and (error := get_error()).name != "SUCCESS":
             raise RuntimeError(f"NCCL reports {error.name}")
 
-    def abort(self) -> None:
+    def abort(self, cause: Exception | None = None) -> None:
         """Abort running operations from a thread, because the GPU would otherwise wait forever."""
+        if self._has_ended.is_set():
+            return
+        text = str(cause or "the group was closed")
+        self.failure = cause if isinstance(cause, Aborted) else Aborted(f"{text:.120}")
+        self._has_ended.set()
         if self._group is not None:
             threading.Thread(target=self._group.abort, daemon=True).start()
 

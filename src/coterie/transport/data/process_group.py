@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -34,6 +35,7 @@ from coterie.transport.data.peer_streams import PeerSilent
 from coterie.transport.data.peer_tensors import bytes_of
 
 NCCL_POLL_S = 0.5  # between two checks of a sum that NCCL has not finished
+NCCL_FAILED = "NCCL failed, so GPUs use main memory: {}. To find the cause, set NCCL_DEBUG=WARN."
 
 
 class PeerToPeerTransport:
@@ -89,9 +91,7 @@ class PeerToPeerTransport:
         nccl_group = self._nccl_group(vector_N, among) if vector_N.is_cuda else None
         self.sent_bytes += vector_N.nbytes
         if nccl_group is not None:
-            return _OnGpus(
-                call_or_abort(lambda: nccl_group.allreduce([vector_N])), nccl_group, among
-            )
+            return _start_on_gpus(nccl_group, vector_N)
         group = self._group(among)
         copy = start_copy_to_host(vector_N)
         return _InPlace(group.all_reduce(copy.buffer, copy.wait), copy.buffer, vector_N)
@@ -222,9 +222,13 @@ class PeerToPeerTransport:
             group.abort()
             if self._inbox.has_urgent():
                 raise
-            print(f"NCCL failed, so GPUs use main memory: {error}", file=sys.stderr, flush=True)
+            print(NCCL_FAILED.format(error), file=sys.stderr, flush=True)
             self._can_use_nccl = False
-        return group if self._do_all(self._can_use_nccl, participants) else None
+        if not self._do_all(self._can_use_nccl, participants):
+            return None
+        check = partial(self._check_sum, group, self._group(participants).channel, participants)
+        group.watch(check, NCCL_POLL_S, self._inbox.notify)
+        return group
 
     def _share_store(self, participants: tuple[str, ...]) -> str:
         """Return the endpoint of the first participant's store, in which NCCL's ranks meet."""
@@ -242,20 +246,22 @@ class PeerToPeerTransport:
 
     def _await_nccl(self, started: _OnGpus) -> None:
         """Wait for a sum on the GPU. NCCL itself would wait forever for a silent agent."""
-        if not started.work.done.query():
-            finished = _in_thread(started.work.done.synchronize, self._inbox)
-            while not self._inbox.wait(finished.done, NCCL_POLL_S):
-                if self._inbox.has_urgent():
-                    raise Aborted("the membership has changed")
-                call_or_abort(started.group.raise_if_failed)
-                self._check_peers(started.among)
-            call_or_abort(finished.result)
-        call_or_abort(started.group.raise_if_failed)  # A sum that was aborted ends too.
+        work, group = started
+        if work is not None and not work.done.query():
+            finished = _in_thread(work.done.synchronize, self._inbox)
+            if not self._inbox.wait(lambda: finished.done() or group.failure is not None):
+                raise Aborted("the membership has changed")
+            if group.failure is None:
+                call_or_abort(finished.result)
+        if group.failure is not None:  # A sum that was aborted ends too.
+            raise group.failure
+        call_or_abort(group.raise_if_failed)
 
-    def _check_peers(self, among: tuple[str, ...]) -> None:
-        """Raise Aborted if the link to one of these agents has broken."""
-        channel = self._group(among).channel
-        names = _participants(self._require_membership().members, among)
+    def _check_sum(self, group: NcclGroup, channel: PeerChannel, names: tuple[str, ...]) -> None:
+        """Raise Aborted if a sum among these agents can no longer finish."""
+        if self._inbox.has_urgent():
+            raise Aborted("the membership has changed")
+        call_or_abort(group.raise_if_failed)
         peers = [j for j in range(channel.size) if j != channel.rank]
         for name, echo in {
             names[j]: self.links.echo(channel.contacts[j], 0) for j in peers
@@ -281,9 +287,8 @@ class _InPlace(NamedTuple):
 class _OnGpus(NamedTuple):
     """A sum that NCCL computes."""
 
-    work: NcclWork
+    work: NcclWork | None  # None if the group had failed before
     group: NcclGroup
-    among: tuple[str, ...]
 
 
 class _Membership(NamedTuple):
@@ -314,6 +319,15 @@ class AllReduceStream:
         for work, _ in self._works:
             self._transport.wait(work)
         return [part for _, part in self._works]
+
+
+def _start_on_gpus(group: NcclGroup, vector_N: Tensor) -> _OnGpus:
+    """Start a sum. Only the wait reports a failure, because a script's backward pass calls this."""
+    try:
+        return _OnGpus(None if group.failure else group.allreduce([vector_N]), group)
+    except RuntimeError as error:
+        group.abort(error)
+        return _OnGpus(None, group)
 
 
 def _participants(members: tuple[str, ...], among: tuple[str, ...]) -> tuple[str, ...]:
