@@ -37,9 +37,11 @@ def pytest_pycollect_makemodule(module_path, parent):
 def gpu():
     """One working GPU of 8 GiB with bfloat16, until the test configures it otherwise."""
     import emulated_device
+    import torch
 
     from tests.support.emulated_cuda.fixture import EmulatedGpu
 
+    torch.backends.cuda.enable_cudnn_sdp(True)  # An earlier test may have switched it off.
     with pytest.MonkeyPatch.context() as monkeypatch:
         yield EmulatedGpu(monkeypatch)
     emulated_device.state().has_failed = False

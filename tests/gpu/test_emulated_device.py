@@ -3,6 +3,9 @@
 import pytest
 import torch
 
+from coterie.machine.torch_internals import int4_product
+from tests.support.emulated_cuda import CARDS
+
 
 def test_it_counts_launches_waits_and_bytes(gpu):
     with gpu.count() as counts:
@@ -74,3 +77,48 @@ def test_an_older_card_lacks_bfloat16(gpu):
     assert torch.cuda.is_bf16_supported(including_emulation=False)
     gpu.configure(major=7)
     assert not torch.cuda.is_bf16_supported(including_emulation=False)
+
+
+@pytest.mark.parametrize(
+    ("card", "dtype", "num_keys", "head_size", "expected"),
+    [
+        ("4090", torch.bfloat16, 1, 8, {"fused": 1}),
+        ("4090", torch.float32, 1, 8, {"math": 1}),
+        ("4090", torch.float32, 2, 6, {"math": 1}),
+        ("4090 on Windows", torch.bfloat16, 1, 8, {"math": 1}),
+        ("T4", torch.float16, 2, 8, {"fused": 1}),
+        ("T4", torch.bfloat16, 2, 8, {"math": 1}),
+        ("H100", torch.bfloat16, 1, 24, {"fused": 1, "plan": 1}),
+        ("Mac", torch.bfloat16, 2, 8, {"math": 1}),
+    ],
+)
+def test_attention_has_the_limits_of_the_card(gpu, card, dtype, num_keys, head_size, expected):
+    gpu.configure(**CARDS[card])
+    query = torch.ones(1, 2, 3, head_size, dtype=dtype, device="cuda", requires_grad=True)
+    keys = query[:, :num_keys]
+    with gpu.count() as counts:
+        torch.nn.functional.scaled_dot_product_attention(query, keys, keys, enable_gqa=True)
+    assert counts.attention == expected
+
+
+@pytest.mark.parametrize(
+    ("card", "dtype", "block_size", "problem"),
+    [
+        ("T4", torch.bfloat16, 32, "symbol not found"),
+        ("4090", torch.float16, 32, "bfloat16"),
+        ("Mac", torch.float16, 16, "blocks of 32"),
+    ],
+)
+def test_the_4_bit_kernel_has_the_limits_of_the_card(gpu, card, dtype, block_size, problem):
+    gpu.configure(**CARDS[card])
+    rows = torch.ones(1, 32, dtype=dtype, device="cuda")
+    codes, scales = rows.new_ones(16, 16).byte(), rows.new_ones(32 // block_size, 16, 2)
+    with pytest.raises(RuntimeError, match=problem):
+        int4_product(codes, block_size)(rows, scales)
+
+
+def test_a_mac_loses_a_product_whose_output_is_a_slice(gpu):
+    gpu.configure(**CARDS["Mac"])
+    ones = torch.ones(2, 2, device="cuda")
+    assert torch.mm(ones, ones, out=ones.new_zeros(2, 2)).eq(2).all()
+    assert torch.mm(ones, ones, out=ones.new_zeros(2, 4)[:, :2]).isnan().all()

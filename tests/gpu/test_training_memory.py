@@ -126,6 +126,7 @@ def test_attention_is_fused(gpu, family, major, dtype):
 
 def test_the_mask_of_a_window_does_not_grow_with_the_square_of_a_row(gpu):
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "vocab_size": 500}
+    sizes |= {"head_dim": 4}  # The fused kernel takes no smaller heads.
     config = transformers.MistralConfig(**tiny_llama.SIZES | sizes, sliding_window=16)
     model = transformers.MistralForCausalLM(config).cuda()
     enable_packing(model)
