@@ -1,7 +1,4 @@
-"""Quantized matrices use a fused kernel only if it is right and faster than their expansion.
-
-The emulated GPU has no 4-bit kernel, so PyTorch's kernel for CPUs stands in for it.
-"""
+"""Quantized matrices use a fused kernel only if it is right and faster than their expansion."""
 
 import itertools
 import weakref
@@ -12,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Request
 from coterie.llm.quantization import gpu_kernels
 from coterie.llm.quantization.frozen import freeze, frozen_weight
@@ -21,26 +19,15 @@ from coterie.llm.quantization.quantized_matrix import ScaledCodes
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.load_engine import load_engine
 from coterie.serving.loading.source import Source
+from tests.support.emulated_cuda import CARDS
 
 CUDA = torch.device("cuda")
-
-
-def pack(codes, num_tiles):
-    assert 2 * codes.shape[1] % (16 * num_tiles) == 0
-    single = torch.stack([codes >> 4, codes & 15], 2).flatten(1).int().cpu()
-    return torch._convert_weight_to_int4pack_for_cpu(single, num_tiles).cuda()
-
-
-def multiply(inputs, packed, block_size, scales):
-    assert inputs.is_contiguous()
-    assert scales.is_contiguous()
-    arguments = inputs.cpu(), packed.cpu(), block_size, scales.cpu()
-    return torch._weight_int4pack_mm_for_cpu(*arguments).cuda()
+MEASURE = gpu_kernels._time_s.__wrapped__  # The emulated GPU replaces it.
 
 
 def set_times(monkeypatch, kernel_s, expansion_s):
-    times, measure = itertools.cycle([kernel_s, expansion_s]), gpu_kernels._time_s
-    monkeypatch.setattr(gpu_kernels, "_time_s", lambda *args: 0 * measure(*args) + next(times))
+    times = itertools.cycle([kernel_s, expansion_s])
+    monkeypatch.setattr(gpu_kernels, "_time_s", lambda *args: 0 * MEASURE(*args) + next(times))
     monkeypatch.setattr(gpu_kernels, "_is_faster", {})
     monkeypatch.setattr(gpu_kernels, "TIMED_CALLS", {1: 1})
 
@@ -49,8 +36,6 @@ def set_times(monkeypatch, kernel_s, expansion_s):
 def kernels(gpu, monkeypatch):
     torch.manual_seed(0)
     set_times(monkeypatch, 1, 2)
-    monkeypatch.setattr(torch, "_convert_weight_to_int4pack", pack)
-    monkeypatch.setattr(torch, "_weight_int4pack_mm", multiply)
 
 
 def multiplied(matrix, dtype=torch.bfloat16):
@@ -68,14 +53,19 @@ def multiplied(matrix, dtype=torch.bfloat16):
     return weight
 
 
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+@pytest.mark.parametrize(("card", "dtype"), [("4090", torch.bfloat16), ("Mac", torch.float32)])
 @pytest.mark.parametrize("is_symmetric", [True, False])
 @pytest.mark.parametrize("bits", [4, 8])
-def test_packed_integers_replace_the_original_and_restore_it(kernels, bits, is_symmetric, dtype):
-    others = () if is_symmetric else (torch.randint(2**bits, (37, 3)).byte(), torch.randn(37, 3))
+@pytest.mark.parametrize("size", [16, 32])
+def test_packed_integers_replace_the_original_and_restore_it(
+    gpu, kernels, size, bits, is_symmetric, card, dtype
+):
+    gpu.configure(**CARDS[card])
+    blocks = (37, 96 // size)
+    others = () if is_symmetric else (torch.randint(2**bits, blocks).byte(), torch.randn(blocks))
     others += () if is_symmetric else (torch.tensor([70, 2]), 100 * torch.randn(37, 2))
-    codes = torch.randint(256, (37, 3, 4 * bits)).byte()
-    matrix = IntegerMatrix(bits, codes, torch.randn(37, 3).half(), *others).to(CUDA)
+    codes = torch.randint(256, (*blocks, size * bits // 8)).byte()
+    matrix = IntegerMatrix(bits, codes, torch.randn(blocks).half(), *others).to(CUDA)
     weight, values, original = multiplied(matrix, dtype), matrix.dense(), weakref.ref(matrix.codes)
     del matrix
     assert weight.matrices[0].kernel
@@ -88,6 +78,7 @@ def test_a_poor_kernel_is_not_used(kernels, monkeypatch, fault):
     if fault == "missing":
         monkeypatch.delattr(torch, "_convert_weight_to_int4pack")
     elif fault == "wrong":
+        pack = torch._convert_weight_to_int4pack
         monkeypatch.setattr(torch, "_convert_weight_to_int4pack", lambda c, n: pack(c ^ 1, n))
     else:
         set_times(monkeypatch, 2, 1)
@@ -121,3 +112,31 @@ def test_a_gpu_generates_with_the_values_of_a_cpu(kernels, tmp_path):
         weight = engine.module.get_parameter(name)
         assert weight.matrices[0].kernel
         assert weight.dense().cpu().equal(on_cpu.get_parameter(name).dense().to(weight.dtype))
+
+
+@pytest.mark.parametrize(
+    ("card", "stored", "remedy"),
+    [
+        ("T4", torch.bfloat16, "without --bits"),
+        ("4090", torch.float16, ""),
+        ("4090", torch.float32, "COTERIE_PRECISION=bfloat16"),
+        ("Mac", torch.float32, ""),
+    ],
+)
+def test_expanded_weights_are_reported_once(gpu, kernels, tmp_path, caplog, card, stored, remedy):
+    gpu.configure(**CARDS[card])
+    tiny_llama.llama(num_hidden_layers=1).to(stored).save_pretrained(tmp_path)
+    model = load_trained(Source.find(tmp_path), device="cuda", bits=4).module
+    Engine(model, None).generate([Request((5, 6), max_tokens=2)])
+    warnings = [each.message for each in caplog.records if each.name == "coterie.serving"]
+    assert [remedy in each and "slow" in each for each in warnings] == [True] * bool(remedy)
+
+
+def test_a_matrix_of_several_slices_is_multiplied_on_a_mac(gpu, monkeypatch):
+    gpu.configure(**CARDS["Mac"])
+    monkeypatch.setattr("coterie.llm.quantization.frozen.GPU_SLICE_VALUES", 16 * 8)
+    values, rows = torch.randn(40, 8).bfloat16(), torch.randn(3, 8, device=CUDA).requires_grad_()
+    found = F.linear(rows, freeze(values, 16, torch.float32, CUDA))
+    found.sum().backward()
+    torch.testing.assert_close(found.cpu(), rows.cpu() @ values.float().T)
+    torch.testing.assert_close(rows.grad.cpu()[0], values.float().sum(0))

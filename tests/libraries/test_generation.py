@@ -1,6 +1,7 @@
 """The generation engine against transformers, on tiny random models."""
 
 import json
+import threading
 from dataclasses import replace
 
 import pytest
@@ -118,16 +119,47 @@ def test_only_weights_that_fit_into_16_bits_are_packed():
     assert [layer.is_packed for layer in layers] == [True] * 8 + [False]
 
 
-def test_the_engine_works_without_the_float16_kernel(monkeypatch):
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_the_engine_works_without_the_float16_kernel(monkeypatch, dtype):
     monkeypatch.setattr(linear, "float16_product", lambda weight: None)
-    check_against(tiny(), small_engine(tiny()))
+    monkeypatch.setattr("coterie.llm.quantization.frozen.CPU_SLICE_VALUES", 500)
+    monkeypatch.setattr("coterie.llm.quantization.frozen._scratch", threading.local())
+    monkeypatch.setattr("coterie.llm.generation.slow_weights.MIN_WARNED_VALUES", 0)
+    engine = small_engine(tiny().to(dtype))
+    check_against(tiny().to(dtype).float(), engine)
+    assert "--bits 8" in engine.slow_path
+
+
+@pytest.mark.parametrize(
+    ("exact_in", "held_in", "value_bytes"),
+    [
+        (torch.bfloat16, torch.bfloat16, 2),
+        (torch.float16, torch.float32, 2),
+        (torch.float32, torch.float32, 4),
+    ],
+)
+def test_weights_keep_their_size_without_the_float16_kernel(
+    monkeypatch, exact_in, held_in, value_bytes
+):
+    monkeypatch.setattr(linear, "float16_product", lambda weight: None)
+    with torch.profiler.profile(profile_memory=True) as profile:
+        layer = linear.FastLinear(
+            [
+                linear.LinearWeights.plain(torch.randn(300, 64).to(exact_in).to(held_in), None)
+                for _ in range(2)
+            ]
+        )
+    kept_bytes = sum(each.self_cpu_memory_usage for each in profile.events())
+    assert 1 <= kept_bytes / (value_bytes * layer.num_weights) <= 1.1
 
 
 def test_bfloat16_is_kept_only_if_memory_is_short(monkeypatch):
     assert Engine(tiny().bfloat16(), words()).module.dtype == torch.float32
     monkeypatch.setattr(whole_model, "free_bytes", lambda device: 0)
+    monkeypatch.setattr("coterie.llm.generation.slow_weights.MIN_WARNED_VALUES", 0)
     engine = Engine(tiny().bfloat16(), words())
     assert (engine.module.dtype, engine.path) == (torch.bfloat16, "packed")
+    assert "Free some memory" in engine.slow_path
 
 
 def test_the_module_still_computes_padded_batches():

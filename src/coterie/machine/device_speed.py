@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import torch
 
+from coterie.machine.precision import tuned_dtype
 from coterie.machine.torch_device import device_time_s
 
 MEASURE_S = 0.4  # spans several periods of a CPU quota
@@ -23,10 +24,13 @@ def measure_speed(device: str) -> tuple[float, float]:
 
 
 def measure_flops(device: str, duration_s: float) -> float:
-    """Return the operations per second of a matrix product."""
-    weights = torch.full(WEIGHT_SHAPE[1:], 0.01, device=device)
+    """Return the operations per second of a matrix product.
+
+    A GPU is measured in 16 bits, because float32 would leave its tensor cores idle.
+    """
+    weights = torch.full(WEIGHT_SHAPE[1:], 0.01, dtype=tuned_dtype("auto", device), device=device)
     num_tokens = CPU_TOKENS if device == "cpu" else GPU_TOKENS
-    inputs = torch.ones(num_tokens, WEIGHT_SHAPE[-1], device=device)
+    inputs = weights.new_ones(num_tokens, WEIGHT_SHAPE[-1])
     return 2 * num_tokens * weights.numel() * _calls_per_s(lambda: inputs @ weights.T, duration_s)
 
 
@@ -35,6 +39,7 @@ def _calls_per_s(call: Callable[[], object], duration_s: float) -> float:
     num_calls = 0
     began_s = device_time_s()
     while not num_calls or device_time_s() < began_s + duration_s:
-        call()
-        num_calls += 1
+        for _ in range(1 + num_calls // 8):  # Waiting for a fast GPU takes as long as a call.
+            call()
+            num_calls += 1
     return num_calls / (device_time_s() - began_s)

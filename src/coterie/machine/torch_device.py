@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import functools
 import logging
+import os
 import re
 import time
 import warnings
@@ -88,6 +89,22 @@ def has_bfloat16(device: str) -> bool:
         return bool(torch.backends.mps.is_macos_or_newer(14, 0))
     is_supported = getattr(_backend(device), "is_bf16_supported", None)
     return bool(is_supported and is_supported(including_emulation=False))
+
+
+def is_before_ampere(device: torch.device) -> bool:
+    """Return whether a device is an NVIDIA GPU with a compute capability below 8, such as a T4."""
+    is_nvidia = device.type == "cuda" and not torch.version.hip
+    return is_nvidia and torch.cuda.get_device_capability(device) < (8, 0)
+
+
+def avoid_cudnn_attention() -> None:
+    """Switch off cuDNN's attention in this process, unless the user has asked for it.
+
+    PyTorch prefers it on Hopper and Blackwell, but it builds a plan for each new shape, which takes
+    far longer than a token. The switch is shared by all threads, so it is not restored.
+    """
+    if os.environ.get("TORCH_CUDNN_SDPA_DEPRIORITIZED") != "0":
+        torch.backends.cuda.enable_cudnn_sdp(False)
 
 
 def device_for(model: nn.Module, device: str) -> str:

@@ -28,6 +28,7 @@ from coterie.llm.training.attention import is_packed, use_fused_attention
 from coterie.llm.training.chunked_loss import chunked_loss
 from coterie.llm.training.loss import autocast
 from coterie.llm.training.step_memory import chunk_tokens
+from coterie.machine.torch_device import avoid_cudnn_attention
 from coterie.machine.torch_modules import base_model
 from coterie.model_split import Shard
 from coterie.shards.columns import BASE, PROBE_TOKENS, Columns
@@ -52,6 +53,7 @@ def build_shard(
     source: ModelSource, shard: Shard, weights: StoredTensors, options: ShardOptions
 ) -> CausalShard:
     """Build a shard in evaluation mode. No weights of other shards are read or allocated."""
+    avoid_cudnn_attention()
     traits = traits_of(source)
     if not {shard.start, shard.stop} <= {0, *traits.flow.cuts}:
         raise JobError(

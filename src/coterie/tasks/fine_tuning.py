@@ -32,7 +32,7 @@ from coterie.llm.models.model import (
     load_base_tokenizer,
 )
 from coterie.llm.models.size import model_size
-from coterie.llm.training.attention import check_causal, enable_packing
+from coterie.llm.training.attention import check_causal, enable_packing, is_packed, unpacked_warning
 from coterie.llm.training.lora_targets import with_adapter
 from coterie.llm.training.loss import summed_losses
 from coterie.llm.training.packing import count_labels
@@ -83,6 +83,7 @@ class LanguageModel:
         self.train, self._validation = data.datasets
         self._summary = data.summary
         self._notes = data.notes
+        self._unpacked = ""  # a warning, once the model has been loaded
         self.has_images: bool = data.summary["has_images"]
         # Agents compare this hash of the tokenized examples.
         self.examples_digest: str = data.summary["digest"]
@@ -146,6 +147,7 @@ class LanguageModel:
         self.check_tokens(len(model.get_input_embeddings().weight))
         check_causal(model, self.spec.model)
         enable_packing(model)
+        self._unpacked = unpacked_warning(is_packed(model), model.num_parameters())
         return model  # type: ignore[no-any-return]
 
     def check_tokens(self, num_embeddings: int) -> None:
@@ -239,8 +241,8 @@ class LanguageModel:
         return _Clipping(trained, self.spec.max_grad_norm)
 
     def remarks(self, model: nn.Module) -> Sequence[str]:
-        """Return the warnings about the data, the memory and the precision."""
-        notes = (*self._notes, *self.limiter.warnings)
+        """Return the warnings about the data, packing, the memory and the precision."""
+        notes = (*self._notes, *filter(None, [self._unpacked]), *self.limiter.warnings)
         if not is_slow(torch.device(best_device()), self.dtype):
             return notes
         slow = (

@@ -22,7 +22,7 @@ from coterie.data.pretrained.loading import load_config, without_progress_bars, 
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
 from coterie.data.pretrained.prefetch import load_patiently, prefetch
 from coterie.errors import JobError
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_device import avoid_cudnn_attention, fork_random_state
 
 # Published files often omit counters and indices, which a model computes itself.
 COMPUTED = (".num_batches_tracked", ".position_ids", ".relative_position_index")
@@ -61,6 +61,8 @@ def load_model(
     model, report = read_model(_model_class(source, auto_class), source, **options)
     if Path(source, ADAPTER_FILE).is_file():
         report = _check_embedded_adapter(model, Path(source), report)
+    if model.main_input_name == "input_ids":  # Texts have many lengths.
+        avoid_cudnn_attention()
     _check_dequantized(model, source, report["unexpected_keys"])
     new = set(new_weights(model) if new_weights else ())
     missing = _without_optional(model, set(report["missing_keys"]) - new)

@@ -68,6 +68,10 @@ class Choice(NamedTuple):
     path: Path
     slow_path: str = ""
 
+    def noting(self, reason: str) -> Choice:
+        """Add another reason why the runner is slow, which may be empty."""
+        return self._replace(slow_path=f"{self.slow_path} {reason}".strip())
+
 
 class Example(NamedTuple):
     """A sequence, and the model's own output at the end of its prompt and for each later token."""

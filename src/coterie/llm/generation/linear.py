@@ -3,12 +3,14 @@
 Decoding reads every weight for every token, so its speed is limited by memory bandwidth. Most
 checkpoints have 16-bit weights, but most CPUs compute slowly in 16 bits. FBGEMM's kernel reads
 float16 weights and computes in float32, which halves the traffic and keeps float32's accuracy.
+PyTorch lacks it on Windows and ARM, where each product converts the weights in slices instead.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -22,7 +24,7 @@ from coterie.llm.generation.adapters import (
     add_selected,
     lora_reader,
 )
-from coterie.llm.quantization.frozen import FrozenWeight
+from coterie.llm.quantization.frozen import FrozenWeight, PlainMatrix
 from coterie.machine.torch_internals import float16_product
 
 Product = Callable[[Tensor], Tensor]
@@ -59,9 +61,10 @@ class FastLinear(nn.Module):
     def __init__(self, layers: Sequence[LinearWeights]) -> None:
         super().__init__()
         weights = [layer.weight_OI for layer in layers]
-        packed = _pack(weights)
+        packed = _pack(weights) if can_pack() else None
         self.is_packed = packed is not None
-        self._product, self.scale = packed or (_float32_product(_joined(weights).float()), 1.0)
+        self.num_weights = sum(each.numel() for each in weights)
+        self._product, self.scale = packed or (_unpacked_product(weights), 1.0)
         self.bias_O: Tensor | None = None
         if any(layer.bias_O is not None for layer in layers):
             biases = [torch.zeros(len(w)) if b is None else b.float() for w, b, *_ in layers]
@@ -221,13 +224,31 @@ def _joined(weights: Sequence[Tensor]) -> Tensor:
     return torch.cat([*weights]) if len(weights) > 1 else weights[0]
 
 
-def _float32_product(weight_OI: Tensor) -> Product:
+def _unpacked_product(weights: Sequence[Tensor]) -> Product:
+    """Keep the weights in 16 bits if that is exact, and otherwise in float32."""
+    dtype = next((each for each in (torch.bfloat16, torch.float16) if _fit(weights, each)), None)
+    if dtype is None:
+        return partial(_float32_product, _joined(weights).float())
+    # `cat` copies even a single matrix, which may still be mapped from its file.
+    matrix = PlainMatrix(torch.cat([each.to(dtype) for each in weights]).contiguous())
+
     def product(rows_TI: Tensor) -> Tensor:
-        if 1 < rows_TI.shape[0] <= FEW_ROWS and weight_OI.is_contiguous():
-            return weight_OI.mm(rows_TI.t()).t().contiguous()
-        return nn.functional.linear(rows_TI, weight_OI)
+        parts = [_float32_product(each, rows_TI) for each in matrix.slices(torch.float32)]
+        return parts[0] if len(parts) == 1 else torch.cat(parts, 1)
 
     return product
+
+
+def _fit(weights: Sequence[Tensor], dtype: torch.dtype) -> bool:
+    others = (each for each in weights if each.dtype != dtype)
+    parts = (rows for each in others for rows in torch.split(each, CHECKED_ROWS))
+    return all(rows.to(dtype).float().equal(rows.float()) for rows in parts)
+
+
+def _float32_product(weight_OI: Tensor, rows_TI: Tensor) -> Tensor:
+    if 1 < rows_TI.shape[0] <= FEW_ROWS and weight_OI.is_contiguous():
+        return weight_OI.mm(rows_TI.t()).t().contiguous()
+    return nn.functional.linear(rows_TI, weight_OI)
 
 
 def is_peft(layer: nn.Module) -> bool:

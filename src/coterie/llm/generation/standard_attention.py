@@ -16,6 +16,7 @@ from torch import Tensor
 
 from coterie.llm.generation.runner import ModelPart, example_pass
 from coterie.llm.models.cache_size import cache_layers, window_of
+from coterie.llm.training.fused_attention import ungrouped
 
 WATCHED = "coterie_watched"
 LAYERS = ("DynamicLayer", "DynamicSlidingWindowLayer")
@@ -104,11 +105,15 @@ def set_attention(
     model.config.get_text_config()._attn_implementation = {"": name}
 
 
-def library_attention(*args: Any, **options: Any) -> Any:
+def library_attention(
+    module: Any, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: Any
+) -> Any:
     """Call the default attention function of transformers."""
     import transformers
 
-    return transformers.AttentionInterface()["sdpa"](*args, **options)
+    if mask is None and query.shape[2] > 1:  # It would assume that the GPU has flash attention.
+        module, key, value = ungrouped(module, query, key, value, mask, options.get("dropout"))
+    return transformers.AttentionInterface()["sdpa"](module, query, key, value, mask, **options)
 
 
 class _Watcher:

@@ -24,17 +24,18 @@ from coterie.llm.generation.choose_runner import (
 )
 from coterie.llm.generation.cpu_kernels import use_cpu_kernels
 from coterie.llm.generation.fused_block import fuse_blocks
-from coterie.llm.generation.linear import can_pack, replace_linear_layers, replaceable_layers
+from coterie.llm.generation.linear import replace_linear_layers, replaceable_layers
 from coterie.llm.generation.request import Limits
 from coterie.llm.generation.runner import positions_of
 from coterie.llm.generation.scheduler import Batch, Chunk, Release, logit_rows
+from coterie.llm.generation.slow_weights import slow_weights
 from coterie.llm.generation.standard_attention import Attention
 from coterie.llm.models.cache_size import cache_name
 from coterie.llm.models.description import blocks_of
 from coterie.machine.host_copies import to_device
 from coterie.machine.mapped_files import file_backed, release_mapped_pages
 from coterie.machine.precision import FLOAT16_REMEDY
-from coterie.machine.torch_device import free_bytes
+from coterie.machine.torch_device import avoid_cudnn_attention, free_bytes
 from coterie.machine.torch_modules import accepts, base_model, device_of
 
 UNCACHED = "This model is slow: every token rereads its whole sequence, because {}."
@@ -166,6 +167,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
     Raises:
         UnsupportedModel: If no runner gives the logits of the module's `generate`.
     """
+    avoid_cudnn_attention()
     part = WholeModel(module.eval(), limits.context_tokens)
     is_tokenwise = _has_tokenwise_adapters(module)
     if part.device.type == "cpu":
@@ -181,7 +183,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
         example = _example(module, example_length(part), limits)
         if choice := first_exact(part, _choices(module, part, attention), example, has_logits=True):
             release_mapped_pages()
-            return choice
+            return choice.noting(slow_weights(part))
     raise UnsupportedModel(
         f"Coterie cannot reproduce the logits that {type(part.model).__name__} generates from. Use "
         f"a causal language model whose weights are finite. {FLOAT16_REMEDY}"
@@ -218,7 +220,7 @@ def _has_tokenwise_adapters(module: Any) -> bool:
 
 def _optimize_for_cpu(model: Any, layers: Sequence[str], fuses: bool) -> None:
     """Compute in float32 if the weights fit into memory, since 16 bits are slow on most CPUs."""
-    packed = {*layers} if can_pack() else set()  # Packed layers keep their size.
+    packed = {*layers}  # They keep their size.
     num_narrow = sum(
         each.numel()
         for name, each in model.named_parameters()

@@ -45,7 +45,10 @@ class WeightFormat:
 
 def generation_dtype(source: ModelSource, bits: int, device: str) -> torch.dtype:
     """Return the type in which a device generates with weights that are stored in `bits`."""
-    return pretrained_dtype(source.config.get("dtype"), device) if bits <= 16 else torch.float32
+    stored = source.config.get("dtype")
+    if bits < 16 and stored == "float16" and device.startswith("cuda"):
+        stored = "bfloat16"  # CUDA's kernel for integers takes no other type.
+    return pretrained_dtype(stored, device) if bits <= 16 else torch.float32
 
 
 def load_frozen(base: ModelSource, held: WeightFormat, trained: ModelSource | None = None) -> Any:

@@ -41,20 +41,23 @@ class StoredMatrix(Protocol):
         """Yield consecutive groups of rows, each of which is valid until the next is requested."""
 
 
-class _Matrix:
+class PlainMatrix:
     """A matrix in a floating-point format."""
 
     def __init__(self, values: Tensor) -> None:
         self.values = values
         self.nbytes = values.nbytes
 
-    def to(self, device: torch.device) -> _Matrix:
-        return _Matrix(self.values.to(device))
+    def to(self, device: torch.device) -> PlainMatrix:
+        """Return the same values on a device."""
+        return PlainMatrix(self.values.to(device))
 
     def rows(self, numbers: Tensor) -> Tensor:
+        """Return the values of the rows with these numbers."""
         return F.embedding(numbers, self.values)
 
     def slices(self, dtype: torch.dtype) -> Iterator[Tensor]:
+        """Yield consecutive groups of rows, each of which is valid until the next is requested."""
         for rows in _split(self.values, self.values.device):
             if rows.dtype == dtype or not rows.is_cpu or rows.numel() > CPU_SLICE_VALUES:
                 yield rows.to(dtype)
@@ -215,7 +218,7 @@ def freeze(values: Tensor, bits: int, dtype: torch.dtype, device: torch.device) 
     matrices: list[StoredMatrix] = [
         BitsAndBytesMatrix(each, bits, device)
         if bits < 16
-        else _Matrix(each.to(device, stored_dtype))
+        else PlainMatrix(each.to(device, stored_dtype))
         for each in (values if is_stack else [values])
     ]
     return frozen_weight(matrices, values.shape, like)
@@ -231,7 +234,7 @@ def kept_exactly(values: Tensor) -> Tensor:
     """Return a matrix, or a stack of them, as a weight that `freeze` does not round."""
     if isinstance(values, FrozenWeight) or values.ndim not in (2, 3):
         return values
-    matrices = [_Matrix(each) for each in values.detach().reshape(-1, *values.shape[-2:])]
+    matrices = [PlainMatrix(each) for each in values.detach().reshape(-1, *values.shape[-2:])]
     return frozen_weight(matrices, values.shape, values)
 
 
@@ -300,8 +303,10 @@ class _Product(torch.autograd.Function):
         start = 0
         for rows in matrix.slices(inputs.dtype) if len(flat_in) else ():
             own = slice(start, start + len(rows))
-            if transposes:
+            if transposes and (inputs.is_cpu or len(rows) == width):
                 torch.mm(flat_in, rows.T, out=flat_out[:, own])
+            elif transposes:  # On macOS 14, a product is not written if `out` is a slice.
+                flat_out[:, own] = flat_in @ rows.T
             else:
                 flat_out.addmm_(flat_in[:, own], rows, beta=1 if start else 0)
             start = own.stop

@@ -3,7 +3,7 @@
 Integers use PyTorch's 4-bit kernel, on which torchao builds, and NF4 uses that of bitsandbytes.
 Neither rounds activations, so a row's result does not depend on the other rows.
 
-Shape suffixes: T tokens, O outputs, I inputs, and B blocks of a row.
+Shape suffixes: T tokens, O outputs, I inputs, B blocks of a row, K values of a block, and P passes.
 """
 
 from __future__ import annotations
@@ -27,17 +27,27 @@ from coterie.llm.quantization.frozen import (
     slice_length,
 )
 from coterie.llm.quantization.integer_matrix import IntegerMatrix, pack_codes, unpack_codes
-from coterie.llm.quantization.quantized_matrix import ScaledCodes
-from coterie.machine.torch_device import device_time_s
+from coterie.llm.quantization.quantized_matrix import JoinedCodes, ScaledCodes
+from coterie.machine.torch_device import device_time_s, is_before_ampere
 from coterie.machine.torch_internals import int4_product
 
 Product = Callable[[Tensor], Tensor]
 
 TILE_ROWS = 16  # The 4-bit kernel packs whole tiles of rows.
+MIN_BLOCK = 32  # values that share a scale in that kernel
 CHECKED_ROWS = (1, 5, 33)  # Libraries choose among their kernels by the number of rows.
 TOLERANCE_EPS, MIN_TOLERANCE = 4, 1e-4  # relative to the largest output
 TIMED_CALLS = {1: 64, 128: 1}  # by number of rows: a response and its prompt
 NUM_TRIALS = 3
+
+UNQUANTIZED = "If the model fits in 16 bits, use its original weights without --bits."
+OLD_GPU = f"PyTorch's kernel for them needs an Ampere GPU or a newer one. {UNQUANTIZED}"
+WRONG_TYPE = "PyTorch's kernel for them needs bfloat16. Set COTERIE_PRECISION=bfloat16."
+NO_KERNEL = f"This device has no faster kernel for them. {UNQUANTIZED}"
+OTHER_FORMAT = (
+    "This device has no kernel for their format. Use the model's original weights or a merged "
+    "export, with --bits 8 or 4 if memory is short."
+)
 
 _LOGGER = logging.getLogger("coterie.serving")
 _is_faster: dict[object, bool] = {}  # by kind of matrix
@@ -48,6 +58,16 @@ def use_gpu_kernels(model: nn.Module) -> None:
     for weight in model.parameters():
         if isinstance(weight, FrozenWeight) and not weight.is_cpu:
             weight.matrices = [_with_kernel(each, weight.device) for each in weight.matrices]
+
+
+def expansion_reason(matrix: StoredMatrix) -> str:
+    """Return why products expand a quantized matrix, with the remedy, or "" if none has done so."""
+    if isinstance(matrix, Transposed):
+        return expansion_reason(matrix.original)
+    if isinstance(matrix, KernelMatrix):
+        return matrix.problem
+    is_other = isinstance(matrix, BitsAndBytesMatrix | ScaledCodes | JoinedCodes)
+    return OTHER_FORMAT if is_other else ""
 
 
 def _with_kernel(matrix: StoredMatrix, device: torch.device) -> StoredMatrix:
@@ -68,6 +88,7 @@ class KernelMatrix:
         self.nbytes = original.nbytes
         self._device = device
         self.kernel: Product | None = None
+        self.problem = ""  # why it has no kernel, once it has tried one
         self._original: Any = original
         self._dtype: torch.dtype | None = None  # for which the choice was made
         self._has_lookups = False
@@ -91,6 +112,7 @@ class KernelMatrix:
         """Return the product with the transpose, or None if there is no kernel for it."""
         if self._dtype is None:
             self._dtype, self.kernel = rows_TI.dtype, _choose(self._original, rows_TI)
+            self.problem = "" if self.kernel else _problem(self._original, rows_TI)
             if isinstance(self.kernel, _PackedIntegers) and not self._has_lookups:
                 self._original = None
         if self.kernel is None or rows_TI.dtype != self._dtype:
@@ -101,17 +123,19 @@ class KernelMatrix:
         if self._original is None and isinstance(self.kernel, _PackedIntegers):
             self._original = self.kernel.unpack()
             self.kernel = None
+            self.problem = NO_KERNEL
         return self._original
 
 
 def _choose(matrix: Any, like_TI: Tensor) -> Product | None:
     """Return a kernel that gives the results of the expansion in less time, if there is one."""
     kind = type(matrix), matrix.nbytes, like_TI.shape[1], like_TI.dtype, like_TI.device
-    if not _is_faster.get(kind, True):
+    is_integer = isinstance(matrix, IntegerMatrix)
+    if not _is_faster.get(kind, True) or (is_integer and is_before_ampere(like_TI.device)):
         return None
     expansion = partial(_expanded_product, matrix)
     try:
-        build = _PackedIntegers if isinstance(matrix, IntegerMatrix) else _nf4_product
+        build = _PackedIntegers if is_integer else _nf4_product
         kernel: Product | None = build(matrix, like_TI.dtype)
         if kernel is None or not _agrees(kernel, expansion, like_TI):
             return None
@@ -121,6 +145,14 @@ def _choose(matrix: Any, like_TI: Tensor) -> Product | None:
         _LOGGER.debug("There is no kernel for %s.", kind, exc_info=True)
         return None
     return kernel if _is_faster[kind] else None
+
+
+def _problem(matrix: StoredMatrix, like_TI: Tensor) -> str:
+    if not isinstance(matrix, IntegerMatrix):
+        return OTHER_FORMAT
+    if is_before_ampere(like_TI.device):
+        return OLD_GPU
+    return WRONG_TYPE if like_TI.is_cuda and like_TI.dtype != torch.bfloat16 else NO_KERNEL
 
 
 def _expanded_product(matrix: StoredMatrix, rows_TI: Tensor) -> Tensor:
@@ -156,16 +188,17 @@ class _PackedIntegers:
     """Integers in the layout of the 4-bit kernel, whose values are `(code - 8) * scale + offset`.
 
     With 8 bits, the low and the high halves of the codes form two matrices side by side, both of
-    which multiply the inputs.
+    which multiply the inputs. Blocks of 16 values, as in GGUF's Q6_K, are too small for the kernel.
+    It then reads the codes twice, for the even and the odd blocks, with the other inputs zeroed.
     """
 
     def __init__(self, matrix: IntegerMatrix, dtype: torch.dtype) -> None:
         self._shape = matrix.shape
-        self._block_size = matrix.block_size
+        self._block_size = max(matrix.block_size, MIN_BLOCK)
         self._without_codes = replace(matrix, codes=matrix.codes.new_empty(0))
         self._has_halves = matrix.bits == 8
         num_padding = -len(matrix.codes) % TILE_ROWS
-        self._product = int4_product(_kernel_codes(matrix, num_padding), matrix.block_size)
+        self._product = int4_product(_kernel_codes(matrix, num_padding), self._block_size)
         scales_OB = matrix.scales.float()
         middle = (
             2 ** (matrix.bits - 1) if matrix.zero_points is None else matrix.zero_points.float()
@@ -177,10 +210,19 @@ class _PackedIntegers:
         if self._has_halves:
             pairs.append(torch.stack([16 * scales_OB, torch.zeros_like(scales_OB)], 2))
         pairs_BO2 = torch.cat(pairs, 1).transpose(0, 1).to(dtype)
-        self._pairs_BO2 = F.pad(pairs_BO2, (0, 0, 0, num_padding)).contiguous()
+        pairs_BO2 = F.pad(pairs_BO2, (0, 0, 0, num_padding))
+        num_passes = self._block_size // matrix.block_size
+        self._pairs = [pairs_BO2[n::num_passes].contiguous() for n in range(num_passes)]
+        pass_K = torch.arange(self._block_size, device=pairs_BO2.device) // matrix.block_size
+        self._is_read_P11K = torch.stack([pass_K == n for n in range(num_passes)])[:, None, None]
 
     def __call__(self, rows_TI: Tensor) -> Tensor:
-        rows_TO = self._multiply(rows_TI, self._pairs_BO2)
+        inputs = self._inputs(rows_TI)
+        if len(self._pairs) == 1:
+            rows_TO = self._multiply(inputs, self._pairs[0])
+        else:
+            even, odd = (inputs.view(len(inputs), -1, MIN_BLOCK) * self._is_read_P11K).flatten(2)
+            rows_TO = self._multiply(even, self._pairs[0]) + self._multiply(odd, self._pairs[1])
         matrix = self._without_codes
         if matrix.columns is not None and matrix.outliers is not None:
             rows_TO += F.linear(rows_TI[:, matrix.columns].float(), matrix.outliers)
@@ -189,20 +231,26 @@ class _PackedIntegers:
     def unpack(self) -> IntegerMatrix:
         """Return the original. Only the kernel knows the layout, so it multiplies the identity."""
         (height, width), bits = self._shape, self._without_codes.bits
-        plain_BO2 = self._pairs_BO2.new_tensor([1, 8]).expand_as(self._pairs_BO2).contiguous()
+        plain_BO2 = self._pairs[0].new_tensor([1, 8]).expand_as(self._pairs[0]).contiguous()
         plain_BO2[width // self._block_size :] *= 16
         columns = torch.arange(width, device=plain_BO2.device)
         codes_IO = torch.cat(
             [
-                self._multiply((each[:, None] == columns).to(plain_BO2), plain_BO2).byte()
+                self._multiply(
+                    self._inputs(each[:, None] == columns).to(plain_BO2), plain_BO2
+                ).byte()
                 for each in torch.split(columns, slice_length(max(height, width), columns.device))
             ]
         )
-        codes = pack_codes(codes_IO.T.reshape(height, -1, self._block_size), bits)
+        codes = pack_codes(
+            codes_IO.T.reshape(height, self._without_codes.scales.shape[1], -1), bits
+        )
         return replace(self._without_codes, codes=codes.contiguous())
 
-    def _multiply(self, rows_TI: Tensor, pairs_BO2: Tensor) -> Tensor:
-        inputs = torch.cat([rows_TI, rows_TI], 1) if self._has_halves else rows_TI
+    def _inputs(self, rows_TI: Tensor) -> Tensor:
+        return torch.cat([rows_TI, rows_TI], 1) if self._has_halves else rows_TI
+
+    def _multiply(self, inputs: Tensor, pairs_BO2: Tensor) -> Tensor:
         return self._product(inputs, pairs_BO2)[:, : self._shape[0]].contiguous()
 
 

@@ -70,23 +70,27 @@ class ScaledCodes:
 
 
 @dataclass(frozen=True, eq=False)
-class _Joined:
+class JoinedCodes:
     """Matrices of the same width, one below the other."""
 
     parts: Sequence[ScaledCodes]
 
     @property
     def nbytes(self) -> int:
+        """The memory that the values take."""
         return sum(part.nbytes for part in self.parts)
 
-    def to(self, device: torch.device) -> _Joined:
-        return _Joined([part.to(device) for part in self.parts])
+    def to(self, device: torch.device) -> JoinedCodes:
+        """Return the same values on a device."""
+        return JoinedCodes([part.to(device) for part in self.parts])
 
     def slices(self, dtype: torch.dtype) -> Iterator[Tensor]:
+        """Yield consecutive groups of rows."""
         for part in self.parts:
             yield from part.slices(dtype)
 
     def rows(self, numbers: Tensor) -> Tensor:
+        """Return the values of the rows with these numbers in float32."""
         values = numbers.new_empty((len(numbers), self.parts[0].shape[1]), dtype=torch.float32)
         for part in self.parts:
             is_inside = (numbers >= 0) & (numbers < part.shape[0])
@@ -131,7 +135,9 @@ def _cat(tensors: Sequence[Any], dim: int = 0) -> Tensor | None:
     if not all(isinstance(matrix, ScaledCodes) for each in tensors for matrix in each.matrices):
         return None
     *outer, width = others.pop()
-    matrices = [_Joined(parts) for parts in zip(*(each.matrices for each in tensors), strict=True)]
+    matrices = [
+        JoinedCodes(parts) for parts in zip(*(each.matrices for each in tensors), strict=True)
+    ]
     return fusible(matrices, (*outer, sum(each.shape[-2] for each in tensors), width))
 
 

@@ -71,6 +71,10 @@ class RoundedCache:
             self._store(path, computed)
         return _load(path, rounding.bits) or computed
 
+    def remove(self) -> None:
+        """Delete these weights from the cache."""
+        shutil.rmtree(self._folder, ignore_errors=True)
+
     def _begin(self) -> None:
         if self._has_begun:
             return

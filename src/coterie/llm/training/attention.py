@@ -13,6 +13,7 @@ from coterie.errors import JobError, quoted
 from coterie.llm.models.description import text_model, wrappers_of
 from coterie.llm.training.fused_attention import PLAIN, attend_by_example, make_mask
 from coterie.llm.training.token_tree import TokenTree
+from coterie.machine.precision import FLOAT16_REMEDY, MIN_WARNED_VALUES
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.torch_modules import device_of
 
@@ -22,14 +23,25 @@ FUSED = "coterie_fused"
 PROBED = "coterie_probed"
 PROBE_LENGTHS = (3, 4)
 MAX_LEAK = 1e-7  # of a gradient's largest value
+GRADIENT_SCALES = (1.0, 2.0**-6, 2.0**-12)  # The largest one that does not overflow is used.
 # These are fractions of the largest logit.
 TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.02}
 TREE_TOLERANCE = 1e-5  # Wrong positions change the logits of a new model only slightly.
+UNPACKED = (
+    "Each example takes a forward pass of its own, because packing would change this model's "
+    "results. Short examples therefore train slowly. Models with standard attention, such as Llama "
+    "and Qwen3, train faster on them."
+)
 
 
 def is_packed(model: nn.Module) -> bool:
     """Return whether a model accepts rows with several examples."""
     return _implementation(model) == PACKED
+
+
+def unpacked_warning(can_pack: bool, num_weights: int) -> str:
+    """Return a warning if a model cannot pack examples and is large enough for that to matter."""
+    return "" if can_pack or num_weights < MIN_WARNED_VALUES else UNPACKED
 
 
 def is_fused(model: nn.Module) -> bool:
@@ -73,7 +85,8 @@ def enable_packing(model: Any) -> None:
 
     try:
         logits, influence_T = _trace(model, tokens_T, PROBE_LENGTHS, -1)
-        can_pack = bool(influence_T[:first].max() <= MAX_LEAK) and is_same(logits[first:])
+        is_apart = influence_T[:first].max() < MAX_LEAK * influence_T.max()
+        can_pack = bool(is_apart) and is_same(logits[first:])
         can_fuse = can_pack or is_same(_trace(model, tokens_T[first:], [second], -1)[0])
     except (TypeError, ValueError, RuntimeError) as error:
         if is_out_of_memory(error):
@@ -132,7 +145,12 @@ def check_causal(model: nn.Module, name: str) -> None:
             f"{name} cannot be trained on text alone, because a trial on {len(tokens_T)} tokens "
             f"fails ({quoted(error):.200}). Choose another causal language model."
         ) from error
-    if influence_T[2:].max() > MAX_LEAK:
+    if influence_T.isnan().any():
+        raise JobError(
+            f"{name} cannot be trained, because its gradients are not finite in a trial on "
+            f"{len(tokens_T)} tokens. Check that its weights are finite. {FLOAT16_REMEDY}"
+        )
+    if influence_T[2:].max() > MAX_LEAK * influence_T.max():
         raise JobError(
             f"{name} reads later tokens, so it is not a causal language model. Choose a model that "
             "generates text, such as HuggingFaceTB/SmolLM2-135M-Instruct."
@@ -201,7 +219,7 @@ def probe_tokens(model: Any) -> Tensor:
 def _trace(
     model: Any, tokens_T: Tensor, lengths: Sequence[int], position: int
 ) -> tuple[Tensor, Tensor]:
-    """Return a row's logits, and the relative influence of each token on those at one position."""
+    """Return a row's logits, and each token's influence on those at one position, or else NaN."""
     embedded: list[Tensor] = []
 
     def watch(module: nn.Module, inputs: object, output: Tensor) -> Tensor:
@@ -210,10 +228,20 @@ def _trace(
 
     with model.get_input_embeddings().register_forward_hook(watch), torch.enable_grad():
         logits = model(**row_arguments(tokens_T, lengths)).logits[0].float()
-        (gradient,) = torch.autograd.grad(logits[position].square().sum(), embedded[0])
+        chosen = logits[position]
+        # Some models forbid tokens with a logit of minus infinity.
+        direction = nn.functional.normalize(
+            chosen.detach().masked_fill(chosen.isneginf(), 0), dim=0
+        )
+        for scale in GRADIENT_SCALES:
+            (gradient,) = torch.autograd.grad(
+                chosen, embedded[0], scale * direction, retain_graph=True
+            )
+            if gradient.isfinite().all():
+                break
     _detach_states(model)
     influence_T = gradient.reshape(len(tokens_T), -1).abs().amax(dim=1).float()
-    return logits.detach(), influence_T / influence_T.max()
+    return logits.detach(), influence_T.masked_fill(influence_T.isinf(), torch.nan)
 
 
 def _detach_states(model: nn.Module) -> None:

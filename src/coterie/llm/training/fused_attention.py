@@ -88,16 +88,33 @@ def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
     return mask
 
 
-def has_grouped_kernel(query: Tensor) -> bool:
+def ungrouped(
+    module: Any, query: Tensor, key: Tensor, value: Tensor, mask: object, dropout: float | None
+) -> tuple[Any, Tensor, Tensor]:
+    """Give each query head its own keys and values, unless a fused kernel can share them."""
+    num_sharing = getattr(module, "num_key_value_groups", 1)
+    if num_sharing <= 1 or (
+        mask is None and _has_grouped_kernel(query, key, value, dropout or 0.0)
+    ):
+        return module, key, value
+    key, value = (each.repeat_interleave(num_sharing, dim=1) for each in (key, value))
+    return SimpleNamespace(is_causal=getattr(module, "is_causal", True)), key, value
+
+
+def _has_grouped_kernel(query: Tensor, key: Tensor, value: Tensor, dropout: float) -> bool:
     """Return whether attention without a mask is fused when query heads share keys.
 
-    On CUDA, only flash attention does that, which needs 16 bits and compute capability 8.
+    On CUDA, that takes flash attention, which old cards, float32 and builds for Windows lack.
     """
-    if not query.is_cuda:
-        return True
-    return _computed_dtype(query).itemsize == 2 and torch.cuda.get_device_capability(
-        query.device
-    ) >= (8, 0)
+    backend = torch.backends.cuda
+    if not query.is_cuda or not backend.is_flash_attention_available():
+        return not query.is_cuda
+    dtype = _computed_dtype(query)
+    q, k, v = (
+        x.new_empty(1, x.shape[1], 1, x.shape[3], dtype=dtype, requires_grad=x.requires_grad)
+        for x in (query, key, value)
+    )
+    return backend.can_use_flash_attention(backend.SDPAParams(q, k, v, None, dropout, False, True))
 
 
 def _computed_dtype(query: Tensor) -> torch.dtype:
@@ -125,11 +142,7 @@ def attend_by_example(
         return attend(module, query, key, value, _whole(attention_mask), **options)[0], None
     if isinstance(attention_mask, WindowMask) and max(lengths) <= attention_mask.window_tokens:
         attention_mask = None
-    layer: Any = module
-    num_sharing = getattr(module, "num_key_value_groups", 1)
-    if num_sharing > 1 and (attention_mask is not None or not has_grouped_kernel(query)):
-        key, value = (each.repeat_interleave(num_sharing, dim=1) for each in (key, value))
-        layer = SimpleNamespace(is_causal=getattr(module, "is_causal", True))  # without groups
+    layer, key, value = ungrouped(module, query, key, value, attention_mask, options.get("dropout"))
     examples: Any = [(query, key, value)]
     if len(lengths) > 1:
         examples = zip(*(each.split(lengths, dim=2) for each in (query, key, value)), strict=True)  # type: ignore[no-untyped-call]

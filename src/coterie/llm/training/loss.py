@@ -23,7 +23,7 @@ from coterie.llm.training.packing import MicroBatch, count_labels, pack
 from coterie.llm.training.row_limiter import RowLimiter
 from coterie.llm.training.step_memory import CPU_TOKENS, GPU_TOKENS, RowLimits, chunk_tokens
 from coterie.llm.training_data.chat_examples import Example, image_files
-from coterie.machine.torch_device import free_bytes
+from coterie.machine.torch_device import avoid_cudnn_attention, free_bytes
 from coterie.machine.torch_modules import device_of, eval_mode
 
 SAVED_PER_HIDDEN = 32  # the values that a block saves for each token, in units of its hidden size
@@ -38,6 +38,7 @@ def summed_losses(
     limiter: RowLimiter | None = None,
 ) -> Iterator[Tensor]:
     """Yield the summed token losses of each micro-batch, computed in the precision `dtype`."""
+    avoid_cudnn_attention()
     blocks = blocks_of(model)
     limiter = limiter or RowLimiter()
     limits = limiter.limits or _usual_limits(model, len(blocks), dtype)

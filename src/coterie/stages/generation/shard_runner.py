@@ -26,7 +26,6 @@ from coterie.llm.generation.cpu_kernels import integer_blocks, use_cpu_kernels
 from coterie.llm.generation.fused_block import FusedBlock, can_fuse
 from coterie.llm.generation.linear import (
     SLICE_VALUES,
-    can_pack,
     linear_weights,
     only_called,
     replace_linear_layers,
@@ -34,6 +33,7 @@ from coterie.llm.generation.linear import (
 )
 from coterie.llm.generation.runner import example_pass, positions_of
 from coterie.llm.generation.scheduler import Chunk
+from coterie.llm.generation.slow_weights import slow_weights
 from coterie.llm.generation.standard_attention import Attention
 from coterie.llm.models.description import text_model
 from coterie.machine.memory_limit import release_freed_memory
@@ -108,12 +108,12 @@ def choose_shard_runner(
         part.fused += compiled
     example = _example(part)
     attention = packable_attention(part)
-    if shard.device.type == "cpu" and can_pack():
+    if shard.device.type == "cpu":
         _pack_blocks(part, spare_bytes, fuses=attention is not None)
         if shard.shard.has_ends and _only_calls_head(part, shard):
             pack_head(part.model, weights)
     if choice := first_exact(part, _choices(part, attention), example):
-        return choice
+        return choice.noting(slow_weights(part))
     raise JobError(
         f"Coterie cannot reproduce the outputs of {type(part.model).__name__} with a KV cache. "
         f"Check that its weights are finite, or serve it on one machine. {FLOAT16_REMEDY}"

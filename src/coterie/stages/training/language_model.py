@@ -21,6 +21,7 @@ from coterie.errors import JobError
 from coterie.llm.models.size import trained_layout
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.stored_layout import stored_groups
+from coterie.llm.training.attention import unpacked_warning
 from coterie.llm.training.packing import count_labels, input_length, pack
 from coterie.llm.training_data.chat_examples import Example
 from coterie.machine.precision import training_dtype
@@ -105,6 +106,8 @@ class SplitLanguageModel(PretrainedSplit):
         if spec.precision.endswith("16") and job.agents.local:  # This device may be slow in it.
             self.warnings = self.data.remarks(torch.nn.Identity())
         self._can_pack = traits_of(self.source).can_pack
+        if unpacked := unpacked_warning(self._can_pack, self.size.params):
+            self.warnings = (*self.warnings, unpacked)
         self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(
             self.source.config
         )
