@@ -251,7 +251,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "keys": ["folder", "--job", "--json"],
         "health": ["--max-silence-s", "--json"],
-        "doctor": ["address", "--key", "--self-test", "--listen", "--json"],
+        "doctor": ["address", "--key", "--self-test", "--model", "--report", "--listen", "--json"],
         "explain": ["run", "--runs", "--json"],
         "graph": ["run", "--out", "--runs", "--json"],
         "audit": ["run", "--runs", "--json"],

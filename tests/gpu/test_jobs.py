@@ -93,7 +93,8 @@ def test_the_self_test_tells_right_language_models_from_wrong_ones(gpu, tmp_path
     for name, value in {"WIDTH": 64, "BATCH": 8, "NUM_TRIALS": 1}.items():
         monkeypatch.setattr(costs, name, value)
     gpu.configure(major=7)
-    checks = {name: check for name, (check, _) in report.all_checks("cuda", tmp_path).items()}
+    trial = runs.Trial(tmp_path, "cuda")
+    checks = {name: check for name, (check, _) in report.all_checks(trial).items()}
     for name in ("fine-tuning", "generation", *(name for name in checks if "cost" in name)):
         passed, detail = checks[name]()
         assert passed, detail

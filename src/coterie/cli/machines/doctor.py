@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,6 +12,7 @@ import typer
 from coterie.cli.machines.join import KeyOption, _read_key
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import EXIT_FAILED, JobError
+from coterie.machine.atomic_file import atomic_write
 
 
 def doctor(
@@ -29,6 +31,23 @@ def doctor(
             "the results with the CPU, and the speed and memory with plain PyTorch.",
         ),
     ] = False,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --self-test, use this small pretrained language model, such as "
+            "HuggingFaceTB/SmolLM2-135M-Instruct. Real weights reveal overflows that random ones "
+            "hide.",
+        ),
+    ] = None,
+    report: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="With --self-test, write the results to a new Markdown file for a bug report. "
+            "Paths, addresses, user names and tokens are left out.",
+        ),
+    ] = None,
     listen: Annotated[
         str | None,
         typer.Option(metavar="HOST:PORT", help="Check whether a run could listen on this address."),
@@ -41,22 +60,39 @@ def doctor(
 
         coterie doctor 192.0.2.7:7000 --key join.key
         coterie doctor --self-test
+        coterie doctor --self-test --model HuggingFaceTB/SmolLM2-135M-Instruct --report report.md
     """
     with command_output(as_json) as write_output:
         if (address is not None) + self_test + (listen is not None) > 1:
             raise JobError("An address, --self-test and --listen are separate checks. Choose one.")
         if key and address is None:
             raise JobError("--key needs an address. Add the HOST:PORT that the run printed.")
-        report = _check_machine(listen, self_test) if address is None else _check_run(address, key)
-        write_output(report.as_dict(), report.lines())
-        raise typer.Exit(0 if report.is_healthy else EXIT_FAILED)
+        if not self_test and (model is not None or report is not None):
+            raise JobError("--model and --report belong to the self-test. Add --self-test.")
+        if self_test:
+            found = _test_device(model, report)
+        else:
+            found = _check_machine(listen) if address is None else _check_run(address, key)
+        write_output(found.as_dict(), found.lines())
+        raise typer.Exit(0 if found.is_healthy else EXIT_FAILED)
 
 
-def _check_machine(listen: str | None, self_test: bool) -> Any:
-    if self_test:
-        from coterie.launch.self_test.report import run_self_test
+def _test_device(model: str | None, path: Path | None) -> Any:
+    if path is not None and os.path.lexists(path):
+        raise JobError(f"{path} already exists. Give --report the name of a new file.")
+    if path is not None and not (path.parent.is_dir() and os.access(path.parent, os.W_OK)):
+        raise JobError(f"{path} cannot be written. Give --report a file in a writable folder.")
+    from coterie.launch.self_test.report import run_self_test
 
-        return run_self_test(_show_progress)
+    found = run_self_test(_show_progress, model)
+    if path is not None:
+        with atomic_write(path) as draft:
+            draft.write_text(found.markdown(), "utf-8")
+        print(f"The report is in {path}.", file=sys.stderr)
+    return found
+
+
+def _check_machine(listen: str | None) -> Any:
     from coterie.machine.doctor import examine
 
     return examine("127.0.0.1:0" if listen is None else listen)

@@ -12,6 +12,7 @@ Check = Callable[[], Outcome]
 # These are relative errors. GPUs may round convolutions to 10 bits (TF32), and bfloat16 has 7.
 TOLERANCE = 0.01
 HALF_TOLERANCE = 0.1
+TRAINED_TOLERANCE = 0.03  # A trained model's log-probabilities are far from uniform ones.
 
 
 def compare(found_N: Tensor, expected_N: Tensor, tolerance: float = TOLERANCE) -> Outcome:

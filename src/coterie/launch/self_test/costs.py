@@ -100,13 +100,13 @@ def of_generation(trial: runs.Trial) -> Outcome:
 
         def step() -> None:
             engine.reset()
-            runs.generate(engine)
+            runs.generate(engine, trial.prompts)
 
         return step
 
     def plain() -> Step:
         model: Any = trial.load_base(pretrained_dtype("bfloat16", trial.device))
-        rows = [torch.tensor(prompt) for prompt in runs.PROMPTS]
+        rows = [torch.tensor(prompt) for prompt in trial.prompts]
         tokens = nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_side="left")
         inputs = {
             "input_ids": tokens.to(trial.device),

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import io
 import platform
+import re
 import tempfile
 from collections.abc import Callable
 from contextlib import redirect_stderr
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +19,13 @@ from coterie.config.installed import require_package
 from coterie.errors import JobError
 from coterie.launch.self_test import costs, layers, runs
 from coterie.launch.self_test.comparison import Check
+from coterie.launch.self_test.privacy import anonymize, private_words
+from coterie.launch.self_test.setup import LANGUAGE_PACKAGES, describe_setup, find_model
 from coterie.machine.devices import device_notice
 from coterie.machine.precision import dtype_name, tuned_dtype
 from coterie.machine.torch_device import best_device
 
-LANGUAGE_PACKAGES = ("transformers", "peft")
+MAX_DETAIL = 300  # characters
 
 
 @dataclass(frozen=True)
@@ -42,13 +45,15 @@ class CheckResult:
 
 @dataclass(frozen=True)
 class SelfTestReport:
-    """The results of all checks, and the setup on which they ran."""
+    """The results of all checks, and the setup on which they ran, without private data."""
 
     device: str
     system: str
     checks: tuple[CheckResult, ...]
     precision: str = "float32"  # of language models
     notice: tuple[str, ...] = ()  # It names the device, and any GPU that cannot be used.
+    setup: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()  # about slow paths
 
     @property
     def is_healthy(self) -> bool:
@@ -71,34 +76,55 @@ class SelfTestReport:
             verdict = f"Training on {self.device} agrees with the CPU."
         precision = [] if self.device == "cpu" else [f"Language models use {self.precision}."]
         rows = (check.line() for check in self.checks)
-        return [*self.notice, self.system, *precision, *rows, verdict]
+        warnings = (f"warning: {text}" for text in self.warnings)
+        return [*self.notice, self.system, *self.setup, *precision, *rows, *warnings, verdict]
+
+    def markdown(self) -> str:
+        """Return the report in a form that can be pasted into a bug report."""
+        return "\n".join(
+            ["### coterie doctor --self-test", "", "````text", *self.lines(), "````\n"]
+        )
 
 
-def run_self_test(on_start: Callable[[str], object] = lambda name: None) -> SelfTestReport:
-    """Run all checks on the device that agents would use. `on_start` receives each one's name."""
+def run_self_test(
+    on_start: Callable[[str], object] = lambda name: None, model: str | None = None
+) -> SelfTestReport:
+    """Run all checks on the device that agents would use. `on_start` receives each one's name.
+
+    `model` names a pretrained language model, which replaces the tiny random one.
+    """
     device = best_device()
+    pretrained, description = find_model(model) if model else (None, "a tiny random Llama")
+    words = [*private_words(), *re.findall(r"[^\\/]*\w[^\\/]*", model or "")]
     results = []
     with tempfile.TemporaryDirectory(prefix="coterie-", ignore_cleanup_errors=True) as folder:
-        for name, (check, packages) in all_checks(device, Path(folder)).items():
+        trial = runs.Trial(Path(folder), device, pretrained)
+        for name, (check, packages) in all_checks(trial).items():
             on_start(name)
-            results.append(_run(name, check, packages))
+            result = _run(name, check, packages)
+            if not (result.passed or result.skipped):  # Only errors can quote private data.
+                result = replace(result, detail=anonymize(result.detail, words)[:MAX_DETAIL])
+            results.append(result)
     system = (
         f"Coterie {coterie.__version__}, PyTorch {torch.__version__}, Python "
         f"{platform.python_version()}, {platform.system()} {platform.machine()}"
     )
     precision = dtype_name(tuned_dtype("auto", device))
     notice = tuple(device_notice())
-    return SelfTestReport(device, system, tuple(results), precision, notice)
+    setup = (*describe_setup(device), f"Language model: {description}")
+    warnings = tuple(dict.fromkeys(trial.warnings))
+    return SelfTestReport(device, system, tuple(results), precision, notice, setup, warnings)
 
 
-def all_checks(device: str, folder: Path) -> dict[str, tuple[Check, tuple[str, ...]]]:
+def all_checks(trial: runs.Trial) -> dict[str, tuple[Check, tuple[str, ...]]]:
     """Return each check with the optional packages that it needs."""
-    trial = runs.Trial(folder, device)
+    device = trial.device
     return {
         **{name: (check, ()) for name, check in layers.checks(device).items()},
         "two agents": (trial.train_on_two_agents, ()),
         "fine-tuning": (trial.fine_tune, LANGUAGE_PACKAGES),
         "generation": (trial.generate, LANGUAGE_PACKAGES),
+        "generation in 4 bits": (trial.generate_in_4_bits, LANGUAGE_PACKAGES),
         "split model": (trial.fine_tune_split, LANGUAGE_PACKAGES),
         "cost of a training step": (lambda: costs.of_training(device), ()),
         "cost of a LoRA step": (lambda: costs.of_fine_tuning(trial), LANGUAGE_PACKAGES),
@@ -116,4 +142,4 @@ def _run(name: str, check: Check, packages: tuple[str, ...]) -> CheckResult:
         with redirect_stderr(io.StringIO()):  # Libraries print progress bars.
             return CheckResult(name, *check())
     except Exception as error:  # Backends raise many types, and the other checks should still run.
-        return CheckResult(name, False, f"{type(error).__name__}: {error!s:.300}")
+        return CheckResult(name, False, f"{type(error).__name__}: {error}")

@@ -1,13 +1,14 @@
-"""Trains and generates as the commands do, with tiny random models, and compares with the CPU."""
+"""Trains and generates as the commands do, and compares the results with the CPU's."""
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -20,16 +21,20 @@ from coterie.data.pretrained.loading import load_tokenizer
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import TrainingError
 from coterie.launch.result import RunResult
-from coterie.launch.self_test.comparison import HALF_TOLERANCE, Outcome, compare
+from coterie.launch.self_test.comparison import HALF_TOLERANCE, TRAINED_TOLERANCE, Outcome, compare
 from coterie.launch.start.choose_trainer import launch
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Output, Request, Sampling
+from coterie.llm.quantization.rounded_cache import RoundedCache
+from coterie.llm.training.attention import UNPACKED
 from coterie.machine.child_process import EXIT_INTERRUPTED
 from coterie.machine.devices import visible_gpus
 from coterie.machine.resources import DEVICE_VARIABLE
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.log.event_log import read
-from coterie.serving.loading.load import load
+from coterie.serving.loading.in_bits import pretrained_source
+from coterie.serving.loading.load import load, load_trained
+from coterie.serving.loading.source import Source
 from coterie.training.sharded_state import trained_tensors
 
 NUM_STEPS = 4
@@ -41,7 +46,11 @@ EXAMPLE_WORDS = 32
 NEW_TOKENS = 16
 WIDTH = 128
 NUM_BLOCKS = 4
-PROMPTS = [tuple(range(3 + n, 6 + 3 * n)) for n in range(8)]
+NUM_PROMPTS = 8
+STORY = (
+    "A farmer has {} apples, and she buys {} more at the market. How many apples does she have "
+    "now? She has {} apples."
+)
 SGD = {"call": "torch.optim:SGD", "with": {"lr": 0.02, "momentum": 0.5}}
 TASK_SOURCE = """
 import torch
@@ -65,6 +74,8 @@ class Trial:
 
     folder: Path
     device: str
+    pretrained: Path | None = None  # the folder of a real model, which replaces the random one
+    warnings: list[str] = field(default_factory=list)  # about the slow paths that were taken
 
     def train_on_two_agents(self) -> Outcome:
         """Train in two processes, which have a GPU each if the machine has several."""
@@ -92,21 +103,39 @@ class Trial:
 
     def generate(self) -> Outcome:
         """Generate for several prompts at once, and let the CPU score the same tokens."""
-        responses = generate(Engine(load(self._tuned.folder), load_tokenizer(self.base)))
-        model: Any = load(self._tuned.folder, device="cpu")
+        run = self._tuned.folder
+        return self._compare_responses(load(run), load(run, device="cpu"))
+
+    def generate_in_4_bits(self) -> Outcome:
+        """Generate with the device's kernels, and let the CPU expand the same rounded weights."""
+        source = Source.find(self.base)
+        try:
+            models = (load_trained(source, device=d, bits=4).module for d in (self.device, "cpu"))
+            return self._compare_responses(*models)
+        finally:
+            if not self.pretrained:
+                RoundedCache(pretrained_source(source), 4).remove()
+
+    def _compare_responses(self, model: Any, on_cpu: Any) -> Outcome:
+        engine = Engine(model, load_tokenizer(self.base))
+        self.warnings += filter(None, [engine.slow_path])
+        responses = generate(engine, self.prompts)
         expected = []
-        for prompt, outputs in zip(PROMPTS, responses, strict=True):
+        for prompt, outputs in zip(self.prompts, responses, strict=True):
             tokens = torch.tensor([*prompt, *(output.token for output in outputs)])
             with torch.no_grad():
-                logits = model(input_ids=tokens[None]).logits[0, len(prompt) - 1 : -1]
+                logits = on_cpu(input_ids=tokens[None]).logits[0, len(prompt) - 1 : -1]
             expected.append(logits.log_softmax(-1).gather(1, tokens[len(prompt) :, None])[:, 0])
         found_N = torch.tensor([output.logprob for outputs in responses for output in outputs])
-        uniform = -torch.tensor(float(NUM_WORDS)).log()  # which any broken model would be close to
-        return compare(found_N - uniform, torch.cat(expected) - uniform, HALF_TOLERANCE)
+        uniform = -math.log(engine.limits.vocabulary_size)  # Any broken model is close to this.
+        tolerance = TRAINED_TOLERANCE if self.pretrained else HALF_TOLERANCE
+        return compare(found_N - uniform, torch.cat(expected) - uniform, tolerance)
 
     @cached_property
     def base(self) -> Path:
-        """The folder of a random language model in bfloat16, beside which its data lies."""
+        """The folder of the language model, which by default is a random one in bfloat16."""
+        if self.pretrained:
+            return self.pretrained
         import tokenizers
         import transformers
 
@@ -124,19 +153,33 @@ class Trial:
         model.save_pretrained(folder := self.folder / "base")
         tokenizer = library.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="</s>")
         tokenizer.save_pretrained(folder)
-        draw = random.Random(0)
-        texts = (
-            " ".join(draw.choices([*vocabulary][:50], k=EXAMPLE_WORDS)) for _ in range(NUM_EXAMPLES)
-        )
-        lines = (json.dumps({"text": text}) for text in texts)
-        (self.folder / "texts.jsonl").write_text("\n".join(lines))
         return folder
+
+    @cached_property
+    def prompts(self) -> list[tuple[int, ...]]:
+        """The tokens of several prompts, which differ in length."""
+        rows = load_tokenizer(self.base)(self._texts[:NUM_PROMPTS])["input_ids"]
+        return [tuple(row[: 3 + 2 * number]) for number, row in enumerate(rows)]
+
+    @cached_property
+    def _texts(self) -> list[str]:
+        if self.pretrained:
+            return [STORY.format(n + 2, 3 * n + 5, 4 * n + 7) for n in range(NUM_EXAMPLES)]
+        draw = random.Random(0)
+        words = [f"w{number}" for number in range(1, 51)]
+        return [" ".join(draw.choices(words, k=EXAMPLE_WORDS)) for _ in range(NUM_EXAMPLES)]
+
+    @cached_property
+    def _data(self) -> Path:
+        path = self.folder / "texts.jsonl"
+        path.write_text("\n".join(json.dumps({"text": text}) for text in self._texts))
+        return path
 
     @property
     def language_task(self) -> dict[str, Any]:
         """The `task` section that fine-tunes the language model."""
         model = str(self.base)
-        return {"kind": "language_model", "model": model, "train": "texts.jsonl", "lora": RANK}
+        return {"kind": "language_model", "model": model, "train": self._data.name, "lora": RANK}
 
     def language_job(self) -> Job:
         """Return the job that fine-tunes the language model on one device."""
@@ -167,12 +210,14 @@ class Trial:
             raise KeyboardInterrupt
         if result.exit_code:
             raise TrainingError(str(result.summary.get("error")))
+        texts = (e["text"] for e in read(result.folder / "events.jsonl") if e["kind"] == "warning")
+        self.warnings += [text for text in texts if text == UNPACKED]
         return result
 
 
-def generate(engine: Engine) -> list[Sequence[Output]]:
+def generate(engine: Engine, prompts: Sequence[tuple[int, ...]]) -> list[Sequence[Output]]:
     """Decode all prompts greedily and at once, and return the outputs of each."""
-    requests = (Request(p, Sampling(0), NEW_TOKENS, logprobs=0, ignore_eos=True) for p in PROMPTS)
+    requests = (Request(p, Sampling(0), NEW_TOKENS, logprobs=0, ignore_eos=True) for p in prompts)
     outputs: dict[int, list[Output]] = {engine.add(request): [] for request in requests}
     while engine.num_requests:
         for number, output in engine.step():

@@ -1,0 +1,63 @@
+"""Finds the real model of a self-test, and describes the software and hardware that run it."""
+
+from __future__ import annotations
+
+import os
+import platform
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from coterie.config.installed import require_package
+from coterie.data.pretrained.model_files import download
+from coterie.data.pretrained.weights import ModelSource
+from coterie.errors import JobError
+from coterie.llm.generation.linear import can_pack
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.quantization.quantized import quantization_of
+
+LANGUAGE_PACKAGES = ("transformers", "peft")
+SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MAX_PARAMS = 1_000_000_000  # The CPU trains it too, in float32.
+LIBRARIES = (*LANGUAGE_PACKAGES, "accelerate", "bitsandbytes", "onnxruntime", "numpy")
+VARIABLES = ("COTERIE_DEVICE", "COTERIE_PRECISION", "COTERIE_KERNEL")
+
+
+def find_model(name: str) -> tuple[Path, str]:
+    """Return a model's folder, and a description without its name, which may be private."""
+    for package in LANGUAGE_PACKAGES:
+        require_package(package, "--model")
+    source = ModelSource.named(name)
+    model = empty_model(source)
+    num_params = model.num_parameters()
+    if num_params > MAX_PARAMS or quantization_of(source.config):
+        raise JobError(
+            f"The self-test also trains {name} on the CPU, so it needs a model in floating point "
+            f"with at most a billion parameters. Choose a smaller one, such as {SMALL_MODEL}."
+        )
+    folder = download(source.name, source.commit) if source.files is None else Path(source.name)
+    return folder, f"{type(model).__name__} with {num_params / 1e6:.0f}M parameters"
+
+
+def describe_setup(device: str) -> list[str]:
+    """Return the facts that a bug report needs, besides the names of the devices."""
+    libraries = []
+    for name in LIBRARIES:
+        with suppress(metadata.PackageNotFoundError):
+            libraries.append(f"{name} {metadata.version(name)}")
+    release = platform.mac_ver()[0] or platform.release().partition("-")[0]
+    lines = [f"System release: {release}", f"Libraries: {', '.join(libraries)}"]
+    kernels = {"FBGEMM": can_pack()}
+    if device == "cuda":
+        build = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
+        major, minor = torch.cuda.get_device_capability()
+        lines.append(f"GPU: {build}, compute capability {major}.{minor}")
+        backend: Any = torch.backends.cuda
+        kernels["flash attention"] = backend.is_flash_attention_available()
+        kernels["NCCL"] = torch.distributed.is_available() and torch.distributed.is_nccl_available()
+    parts = (f"{'with' if has else 'without'} {name}" for name, has in kernels.items())
+    lines.append(f"PyTorch was built {', '.join(parts)}.")
+    return lines + [f"{name}={os.environ[name]}" for name in VARIABLES if name in os.environ]
