@@ -3,7 +3,6 @@
 from functools import partial
 
 import pytest
-import torch
 
 from coterie.agents.group import step
 from coterie.agents.group.worker import Worker
@@ -115,10 +114,14 @@ def test_a_restarted_coordinator_still_accepts_rounding(run):
     assert distance(outcome) < 1e-4
 
 
-@pytest.mark.parametrize("rounds_alike", [False, True])
-def test_a_deterministic_run_says_if_it_cannot_be_repeated(run, rounds_alike):
-    change = (lambda *_: 1.0) if rounds_alike else drifting
-    outcome = run(change, {"b": "y"}, steps=50, deterministic=True)
-    texts = [each["text"] for each in of(outcome, "warning")]
-    assert ["a (x) and b (y) round differently" in text for text in texts] == [True][rounds_alike:]
-    assert torch.equal(*(w.global_params() for w in outcome.workers.values())) == rounds_alike
+@pytest.mark.parametrize(
+    ("platform", "factor", "num_warnings"),
+    [("y", 1.0, 1), ("x", 1.0, 0), pytest.param("x", DRIFT, 1, marks=long)],
+)
+def test_a_deterministic_run_says_if_it_may_not_be_repeatable(run, platform, factor, num_warnings):
+    def change(member, number):
+        return factor if member.name == "b" else 1.0
+
+    outcome = run(change, {"b": platform}, steps=50 if factor == 1 else 120, deterministic=True)
+    expected = f"a (x) and b ({platform}) can round differently"
+    assert [expected in each["text"] for each in of(outcome, "warning")] == [True] * num_warnings

@@ -8,9 +8,9 @@ from coterie.sync.drift import TIME_SHARE, Replica, Verdict, pause_after_s
 from coterie.transport.control import messages
 
 NOT_REPEATABLE_WARNING = (
-    "This run cannot be repeated bit for bit despite `deterministic: true`, because {agents} round "
-    "differently, and their weights are realigned at times that vary. To repeat a run exactly, use "
-    "only machines with the same system, hardware and version of PyTorch."
+    "This run may not be repeatable bit for bit despite `deterministic: true`. {agents} can round "
+    "differently, and their weights are then realigned at times that vary. To repeat a run "
+    "exactly, use only machines with the same system, hardware and version of PyTorch."
 )
 
 
@@ -62,9 +62,8 @@ def _compare(run: Run, number: int, reported: dict[str, Replica]) -> None:
     checks.drifted = set(verdict.drifted)
     if verdict.warning:
         run.outbox.log(events.RunWarning(text=verdict.warning))
-    if verdict.drifted and run.job.deterministic and not checks.has_warned_of_rounding:
-        checks.has_warned_of_rounding = True
-        run.outbox.log(events.RunWarning(text=_not_repeatable(run, verdict)))
+    if run.job.deterministic and not checks.has_warned_of_rounding:
+        _warn_if_not_repeatable(run, verdict)
     if verdict.diverged:
         digests = {name: each.digest for name, each in replicas.items()}
         run.outbox.log(events.Disagreement(round=number, digests=digests, members=verdict.diverged))
@@ -73,11 +72,14 @@ def _compare(run: Run, number: int, reported: dict[str, Replica]) -> None:
         checks.planned = verdict
 
 
-def _not_repeatable(run: Run, verdict: Verdict) -> str:
+def _warn_if_not_repeatable(run: Run, verdict: Verdict) -> None:
     platforms = _platforms(run)
-    names = verdict.source, verdict.drifted[0]
-    agents = " and ".join(f"{name} ({platforms.get(name)})" for name in names)
-    return NOT_REPEATABLE_WARNING.format(agents=agents)
+    source = verdict.source
+    unlike = [name for name, platform in platforms.items() if platform != platforms.get(source)]
+    if others := unlike or verdict.drifted:
+        agents = " and ".join(f"{name} ({platforms.get(name)})" for name in (source, others[0]))
+        run.outbox.log(events.RunWarning(text=NOT_REPEATABLE_WARNING.format(agents=agents)))
+        run.membership.checks.has_warned_of_rounding = True
 
 
 def send_realignment(run: Run, last_round: int) -> None:
