@@ -38,7 +38,7 @@ END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
 LONG_CORE := 1 2 3 4
 LONG_LIBRARIES := 1 2 3 4
 PARTS ?= check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
-	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients ray flower containers wine oldest newest
+	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients applications ray flower containers wine oldest newest
 
 .PHONY: demo setup libraries environments emulated-gpu test test-quick test-core test-libraries
 .PHONY: test-gpu test-long-gpu test-smoke test-trackers test-ray test-oldest test-newest test-check
@@ -120,12 +120,27 @@ $(TRACKERS_VENV)/.stamp: $(READY) constraints-libraries.txt
 CLIENTS_VENV ?= .venv-clients
 .PHONY: test-clients
 test-clients: $(CLIENTS_VENV)/.stamp
-	CLIENTS_SERVE="$(SERVE)" $(CLIENTS_VENV)/bin/python $(PYTEST) tests/clients
+	CLIENTS_SERVE="$(SERVE)" $(CLIENTS_VENV)/bin/python $(PYTEST) tests/clients \
+		--ignore=tests/clients/test_applications.py
 $(CLIENTS_VENV)/.stamp: $(READY) constraints-libraries.txt constraints-clients.txt
 	$(call extend_venv,$(CLIENTS_VENV))
 	$(CLIENTS_VENV)/bin/python -m pip install --quiet -c constraints.txt -c constraints-libraries.txt \
 		-c constraints-clients.txt -e ".[llm]" anthropic langchain langchain-openai "lm-eval[api]" \
 		openai-agents "pydantic-ai-slim[openai]"
+	touch $@
+
+# Codex, opencode and LiteLLM need npm, a gigabyte, and root for their network namespace.
+APPLICATIONS ?= .venv-applications
+.PHONY: test-applications
+test-applications: libraries $(APPLICATIONS)/.stamp
+	APPLICATIONS=$(APPLICATIONS) WARM_START=off sh tests/support/without_network.sh \
+		$(LIBRARIES)/bin/python $(PYTEST) tests/clients/test_applications.py
+$(APPLICATIONS)/.stamp: tests/clients/litellm.txt
+	$(PYTHON) -m venv $(APPLICATIONS)
+	$(APPLICATIONS)/bin/python -m pip install --quiet -r tests/clients/litellm.txt
+	npm install --prefix $(APPLICATIONS) --no-audit --no-fund --ignore-scripts \
+		@openai/codex@0.177.3 opencode-ai@1.19.5
+	node $(APPLICATIONS)/node_modules/opencode-ai/postinstall.mjs
 	touch $@
 
 # Add SPARK=pyspark to test Spark as well. It needs Java and half a gigabyte.

@@ -323,9 +323,9 @@ def test_memory_limits_the_context_once_and_for_all_replicas(folder, monkeypatch
     monkeypatch.setattr(engine, "free_bytes", lambda _: 4000 * token_bytes)
     app = serve()
     assert "1,000 of the model's 4,096 tokens" in app.model.context.describe(is_chosen=False)
-    assert serve(context_tokens=3000).model.context.tokens == 3000
-    with pytest.raises(JobError, match="set --context to 1600 or less"):
-        serve(context_tokens=3000, num_replicas=2)
+    assert serve(context_tokens=1700).model.context.tokens == 1700
+    with pytest.raises(JobError, match="set --context to 900 or less"):
+        serve(context_tokens=1700, num_replicas=2)
     monkeypatch.setattr(engine, "free_bytes", lambda _: 1000 * token_bytes)
     app.replace_model(open_model(folder, device="cpu"))
     assert app.model.context.tokens == 1000

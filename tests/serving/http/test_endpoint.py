@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 
 import pytest
 
@@ -26,3 +27,14 @@ def test_files_that_are_no_certificate_are_named(tmp_path):
         Endpoint.open("127.0.0.1", 0, path)
     with pytest.raises(JobError, match="Add --tls-cert"):
         Endpoint.open("127.0.0.1", 0, None, path)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other kernels buffer differently")
+def test_the_kernel_holds_little_for_a_slow_reader_so_that_its_progress_shows():
+    with Endpoint.open("127.0.0.1", 0).sock as listener, socket.socket() as client:
+        listener.listen()
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        client.connect(listener.getsockname())
+        with listener.accept()[0] as connection:
+            connection.setblocking(False)
+            assert connection.send(bytes(1 << 23)) < 1 << 19

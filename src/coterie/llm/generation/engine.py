@@ -39,7 +39,8 @@ from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model
 
 CACHE_SHARE = 0.25  # of the device's free memory, which several replicas may share
-MAX_CACHE_SHARE = 0.8  # for a context that the user has chosen; forward passes need the rest
+# A context that the user has chosen may take more. A cache exists twice while it is being copied.
+MAX_CACHE_SHARE = 0.45
 CPU_BATCH_TOKENS = 256
 GPU_BATCH_TOKENS = 2048
 

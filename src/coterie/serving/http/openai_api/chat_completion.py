@@ -37,7 +37,9 @@ class ChatCompletionWriter(CompletionWriter):
 
     def changes(self, index: int, events: Sequence[Event]) -> Iterator[Json]:
         choice = self.choices[index]
-        self.logprobs[index] += (entries := self.newest_logprobs(choice))
+        entries = self.newest_logprobs(choice)
+        if not self.is_streamed:  # They take kilobytes for each token.
+            self.logprobs[index] += entries
         deltas = [delta for event in events if (delta := self._delta(index, event))]
         for delta in deltas or [{"content": ""}] * len(entries):
             yield self.chunk(index, delta=delta, logprobs=self._write_logprobs(index, entries))

@@ -83,7 +83,8 @@ class TextCompletionWriter(CompletionWriter):
 
     def _add(self, index: int, text: str, entries: list[Json]) -> Iterator[Json]:
         self._texts[index].append(text)
-        self.logprobs[index] += entries
+        if not self.is_streamed:
+            self.logprobs[index] += entries
         if text or entries:
             yield self.chunk(index, text=text, logprobs=self._write_logprobs(index, entries))
 
