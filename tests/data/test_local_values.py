@@ -84,6 +84,7 @@ def test_codes_with_letters_stay_classes():
     ("cell", "expected"),
     [
         ("2026年3月", "2026-03-01"),
+        ("2026年3月15 9:00", "2026-03-15 09:00"),
         ("2026年3月5日 星期四 下午3:05", "2026-03-05 15:05"),
         ("2026/3/5 上午12:30:10", "2026-03-05 00:30:10"),
         ("２０２６年３月５日(木) 15時30分", "2026-03-05 15:30"),
@@ -133,6 +134,11 @@ def test_marks_for_missing_values_are_found_and_stored(marks, form):
     assert spec.columns[0].missing == sorted({*marks})
     assert f"{marks[-1]!r} is read as a missing value in x" in notes
     assert read(spec, marks[-1])[0] == "" or math.isnan(read(spec, marks[-1])[0])
+
+
+def test_a_mark_of_one_input_is_known_in_the_others():
+    found = table(a=[*NUMBERS, "无", "无"], b=["无", 1, *NUMBERS], y=[0, 1] * 31)
+    assert [column["missing"] for column in fit_table(found, "y").keys["columns"]] == [["无"]] * 2
 
 
 def test_words_that_may_have_a_meaning_must_be_declared():

@@ -73,7 +73,7 @@ def test_each_of_several_rejected_responses_makes_a_pair(tmp_path):
             assert texts == [["Good<end>", "Bad<end>"], ["Good<end>", "Worse<end>"]]
             assert "Each of several rejected responses" in notes
     assert len(pairs_of(tmp_path, PAIR | {"rejected": '["a", "b"]'})[0]) == 1
-    assert len(pairs_of(tmp_path, PAIR | {"rejected": ["Bad", "Worse"]}, data_version=3)[0]) == 1
+    assert len(pairs_of(tmp_path, PAIR | {"rejected": messages}, data_version=3)[0]) == 1
     with pytest.raises(JobError, match="several chosen responses"):
         pairs_of(tmp_path, PAIR | {"chosen": messages})
 

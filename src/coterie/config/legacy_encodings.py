@@ -39,6 +39,8 @@ SUPERSETS = {
     "euc_kr": "cp949",
 }
 MIN_LEAD = 1.5  # An encoding is chosen if the detector is this many times as sure as of any other.
+MIN_LEAD_OF_FEW_BYTES = 2.5
+FEW_BYTES = 16
 MAX_DAMAGED_SHARE = 0.05
 NUM_TOP_LINES = 50
 NUM_SAMPLED_LINES = 5000
@@ -138,9 +140,16 @@ def _choose(
         text: score for text, score in _scores(sample).items() if allows_others or text in known
     }
     best = max((score for score, _ in scores.values()), default=0.0)
-    close = {text: name for text, (score, name) in scores.items() if MIN_LEAD * score >= best}
-    # A rare encoding, such as one of the classic Mac OS, counts only if no common one comes close.
-    found = [known[text] for text in close if text in known] or [*close.values()]
+    is_short = sum(byte > 127 for byte in sample) < FEW_BYTES
+    lead = MIN_LEAD_OF_FEW_BYTES if is_short else MIN_LEAD
+    # A rare encoding, such as one of the classic Mac OS, counts only if it is the most likely one.
+    found = [
+        known.get(text, name)
+        for text, (score, name) in scores.items()
+        if (lead * score >= best if text in known else score == best)
+    ]
+    if is_short and not set(found) & set(names):
+        found += known.values()
     return [usual] if usual in found else found
 
 

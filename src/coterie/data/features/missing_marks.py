@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import numpy as np
 
@@ -11,7 +11,7 @@ from coterie.data.features.column_cells import FEW_VALUES, count_cells, is_blank
 from coterie.data.features.column_dates import is_date_or_time
 from coterie.data.tables.cell_amounts import unit_of
 from coterie.data.tables.column import Column
-from coterie.data.tables.csv_table import is_number, list_columns
+from coterie.data.tables.csv_table import CsvTable, is_number, list_columns
 
 MAX_MARKS = 5
 MAX_MARK_CHARS = 20
@@ -20,7 +20,16 @@ _DIGIT = "[0-9\uff10-\uff19\u0660-\u0669\u06f0-\u06f9]"
 _PUNCTUATION = re.compile("[-\u2010-\u2015\u2212\uff0d\u30fc/\uff0f\\\\.…?\uff1f*_]+")
 
 
-def find_marks(cells: Column, allows_word: bool) -> list[str]:
+def fit_marks(table: CsvTable, names: Sequence[str], label: str) -> dict[str, list[str]]:
+    """Return the marks of these columns. A word that is a mark in one input is one in all."""
+    marks = {name: find_marks(table.cells(name), name != label) for name in names}
+    words = {mark for each in marks.values() for mark in each if not _PUNCTUATION.fullmatch(mark)}
+    for name in (name for name in names if words and name != label and not marks[name]):
+        marks[name] = find_marks(table.cells(name), False, words)
+    return {name: each for name, each in marks.items() if each}
+
+
+def find_marks(cells: Column, allows_word: bool, known: Collection[str] = ()) -> list[str]:
     """Return the punctuation, and one repeated word, that stand in the place of values.
 
     The model sees that a value is missing, so one word keeps its meaning. Several would merge.
@@ -38,7 +47,7 @@ def find_marks(cells: Column, allows_word: bool) -> list[str]:
         return []
     counts = count_cells(cells.take(rows).replaced(str.strip))
     marks = [cell for cell in counts if not is_blank(cell)]
-    words = [mark for mark in marks if not _PUNCTUATION.fullmatch(mark)]
+    words = [mark for mark in marks if not _PUNCTUATION.fullmatch(mark) and mark not in known]
     if len(marks) > MAX_MARKS or len(words) > allows_word:
         return []
     for word in words:

@@ -40,7 +40,7 @@ from coterie.data.features.leaks import (
     is_row_number,
     note_leaks,
 )
-from coterie.data.features.missing_marks import find_marks, note_marks
+from coterie.data.features.missing_marks import fit_marks, note_marks
 from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.features.tags import find_combination
 from coterie.data.features.text_tokens import needs_subwords, split_words
@@ -149,8 +149,7 @@ def _fit_marks(
     skipped = {unused}
     if is_classification or len(table.cells(label).distinct[0]) <= MAX_NUMERIC_CLASSES:
         skipped.add(label)
-    names = (name for name in table.names if name not in skipped)
-    return {n: marks for n in names if (marks := find_marks(table.cells(n), n != label))}
+    return fit_marks(table, [name for name in table.names if name not in skipped], label)
 
 
 def _split_and_fit(

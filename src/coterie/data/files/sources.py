@@ -188,7 +188,7 @@ def choose_encoding(
                 "--encoding."
             )
     note = (
-        f"{first_name} is read as {describe(chosen)}, which gives {example!r:.50}. If that is "
+        f"{first_name} is read as {describe(chosen)}, which gives {example[:40]!r}. If that is "
         "wrong, name another encoding with --encoding."
     )
     return chosen, [note] if chosen else []
