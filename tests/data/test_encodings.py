@@ -51,6 +51,11 @@ def test_a_table_is_read_like_its_copy_in_utf8(tmp_path, encoding):
     assert next(tables).rows == next(tables).rows
 
 
+def test_numbered_cells_do_not_outweigh_the_others():
+    text = TEXTS["cp1251"] + "".join(f"УИК №{n},1\n" for n in range(500))
+    assert text_encoding.detect_encoding(text.encode("cp1251")) == "cp1251"
+
+
 def test_an_unclear_encoding_stops_only_a_reader_that_depends_on_it(tmp_path, monkeypatch):
     monkeypatch.setattr(text_encoding, "likely_encodings", lambda *_: ["cp1251", "cp1252"])
     source = write(tmp_path / "a.csv", "a,b\nда,1\n", "cp1251")

@@ -85,7 +85,10 @@ def sample_fields(content: bytes) -> list[bytes]:
     lines = [line for line in content.splitlines() if not line.isascii()]
     lines = lines[:NUM_TOP_LINES] + lines[:: 1 + len(lines) // NUM_SAMPLED_LINES]
     fields = (field for line in lines for field in _split(line) if not field.isascii())
-    return [*dict.fromkeys(field.strip() for field in fields)]
+    distinct = dict[bytes, bytes]()
+    for field in fields:  # Cells that differ only in a number count once.
+        distinct.setdefault(field.translate(None, b"0123456789 "), field.strip())
+    return [*distinct.values()]
 
 
 def _split(line: bytes) -> list[bytes]:
