@@ -1,15 +1,19 @@
 """Any conversation that an application sends reaches the model whole, whatever its template."""
 
 import importlib.util
+import json
 from pathlib import Path
 
 import pytest
 
 import coterie
+from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
 from coterie.llm.chat.chat_prompt import render_prompt
 from coterie.llm.chat.history import warn_once
 from coterie.llm.responses.chat_format import ChatFormat
+from coterie.serving.loading.open import open_model
+from coterie.serving.outputs.chat_predictions import predict_chats
 from tests.libraries import families, reciter
 from tests.support.llm.histories import HISTORIES, SYSTEM, TOOLS, calls, response, texts, user
 from tests.support.llm.responses import CHANNELS, FORMATS, SPECIAL, make_tokenizer, template
@@ -139,3 +143,10 @@ def test_generate_fits_and_continues_a_conversation_within_its_context(tmp_path)
     assert coterie.generate(folder, messages, device="cpu") == '"city": "Paris"}'
     with pytest.raises(JobError, match="maximum context length is 20 tokens"):
         coterie.generate(folder, messages, device="cpu", context=20)
+
+
+def test_predict_fits_a_conversation(tmp_path):
+    model = open_model(reciter.save_reciter(tmp_path / "tiny"), device="cpu")
+    (path := tmp_path / "chats.jsonl").write_text(json.dumps({"messages": [user("A"), SYSTEM]}))
+    (prediction,) = predict_chats(model, [path], ChatOptions(), "")
+    assert reciter.ANSWER in prediction["output"]

@@ -1,5 +1,6 @@
-"""Sets the limits of this process: its open files, CPU time and memory."""
+"""Sets the limits of this process: its open files, connections, CPU time and memory."""
 
+import socket
 from contextlib import suppress
 
 try:
@@ -10,6 +11,7 @@ else:
     HAS_FILE_LIMIT = True
 
 MAX_OPEN_FILES = 1 << 16  # Each connection needs one, and the default soft limit is often 1024.
+MAX_UNSENT_BYTES = 1 << 15
 
 
 def allow_many_connections() -> None:
@@ -20,6 +22,12 @@ def allow_many_connections() -> None:
     wanted = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_OPEN_FILES)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def limit_unsent_bytes(listener: socket.socket) -> None:
+    """Keep the kernel from holding megabytes for a slow reader, which would then seem silent."""
+    with suppress(AttributeError, OSError):  # Windows lacks the option.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
 
 
 def limit_process(cpu_s: int, memory_bytes: int) -> None:

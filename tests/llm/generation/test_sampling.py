@@ -84,5 +84,5 @@ def test_an_invalid_request_names_its_parameter(parameter, make):
 
 def test_a_prompt_must_leave_room_for_a_token():
     Limits(8, 4).check(Request((1,) * 7))
-    with pytest.raises(ContextExceeded, match="has 8 tokens"):
+    with pytest.raises(ContextExceeded, match="too long: 8 tokens"):
         Limits(8, 4).check(Request((1,) * 8))

@@ -5,15 +5,12 @@ from __future__ import annotations
 import socket
 import ssl
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie.errors import JobError
-from coterie.machine.file_limit import allow_many_connections
-
-# The kernel would otherwise hold megabytes for a slow reader, which then seems to be silent.
-MAX_UNSENT_BYTES = 1 << 15
+from coterie.machine.file_limit import allow_many_connections, limit_unsent_bytes
 
 
 @dataclass(frozen=True)
@@ -63,8 +60,7 @@ def _bind(host: str, port: int) -> socket.socket:
         sock = socket.socket(family, kind)
         if sys.platform != "win32":  # There, this would allow two servers on one port.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        with suppress(AttributeError, OSError):  # Windows lacks it. Connections inherit it.
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
+        limit_unsent_bytes(sock)
         sock.bind(address)
     except OSError as error:
         if sock is not None:
