@@ -71,7 +71,7 @@ def test_a_request_to_stop_ends_the_server_as_sigterm_does(tmp_path, monkeypatch
     signals = queue.SimpleQueue()
     monkeypatch.setattr(serving_log, "REPORT_S", 0.01)
     with ServingLog.open(tmp_path, "digits") as log:
-        monkeypatch.setattr(serving_log.os, "kill", lambda pid, number: signals.put(number))
+        monkeypatch.setattr(serving_log, "send_signal", lambda pid, number: signals.put(number))
         send_request(log.folder, "stop")
         assert signals.get(timeout=60) == signal.SIGTERM
 

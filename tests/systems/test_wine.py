@@ -6,6 +6,7 @@ import ast
 import json
 import re
 import signal
+import subprocess
 import urllib.request
 from pathlib import Path
 
@@ -21,27 +22,27 @@ pytestmark = [pytest.mark.processes, pytest.mark.long]
 INVITE = "--invite", "--set", "listen=127.0.0.1:0", "--json"
 CHINESE = "你好世界"
 KILL = """
-import os, psutil, sys
-for each in psutil.process_iter(["cmdline"]):
-    if sys.argv[1] in (each.info["cmdline"] or ()) and each.pid != os.getpid():
-        if "-m" in each.info["cmdline"]:
-            os.kill(each.pid, 1)  # the exit code that Task Manager sets
-            break
+import _winapi, psutil, sys
+processes = psutil.process_iter(["cmdline"])
+pid = next(each.pid for each in processes if {"-m", sys.argv[1]} <= {*(each.info["cmdline"] or ())})
+_winapi.TerminateProcess(_winapi.OpenProcess(1, False, pid), 1)
 """
 DDP_SCRIPT = """
-import shop, torch, torch.distributed as dist
+import os, shop, time, torch, torch.distributed as dist
 
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(shop.net())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-data = shop.from_disk(ms_per_sample=5)
+data = shop.samples()
 loader = torch.utils.data.DataLoader(data, 32, sampler=torch.utils.data.DistributedSampler(data))
-for epoch in range(10):
+for epoch in range(3):
     for inputs, targets in loader:
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(inputs), targets).backward()
         optimizer.step()
     print("轮次", epoch)
+    while epoch == 1 and not os.path.exists("killed"):
+        time.sleep(0.1)
 """
 
 
@@ -70,6 +71,8 @@ class WineDesk(OtherDesk):
 
 @pytest.fixture
 def windows(other):
+    # Wine's server can spin on a socket that a killed process of an earlier test has left.
+    subprocess.run([Path(other.command[0]).with_name("restart")], check=True)
     return WineDesk(other.folder, other.begun, other.command)
 
 
@@ -209,8 +212,9 @@ def test_a_script_invites_a_machine_and_survives_a_killed_rank(windows):
     joined = join_by_code(windows, windows, run, "train")
     windows.await_event(lambda event: "轮次 1" in event.get("text", ""), "train")
     windows.kill("coterie.scripts.ranks")
+    (windows.folder / "killed").touch()
     done = windows.finish(run)
-    assert (done.code, done.answer["steps"]) == (0, 80), done.err
+    assert (done.code, done.answer["steps"]) == (0, 24), done.err
     assert "killed by signal 9" in json.dumps(windows.events("train"))
     assert windows.finish(joined).code == 0
 

@@ -3,7 +3,7 @@
 #
 # This needs x86 Linux, Debian's wine, wine64 and binutils, and the programs uv and micromamba. The
 # first call installs Python from conda-forge and the Windows wheels of the pinned libraries into
-# WINE_FOLDER, which takes 3 GB. Later calls reuse them until the dependencies change.
+# WINE_FOLDER, which takes 2 GB. Later calls reuse them until the dependencies change.
 set -euo pipefail
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
 folder="$(realpath -m "${WINE_FOLDER:-$root/.venv-wine}")"
@@ -45,8 +45,36 @@ install_packages() {
     --only-binary :all: --target "$c/py/Lib/site-packages" \
     -c "$root/constraints.txt" -c "$root/constraints-libraries.txt" \
     -r "$root/pyproject.toml" --extra demo --extra dashboard --extra llm
+  speed_up_transformers
   "$folder/python" -m pip install --quiet --no-index --no-deps --no-compile --force-reinstall \
     "$c"/wheel/*.whl
+}
+
+# Importing transformers would open thousands of files in each process, which takes Wine a minute.
+speed_up_transformers() {
+  for info in "$c"/py/Lib/site-packages/*.dist-info; do
+    [ -e "$info/top_level.txt" ] || [ ! -e "$info/RECORD" ] ||
+      sed -nE 's,^(\w+)(/|\.py\b).*,\1,p' "$info/RECORD" | sort -u >"$info/top_level.txt"
+  done
+  local module="$c/py/Lib/site-packages/transformers/utils/import_utils.py"
+  grep -q read_models_once "$module" && return
+  cat "$module" - >"$module.new" <<'END'
+
+
+def read_models_once(path, read=create_import_structure_from_path):
+    import pathlib, pickle
+
+    if pathlib.Path(str(path).removesuffix("__init__.py")).name != "models":
+        return read(path)
+    saved = pathlib.Path(__file__).with_name(f"models-{importlib.metadata.version('transformers')}")
+    if not saved.exists():
+        saved.write_bytes(pickle.dumps(read(path)))
+    return pickle.loads(saved.read_bytes())
+
+
+create_import_structure_from_path = read_models_once
+END
+  mv "$module.new" "$module" # The old file is a hard link into uv's cache.
 }
 
 run_python() { "$folder/wine" "$@" 2>&1 </dev/null | cat; }
@@ -54,10 +82,11 @@ run_python() { "$folder/wine" "$@" 2>&1 </dev/null | cat; }
 need wine wineserver
 mkdir -p "$folder"
 # The overrides select Microsoft's C++ runtime, because PyTorch crashes with that of Wine.
+# Leaving out mountmgr.sys makes it much cheaper to look up a file.
 cat >"$folder/wine" <<END
 #!/bin/sh
 export WINEPREFIX='$WINEPREFIX' WINEDEBUG=-all WINEPATH='C:\\py;C:\\py\\Library\\bin'
-export WINEDLLOVERRIDES='mscoree=;mshtml=;winedbg.exe=;ucrtbase,msvcp140,msvcp140_1,msvcp140_2,\
+export WINEDLLOVERRIDES='mscoree=;mshtml=;winedbg.exe=;mountmgr.sys=;ucrtbase,msvcp140,msvcp140_1,msvcp140_2,\
 msvcp140_atomic_wait,vcruntime140,vcruntime140_1,concrt140=n,b'
 export LC_ALL=C.UTF-8 KMP_AFFINITY=disabled
 exec wine "\$@"
@@ -66,14 +95,20 @@ cat >"$folder/python" <<END
 #!/bin/sh
 exec '$folder/wine' 'C:\\venv\\Scripts\\python.exe' "\$@"
 END
-chmod +x "$folder/wine" "$folder/python"
+# Wine's services start here, because they would keep the pipes of a test's command open.
+cat >"$folder/restart" <<END
+#!/bin/sh
+export WINEPREFIX='$WINEPREFIX'
+wineserver --kill
+wineserver --wait
+wineserver --persistent
+cd '$folder' && ./wine wineboot </dev/null >/dev/null 2>&1
+END
+chmod +x "$folder"/{wine,python,restart}
 
 trap 'wineserver --kill || true' EXIT
 [ -e "$folder/has-python" ] || install_python
-# Wine's services start here, because they would keep the pipes of a test's command open.
-wineserver --kill || true
-wineserver --persistent
-(cd "$folder" && ./wine wineboot </dev/null >/dev/null 2>&1)
+"$folder/restart"
 pins="$(cat "$root"/{pyproject.toml,constraints.txt,constraints-libraries.txt} | cksum)"
 if [ "$(cat "$folder/pins" 2>/dev/null)" != "$pins" ]; then
   install_packages 2>&1 </dev/null | cat

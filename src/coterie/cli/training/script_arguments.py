@@ -40,7 +40,7 @@ class UpCommand(Command):
 
 def _warnings(script: Path, options: Collection[str]) -> Iterator[str]:
     try:
-        source = script.read_text(errors="replace")
+        source = script.read_text("utf-8", errors="replace")
     except OSError:  # The command reports that itself.
         return
     for option in sorted(options):

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from coterie.machine.signals import stop_advice
 from coterie.errors import CoterieError
 from coterie.runs.checkpoints.best_weights import all_scores
 from coterie.runs.folder.backup_folder import BACKUP_MARK, DATA, INCOMING, INPUTS, MODELS, OUTGOING
@@ -75,7 +76,7 @@ def delete_run(folder: Path) -> list[Path]:
     if (user := find_user(folder)) is not None:
         raise CoterieError(
             f"Cannot delete {folder}, because it is in use by process "
-            f"{user.get('pid', 'unknown')}. Stop it with: kill {user.get('pid', 'PID')}"
+            f"{user.get('pid', 'unknown')}. To stop it, {stop_advice(user.get('pid', 'PID'))}."
         )
     if folder.is_symlink():
         folder.unlink()
