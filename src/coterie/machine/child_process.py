@@ -78,8 +78,14 @@ async def start_async_process(command: Sequence[str], **options: Any) -> asyncio
 def _for_this_system(
     command: Sequence[str], is_detached: bool, options: dict[str, Any]
 ) -> tuple[Sequence[str], dict[str, Any]]:
-    if sys.platform != "win32":
-        return command, {**options, "start_new_session": is_detached}
+    if sys.platform == "win32":
+        return _for_windows(command, is_detached, options)
+    return command, {**options, "start_new_session": is_detached}
+
+
+def _for_windows(
+    command: Sequence[str], is_detached: bool, options: dict[str, Any]
+) -> tuple[Sequence[str], dict[str, Any]]:
     variables = dict(options.get("env") or os.environ)
     if options.get("stderr") is not None:  # Logs are read as UTF-8.
         variables["PYTHONIOENCODING"] = "utf-8"

@@ -21,8 +21,12 @@ CHANGES_VARIABLE = "COTERIE_RELAUNCH_FILE"  # in which a child leaves variables 
 
 def run_instead(command: Sequence[str], environment: Mapping[str, str]) -> int:
     """Become a command. On Windows, wait for it instead, and return its exit code."""
-    if sys.platform != "win32":
-        os.execve(command[0], [*command], environment)
+    if sys.platform == "win32":
+        return _run_child(command, environment)
+    os.execve(command[0], [*command], environment)
+
+
+def _run_child(command: Sequence[str], environment: Mapping[str, str]) -> int:
     process = start_process(command, env=environment)
     signal.signal(signal.SIGINT, lambda *_: None)  # The console sends Ctrl-C to the child as well.
     signal.signal(signal.SIGTERM, lambda *_: process.terminate())
@@ -54,7 +58,7 @@ class RestartableCommand:
             changes = Path(folder, "variables.json")
             environment = {**self._environment, CHANGES_VARIABLE: str(changes)}
             while True:
-                exit_code = run_instead(self._command, {**environment, **variables})
+                exit_code = _run_child(self._command, {**environment, **variables})
                 if exit_code != EXIT_RELAUNCH or not changes.exists():
                     return exit_code
                 variables = json.loads(changes.read_bytes())
