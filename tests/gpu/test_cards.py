@@ -4,13 +4,18 @@ import numpy as np
 import pytest
 import tiny_llama
 import torch
+import transformers
 
+from coterie.config.job import parse_job
 from coterie.errors import JobError
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Request
-from coterie.llm.training.attention import check_causal, enable_packing
+from coterie.llm.training import attention
+from coterie.llm.training.attention import check_causal, enable_packing, is_packed
 from coterie.llm.training.loss import summed_losses
 from coterie.machine import device_speed
+from coterie.training.job_setup import setup_from_job
+from coterie.training.learner import ModelLearner, Remarks
 from tests.support.emulated_cuda import CARDS
 
 EXAMPLES = [dict.fromkeys(("input_ids", "labels"), np.arange(3, 9 + n)) for n in range(4)]
@@ -35,6 +40,26 @@ def test_float16_takes_as_many_passes_as_bfloat16(gpu, largest_logit):
         enable_packing(model)
         passes.append(len([*summed_losses(model, EXAMPLES, dtype)]))
     assert passes == [1, 1]
+
+
+def test_a_model_that_forbids_tokens_is_packed(gpu):
+    model = like_trained(torch.float32)
+    forbidden = torch.arange(4, device="cuda")
+    model.lm_head.register_forward_hook(lambda _, x, out: out.index_fill(-1, forbidden, -3e38))
+    enable_packing(model)
+    assert is_packed(model)
+
+
+def test_a_model_that_cannot_be_packed_is_reported_once(gpu, tmp_path, monkeypatch):
+    monkeypatch.setattr(attention, "MIN_WARNED_VALUES", 0)
+    sizes = tiny_llama.SIZES | {"num_hidden_layers": 2, "layer_types": ["conv", "full_attention"]}
+    transformers.Lfm2ForCausalLM(transformers.Lfm2Config(**sizes)).save_pretrained(tmp_path)
+    tiny_llama.tokenizer().save_pretrained(tmp_path)
+    tiny_llama.save_examples(tmp_path / "data.jsonl", 12, 3)
+    task = {"kind": "language_model", "model": str(tmp_path), "train": "data.jsonl", "lora": None}
+    job = parse_job({"name": "run", "task": task, "until": {"steps": 1}, "root": str(tmp_path)})
+    remarks = Remarks(ModelLearner(setup_from_job(job, "cuda")))
+    assert [attention.UNPACKED in remarks.new_remarks() for _ in range(2)] == [True, False]
 
 
 def test_an_overflow_does_not_hide_that_a_model_reads_later_tokens(gpu):

@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.launch.self_test import layers, report
 from coterie.launch.self_test.privacy import anonymize
+from coterie.machine.devices import INSTALL_PAGE
 from tests.support import stand_in_gpu as gpu
 
 aten = torch.ops.aten
@@ -97,11 +98,14 @@ def test_the_report_of_a_failure_can_be_published(monkeypatch, tmp_path) -> None
     monkeypatch.setenv("HF_TOKEN", "s3cret-value")
     monkeypatch.setattr(report, "find_model", lambda name: (tmp_path, "a model"))
     monkeypatch.setattr(report, "all_checks", lambda trial: {"generation": (fail, ())})
+    notice = ["Device: CPU", f"warning: failed in /home/quentin/torch.cpp, see {INSTALL_PAGE}"]
+    monkeypatch.setattr(report, "device_notice", lambda: notice)
     path = tmp_path / "report.md"
     command = ["doctor", "--self-test", "--model", "acme/plans", "--report", str(path)]
     assert CliRunner().invoke(app, command).exit_code == 1
     text = path.read_text("utf-8")
     assert "FAILED   OSError: *** cannot read ***" in text
+    assert f"failed in ***, see {INSTALL_PAGE}" in text
     assert f"PyTorch {torch.__version__}" in text
     assert not [x for x in ("quentin", "s3cret", "acme", "plans", tmp_path.name) if x in text]
     assert "already exists" in CliRunner().invoke(app, command).output

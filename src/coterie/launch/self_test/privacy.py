@@ -6,7 +6,7 @@ import getpass
 import os
 import platform
 import re
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,12 +37,14 @@ def private_words() -> list[str]:
     return words
 
 
-def anonymize(text: str, words: Iterable[str] = ()) -> str:
-    """Hide paths, URLs, addresses, tokens and the given words.
+def anonymize(text: str, words: Sequence[str] = (), kept: str = "") -> str:
+    """Hide paths, URLs, addresses, tokens and the given words, but not the text `kept`.
 
     >>> anonymize("ann cannot open '/home/Ann Lee/a b.txt' at 192.0.2.7", ["ann"])
     "*** cannot open '***' at ***"
     """
+    if kept:
+        return kept.join(anonymize(part, words) for part in text.split(kept))
     text = _PATTERNS.sub(HIDDEN, hide_secrets(text))
     for word in sorted(filter(None, words), key=len, reverse=True):
         whole = rf"(?<![a-z0-9]){re.escape(word)}(?![a-z0-9])"

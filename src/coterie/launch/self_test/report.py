@@ -21,7 +21,7 @@ from coterie.launch.self_test import costs, layers, runs
 from coterie.launch.self_test.comparison import Check
 from coterie.launch.self_test.privacy import anonymize, private_words
 from coterie.launch.self_test.setup import LANGUAGE_PACKAGES, describe_setup, find_model
-from coterie.machine.devices import device_notice
+from coterie.machine.devices import INSTALL_PAGE, device_notice
 from coterie.machine.precision import dtype_name, tuned_dtype
 from coterie.machine.torch_device import best_device
 
@@ -110,7 +110,9 @@ def run_self_test(
         f"{platform.python_version()}, {platform.system()} {platform.machine()}"
     )
     precision = dtype_name(tuned_dtype("auto", device))
-    notice = tuple(device_notice())
+    names, *problems = device_notice()  # A problem quotes PyTorch.
+    hidden = (anonymize(each, words, kept=INSTALL_PAGE) for each in problems)
+    notice = (names, *hidden)
     setup = (*describe_setup(device), f"Language model: {description}")
     warnings = tuple(dict.fromkeys(trial.warnings))
     return SelfTestReport(device, system, tuple(results), precision, notice, setup, warnings)

@@ -23,6 +23,7 @@ FUSED = "coterie_fused"
 PROBED = "coterie_probed"
 PROBE_LENGTHS = (3, 4)
 MAX_LEAK = 1e-7  # of a gradient's largest value
+MAX_LOGIT = 100.0
 GRADIENT_SCALES = (1.0, 2.0**-6, 2.0**-12)  # The largest one that does not overflow is used.
 # These are fractions of the largest logit.
 TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.02}
@@ -229,10 +230,8 @@ def _trace(
     with model.get_input_embeddings().register_forward_hook(watch), torch.enable_grad():
         logits = model(**row_arguments(tokens_T, lengths)).logits[0].float()
         chosen = logits[position]
-        # Some models forbid tokens with a logit of minus infinity.
-        direction = nn.functional.normalize(
-            chosen.detach().masked_fill(chosen.isneginf(), 0), dim=0
-        )
+        # Some models forbid tokens with the lowest logit that their type has.
+        direction = nn.functional.normalize(chosen.detach().clamp(-MAX_LOGIT, MAX_LOGIT), dim=0)
         for scale in GRADIENT_SCALES:
             (gradient,) = torch.autograd.grad(
                 chosen, embedded[0], scale * direction, retain_graph=True
