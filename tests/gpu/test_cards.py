@@ -57,8 +57,9 @@ def test_a_model_that_cannot_be_packed_is_reported_once(gpu, tmp_path, monkeypat
     tiny_llama.tokenizer().save_pretrained(tmp_path)
     tiny_llama.save_examples(tmp_path / "data.jsonl", 12, 3)
     task = {"kind": "language_model", "model": str(tmp_path), "train": "data.jsonl", "lora": None}
-    job = parse_job({"name": "run", "task": task, "until": {"steps": 1}, "root": str(tmp_path)})
-    remarks = Remarks(ModelLearner(setup_from_job(job, "cuda")))
+    keys = {"name": "run", "task": task, "batch": 2, "until": {"steps": 1}, "root": str(tmp_path)}
+    keys["optimizer"] = {"call": "torch.optim:SGD"}
+    remarks = Remarks(ModelLearner(setup_from_job(parse_job(keys), "cuda")))
     assert [attention.UNPACKED in remarks.new_remarks() for _ in range(2)] == [True, False]
 
 

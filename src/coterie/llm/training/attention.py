@@ -23,7 +23,7 @@ FUSED = "coterie_fused"
 PROBED = "coterie_probed"
 PROBE_LENGTHS = (3, 4)
 MAX_LEAK = 1e-7  # of a gradient's largest value
-MAX_LOGIT = 100.0
+MAX_LOGIT = 100.0  # in the direction of a probe's gradient
 GRADIENT_SCALES = (1.0, 2.0**-6, 2.0**-12)  # The largest one that does not overflow is used.
 # These are fractions of the largest logit.
 TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.02}
