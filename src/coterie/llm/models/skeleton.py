@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
@@ -108,8 +109,20 @@ def compute_buffers(model: Any, buffers: Collection[Tensor]) -> None:
     """Compute buffers of an empty model that no file holds, such as rotary frequencies."""
     cpu = torch.device("cpu")
     replace_tensors(model, lambda each: placeholder(each, cpu).clone() if each in buffers else each)
-    with seeded(0, "buffers"):
+    with seeded(0, "buffers"), _WithoutEmptyDraws():
         model.initialize_weights()
+
+
+class _WithoutEmptyDraws(TorchFunctionMode):
+    """Skips `normal_` on the meta device, where it takes a millisecond for each of many experts."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if getattr(func, "__name__", "") == "normal_":
+            tensor = args[0] if args else kwargs["tensor"]
+            if tensor.is_meta:
+                return tensor
+        return func(*args, **kwargs)
 
 
 def placeholder(like: Tensor, device: torch.device) -> Tensor:
