@@ -207,12 +207,12 @@ def kill_and_wait(process: ProcessHandle) -> None:
 
 def kill_group(process: subprocess.Popen[Any]) -> None:
     """Kill a detached child and the processes that it has started."""
-    if sys.platform == "win32":
-        kill_with_descendants(process)
-    else:
+    if hasattr(os, "killpg"):
         with suppress(OSError):
             os.killpg(process.pid, SIGKILL)
         process.kill()
+    else:
+        kill_with_descendants(process)
 
 
 def kill_with_descendants(process: ProcessHandle) -> None:
