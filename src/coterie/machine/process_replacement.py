@@ -23,7 +23,7 @@ def run_instead(command: Sequence[str], environment: Mapping[str, str]) -> int:
     """Become a command. On Windows, wait for it instead, and return its exit code."""
     if sys.platform == "win32":
         return _run_child(command, environment)
-    os.execve(command[0], [*command], environment)
+    return os.execve(command[0], [*command], environment)
 
 
 def _run_child(command: Sequence[str], environment: Mapping[str, str]) -> int:

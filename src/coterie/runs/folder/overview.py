@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from coterie.machine.signals import stop_advice
 from coterie.errors import CoterieError
+from coterie.machine.signals import stop_advice
 from coterie.runs.checkpoints.best_weights import all_scores
 from coterie.runs.folder.backup_folder import BACKUP_MARK, DATA, INCOMING, INPUTS, MODELS, OUTGOING
 from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES
