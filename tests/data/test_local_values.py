@@ -50,6 +50,8 @@ def read(spec, *cells):
         ("{}万円", "万円", "1億2,000万円", 12_000),
         ("¥{}万", "万¥", "￥3亿", 30_000),
         ("{} тыс. руб.", "тыс. руб.", "1 200 тыс. руб.", 1200),
+        ("${}K", "$", "$1.13M", 1_130_000),
+        ("£{}m", "£", "-£2bn", -2e9),
         ("１，{}", None, "3万5000", 35_000),
         ("{}", None, "٣٫٥", 3.5),
     ],
@@ -71,6 +73,22 @@ def test_magnitudes_among_plain_numbers_are_multiplied_or_reported():
     assert "mixes units" in notes
     spec, _ = fit([f"{n}万" for n in NUMBERS])
     assert "read as a number in 万" in read_columns(table(x=["98", "2万"]), spec.inputs[:1])[1][0]
+
+
+def test_an_east_asian_header_shows_that_commas_separate_thousands():
+    text = "절도,y\n" + "".join(f'"1,{n}",{n % 2}\n{n},{n % 2}\n' for n in NUMBERS)
+    [column] = fit_table(parse_csv(text, ["y"]), "y").keys["columns"]
+    assert column["decimal"] == "."
+    with pytest.raises(JobError, match="ambiguous"):
+        fit_table(parse_csv(text.replace("절도", "x"), ["y"]), "y")
+
+
+@pytest.mark.parametrize(("first", "is_total"), [("全国,45,450", True), ("北京,50,400", False)])
+def test_a_first_row_that_adds_up_the_others_is_reported(first, is_total):
+    text = f"地区,a,b\n{first}\n" + "".join(f"区{n},{n},{10 * n}\n" for n in range(1, 10))
+    found = without_sums(parse_csv(text, ["a"]), (), True)
+    assert len(found.rows) == 10
+    assert ("Line 2 ('全国') looks like a total of the rows below" in str(found.notes)) == is_total
 
 
 def test_codes_with_letters_stay_classes():

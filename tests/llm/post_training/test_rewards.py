@@ -61,6 +61,11 @@ def test_a_number_is_read_alike_in_answers_and_responses(text, number):
         ("35000", "3.5万", True),
         ("3万", "3亿", False),
         ("1万2000", 2000, False),
+        ("答案是3万5千", 5, False),
+        ("答案是3万5千", 35_000, True),
+        ("1億5千万円", 150_000_000, True),
+        ("答案是3分之1", 1, False),
+        ("答えは3分の2です", "2/3", True),
     ],
 )
 def test_ranges_and_magnitudes_in_chinese(tmp_path, text, answer, is_right):

@@ -20,7 +20,7 @@ from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 
 POINT_CURRENCIES = ("$", "US$", "£", "¥", "₹")  # With these, 1,200 is not a fraction.
-_EAST_ASIAN = re.compile("[\u3040-\u9fff\uac00-\ud7af]")  # These units go with a decimal point too.
+_EAST_ASIAN = re.compile("[\u3040-\u9fff\uac00-\ud7af]")
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ def _fit_decimal(table: CsvTable, units: Mapping[str, str | None], notes: list[s
     has_comma = any((np.isnan(a) > np.isnan(b)).any() for a, b in pairs.values())
     if has_point != has_comma:
         return "." if has_point else ","
-    amounts = (pairs[name] for name, unit in units.items() if unit and _has_point(unit))
+    amounts = (pairs[name] for name, unit in units.items() if _has_point(table, name, unit))
     if not has_comma and any((abs(a) > abs(b)).any() for a, b in amounts):
         return "."
     ambiguous = [name for name, (a, b) in pairs.items() if (abs(a - b) > 0).any()]
@@ -100,8 +100,11 @@ def _fit_decimal(table: CsvTable, units: Mapping[str, str | None], notes: list[s
     return "." if ambiguous else None
 
 
-def _has_point(unit: str) -> bool:
-    return unit in POINT_CURRENCIES or bool(_EAST_ASIAN.search(unit))
+def _has_point(table: CsvTable, name: str, unit: str | None) -> bool:
+    """Check for a currency or a language that does not use a decimal comma."""
+    # Excel separates cells with semicolons on a system that has a decimal comma.
+    words = (unit or "") + (name if table.separator == "," else "")
+    return unit in POINT_CURRENCIES or bool(_EAST_ASIAN.search(words))
 
 
 def read_numbers(

@@ -26,11 +26,17 @@ _WORD = r"[^\W\d_]{1,6}[23]?"  # NFKC writes m² and ㎡ as m2.
 _UNIT = rf"{_SIGN}|[%‰]|°[CF]?|{_WORD}(?:(?:/|\. ?){_WORD})?\.?"
 _BEFORE = re.compile(rf"([-+−]?)({_SIGN}|{_CODE}|%) ?({_DIGITS}) ?({_MAGNITUDE})?")
 _AFTER = re.compile(rf"({_DIGITS}) ?({_UNIT})")
+# Only after a currency is the letter certainly a magnitude, and not a unit such as metres.
+_LETTER_POWERS = {"k": 3, "m": 6, "mn": 6, "b": 9, "bn": 9}
+_ABBREVIATED = re.compile(
+    rf"([-+−]?)({_SIGN}|{_CODE}) ?(\d{{1,3}}(?:\.\d\d?)?) ?(?i:({'|'.join(_LETTER_POWERS)}))"
+)
 # In 1億2000万, the second number fills the places below the first. 3万5 has two meanings.
 _COMPOUND = re.compile(
     r"(?<![\d.,])(\d[\d,]{0,20})(?:[亿億억] ?(?=[\d,]+[万萬만])|[万萬만] ?(?=[\d,]{3}))"
     r"(\d,\d{3}|\d{1,4})(?!\d)"
 )
+_THOUSANDS = re.compile(r"((?<=[万萬만]) ?\d|(?<=[亿億억]) ?\d(?=.[万萬만]))[千천](?!\d)")  # 3万5千
 
 
 def split_unit(cell: str) -> tuple[str, str | None]:
@@ -51,6 +57,9 @@ def split_unit(cell: str) -> tuple[str, str | None]:
     text = joined
     if found := _BEFORE.fullmatch(text):
         return sign + found[1] + found[3], (found[4] or "") + found[2]
+    if found := _ABBREVIATED.fullmatch(text):
+        value = Decimal(found[3]).scaleb(_LETTER_POWERS[found[4].lower()])
+        return f"{sign}{found[1]}{value:f}", found[2]
     if found := _AFTER.fullmatch(text):
         return sign + found[1], found[2]
     return cell, None
@@ -63,7 +72,9 @@ def join_compounds(text: str) -> str:
         high, low = (int(part.replace(",", "")) for part in found.groups())
         return str(10_000 * high + low)
 
-    return text if text.isascii() else _COMPOUND.sub(joined, _COMPOUND.sub(joined, text))
+    if text.isascii():
+        return text
+    return _COMPOUND.sub(joined, _COMPOUND.sub(joined, _THOUSANDS.sub(r"\g<1>000", text)))
 
 
 def unit_of(cell: str) -> str | None:

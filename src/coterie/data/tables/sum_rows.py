@@ -39,6 +39,7 @@ MIN_TERMS = 3
 MIN_TERMS_OF_ONE_SUM = 6
 NUM_PROBED_ROWS = 100
 LOOKS_LIKE_TOTAL = " looks like a total of the rows above, but is read as a sample. Remove it."
+LOOKS_LIKE_FIRST_TOTAL = LOOKS_LIKE_TOTAL.replace("above", "below")
 
 
 def without_sums(table: CsvTable, known: Collection[str], skips: bool) -> CsvTable:
@@ -46,6 +47,18 @@ def without_sums(table: CsvTable, known: Collection[str], skips: bool) -> CsvTab
 
     A `known` value, such as a category, never labels such a row.
     """
+    table = _without_later_sums(table, known, skips)
+    below = np.arange(1, len(table.rows))
+    if len(below) < MIN_TERMS or (label := _label(table.rows[0])) in known:
+        return table
+    if not _is_grand_total(table, 0, below):
+        return table
+    # The row stays, because one such as the whole country may need a prediction of its own.
+    note = f"Line {table.line_numbers[0]} ({label!r:.60}){LOOKS_LIKE_FIRST_TOTAL}"
+    return replace(table, notes=(*table.notes, note))
+
+
+def _without_later_sums(table: CsvTable, known: Collection[str], skips: bool) -> CsvTable:
     last_rows = range(len(table.rows) - 1, 0, -1)[:NUM_LAST_ROWS]
     last = next((row for row in last_rows if any(map(_is_amount, table.rows[row]))), None)
     if last is None or (label := _label(table.rows[last])) in known:
@@ -53,7 +66,7 @@ def without_sums(table: CsvTable, known: Collection[str], skips: bool) -> CsvTab
     if _is_label(label, ()):
         verdicts = _labelled_totals(table, known)
     else:
-        verdicts = {last: True} if _is_grand_total(table, last) else {}
+        verdicts = {last: True} if _is_grand_total(table, last, np.arange(last)) else {}
     notes = list(table.notes)
     for row, is_sum in verdicts.items():
         start = f"Line {table.line_numbers[row]} ({_label(table.rows[row])!r:.60})"
@@ -112,17 +125,17 @@ def _summarises(table: CsvTable, row: int, above: NDArray[Any]) -> bool:
     return 2 * sum(matches) > len(matches)
 
 
-def _is_grand_total(table: CsvTable, row: int) -> bool:
+def _is_grand_total(table: CsvTable, row: int, others: NDArray[Any]) -> bool:
     """Check whether a row starts unlike the others, and most of its numbers are sums."""
     first = table.columns[0]
-    top = np.arange(min(row, NUM_PROBED_ROWS))
+    top = others[:NUM_PROBED_ROWS]
     if _is_amount(first[row]) or first[row] in first.take(top).tolist():
         return False
     columns = [each for each in table.columns if _is_amount(each[row])]
     large = [each for each in columns if _exceeds(each, top, row)]
     if 2 * len(large) < len(columns):
         return False
-    num_terms = [num for each in large if (num := _count_terms(each, row)) >= MIN_TERMS]
+    num_terms = [num for each in large if (num := _count_terms(each, others, row)) >= MIN_TERMS]
     is_enough = len(num_terms) > 1 or sum(num_terms) >= MIN_TERMS_OF_ONE_SUM
     return is_enough and 2 * len(num_terms) >= len(columns)
 
@@ -132,9 +145,9 @@ def _exceeds(column: Column, above: NDArray[Any], row: int) -> bool:
     return any(each[-1] > np.nan_to_num(each[:-1]).max() for each in sizes)
 
 
-def _count_terms(column: Column, row: int) -> int:
+def _count_terms(column: Column, others: NDArray[Any], row: int) -> int:
     """Return how many nonzero numbers add up to the one in this row, or 0 if they do not."""
-    for values_S in _amounts(column, np.arange(row), row).readings:
+    for values_S in _amounts(column, others, row).readings:
         terms_S = np.nan_to_num(values_S[:-1])
         if math.isclose(values_S[-1], terms_S.sum(), rel_tol=1e-3):
             return int(np.count_nonzero(terms_S))

@@ -48,6 +48,7 @@ _WIDE_GROUP = re.compile(r"(?<=[\uff10-\uff19])\uff0c(?=[\uff10-\uff19]{3}(?!\d)
 _LETTER = rf"[{UNSPACED}\uac00-\ud7af]"  # Korean attaches its particles without a space too.
 _RANGE = re.compile(rf"(?<=\d)({_LETTER}{{1,2}})-(?=[\d.]+\1)")  # 3月-5月
 _MINUS_WORD = re.compile(r"(?<![\d胜勝正])(?:[负負]|零下|マイナス|영하|마이너스) ?(?=\d)")
+_PARTS_OF = re.compile(r"(?<![\d.])(\d+) ?(?:分之|分の|분의) ?(\d+)(?!\.?\d)")  # 3分之1 is 1/3.
 _WORD_BORDER = re.compile(rf"(?<={_LETTER})(?=[-a-z])|(?<=[a-z])(?={_LETTER})")
 _WITH_MAGNITUDE = re.compile(r"(?<![\d.])\d+(?:,\d{3})*(?:\.\d+)? ?(?:[千百]?[万萬만]亿?|[亿億억])")
 _FENCED = re.compile(r"```(?:json)?\s*(.*?)\s*```", re.DOTALL)
@@ -99,6 +100,7 @@ def _western(text: str) -> str:
     if text.isascii():
         return text
     text = join_compounds(_WIDE_GROUP.sub(",", text.translate(_SPELLINGS)))
+    text = _PARTS_OF.sub(r"\2/\1", text)
     return _WORD_BORDER.sub(" ", _MINUS_WORD.sub(" -", _RANGE.sub(r"\1~", text)))
 
 
