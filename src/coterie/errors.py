@@ -1,5 +1,7 @@
 """The exceptions that Coterie raises. Each message names the problem and the remedy."""
 
+import json
+
 from coterie.former_names import add_former_names
 
 EXIT_FAILED = 1  # exit code of a process that may be started again
@@ -69,6 +71,16 @@ def quoted(error: BaseException) -> str:
     """
     text = " ".join(str(error).split())
     return text if isinstance(error, CoterieError) else f"{type(error).__name__}: {text}"
+
+
+def quoted_json(value: object) -> str:
+    """Return the start of a value as JSON, in which only invisible characters are escaped.
+
+    >>> print(quoted_json(["三室", None, "\\ud800"]))
+    ["三室", null, "\\ud800"]
+    """
+    text = json.dumps(value, ensure_ascii=False, default=str)[:60]
+    return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
 
 
 def format_size(num_bytes: float, unit: str) -> str:

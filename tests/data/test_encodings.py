@@ -51,6 +51,34 @@ def test_a_table_is_read_like_its_copy_in_utf8(tmp_path, encoding):
     assert next(tables).rows == next(tables).rows
 
 
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [
+        ("cp932", "髙橋①,㈱山﨑,売上金額,ふりがな\n1,2,3,4\n"),
+        ("cp1252", "Temp (°C),µg/m³\n1,2\n"),
+    ],
+    ids=["kanji of Windows", "units"],
+)
+def test_common_signs_do_not_make_an_encoding_unclear(encoding, text):
+    assert text_encoding.detect_encoding(text.encode(encoding)) == encoding
+
+
+def test_the_candidates_are_shown_where_they_differ(tmp_path, monkeypatch):
+    monkeypatch.setattr(text_encoding, "likely_encodings", lambda *_: ["cp1251", "cp1252"])
+    source = write(tmp_path / "a.csv", f"a,b\n{'word ' * 30}да,1\n", "cp1251")
+    with pytest.raises(JobError, match=r"cp1251.* да,1', or in cp1252.* äà,1'"):
+        read_records(source, ["a"])
+
+
+def test_errors_quote_values_in_their_own_script(tmp_path):
+    source = write(tmp_path / "a.jsonl", json.dumps({"a": ["三室", "\x9b\ud800"]}), "utf-8")
+    with pytest.raises(JobError, match=r'holds \["三室", "\\u009b\\ud800"\]'):
+        read_records(source, ["a"])
+    source = write(tmp_path / "a.jsonl", '{"a": 1}\n"三室"\n', "utf-8")
+    with pytest.raises(JobError, match='has "三室" in'):
+        read_records(source, ["a"])
+
+
 def test_numbered_cells_do_not_outweigh_the_others():
     text = TEXTS["cp1251"] + "".join(f"УИК №{n},1\n" for n in range(500))
     assert text_encoding.detect_encoding(text.encode("cp1251")) == "cp1251"
@@ -141,6 +169,10 @@ def test_the_commands_store_the_encoding_and_write_predictions_for_excel(tmp_pat
         run("predict", "a", f"{name}.csv", "--out", f"{name}-out.csv")
     [content] = {Path(f"{name}-out.csv").read_bytes() for name in "abc"}
     assert content.startswith(codecs.BOM_UTF8 + b"prediction")
+    Path("runs/a").rename("runs/房价")
+    run("plot", "房价", "--out", "curves.csv")
+    Path("runs/房价").rename("runs/a")
+    assert Path("curves.csv").read_bytes().startswith(codecs.BOM_UTF8 + b"run,")
     assert "accuracy" in run("evaluate", "a", "c.csv", "--encoding=big5")
     changed = run("train", "a.yaml", "--resume", "--set=task.encoding=big5", exit_code=2)
     assert "`task.encoding` cannot change" in changed

@@ -38,6 +38,8 @@ SUPERSETS = {
     "shift_jis": "cp932",
     "euc_kr": "cp949",
 }
+# The detector cannot tell these extensions from those of Windows, which differ in common signs.
+RARE_VARIANTS = {"shift_jis_2004": "cp932", "big5hkscs": "cp950", "euc_jis_2004": "euc_jp"}
 MIN_LEAD = 1.5  # An encoding is chosen if the detector is this many times as sure as of any other.
 MIN_LEAD_OF_FEW_BYTES = 2.5
 FEW_BYTES = 16
@@ -47,7 +49,7 @@ NUM_SAMPLED_LINES = 5000
 MAX_LINE_BYTES = 1 << 16
 MAX_SAMPLE_BYTES = 10_000
 _SEPARATORS = re.compile(rb'[,;\t"]+')  # No character of several bytes contains one of these.
-_WESTERN_SIGNS = "€£°\N{NO-BREAK SPACE}".encode(WINDOWS)
+_WESTERN_SIGNS = re.compile(r"[€£°\xa0]|(?<![a-z])µ[gmsL]\b|m[²³](?![a-z])".encode(WINDOWS))
 # Other encodings almost never form these words of UTF-8 by chance.
 _UTF8_WORD = re.compile(
     rb"([\xe0-\xef][\x80-\xbf]{2}){4}|([\xd0\xd1\xd8\xd9][\x80-\xbf]){5}"
@@ -121,7 +123,7 @@ def likely_encodings(
     """
     if not fields or has_utf8(fields):
         return []
-    if all(field.translate(None, _WESTERN_SIGNS).isascii() for field in fields):
+    if all(_WESTERN_SIGNS.sub(b"", field).isascii() for field in fields):
         return [usual or WINDOWS]
     names = [*dict.fromkeys(filter(None, (usual, *LANGUAGES)))]
     if wanted := {word.strip() for word in words if not word.isascii()}:
@@ -161,9 +163,22 @@ def _scores(sample: bytes) -> dict[str, tuple[float, str]]:
     import chardet
 
     scores: dict[str, tuple[float, str]] = {}
-    for result in chardet.detect_all(sample, ignore_threshold=True):
+    results = chardet.detect_all(sample, ignore_threshold=True)
+    # chardet 6 rules out Japanese because of one added kanji, as Python writes it in 髙橋.
+    standard = decoded(sample, "cp932").encode("shift_jis", "ignore")
+    if len(sample) / 2 < len(standard) < len(sample):
+        result = chardet.detect(standard)
+        if (result["encoding"] or "").lower() in ("cp932", "shift_jis"):
+            result["encoding"] = "cp932"
+            results.append(result)
+    for result in sorted(results, key=lambda each: -each["confidence"]):
         name = result["encoding"] or ""
-        if decoded(sample, name) and (text := decoded(sample, name := standard_name(name))):
+        if not decoded(sample, name):
+            continue
+        name = standard_name(name)
+        if name in RARE_VARIANTS and decoded(sample, RARE_VARIANTS[name]):
+            name = RARE_VARIANTS[name]
+        if text := decoded(sample, name):
             scores.setdefault(text, (result["confidence"], name))
     return scores
 

@@ -25,6 +25,7 @@ from coterie.errors import JobError
 T = TypeVar("T")
 CHUNK_BYTES = 1 << 20
 MAX_CANDIDATES = 4
+CONTEXT_BYTES = 30
 SAVE_AS_UTF8 = "Save the file as UTF-8."
 NAME_ENCODING = (
     "Name its encoding with --encoding, or with the key `encoding` beside `train`, or save the "
@@ -168,6 +169,8 @@ def parse_text(
     number = (in_values or others)[0]
     problem = f"Cannot read {name}: line {number + 1} is not in UTF-8"
     line = lines[number].strip()
+    num_ascii = len(line) - len(line.lstrip(bytes(range(128))))
+    line = line[max(0, num_ascii - CONTEXT_BYTES) :]  # The readings differ only after this part.
     if not (encodings := likely_encodings(sample_fields(content))[:MAX_CANDIDATES]):
         raise JobError(
             f"{problem}: {line.decode(errors='replace')!r:.60}. The file may be damaged or mix "

@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.data.samples.arrays import TensorSpec
 from coterie.data.tables.csv_table import TEXT_COLUMN, find_columns, readings
-from coterie.errors import JobError
+from coterie.errors import JobError, quoted_json
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _NAME_FIELDS = "Add it, or name the fields to read with --use 'columns=[NAME, ...]'."
@@ -37,7 +37,7 @@ class JsonSamples:
             return _by_field(content, specs, columns)
         if not isinstance(content, list) or not content:
             raise JobError(
-                f"The file holds {json.dumps(content):.60} instead of a list of samples. Put the "
+                f"The file holds {quoted_json(content)} instead of a list of samples. Put the "
                 "samples in a list."
             )
         places = [f"line {n}" for n in self.lines] or _record_names(len(content))
@@ -65,7 +65,7 @@ class JsonSamples:
                 content = [content]
         if not isinstance(content, list) or not content:
             raise JobError(
-                f"The file holds {json.dumps(content):.60} instead of a list of records. Put the "
+                f"The file holds {quoted_json(content)} instead of a list of records. Put the "
                 "records in a list."
             )
         places = [f"line {n}" for n in self.lines] or _record_names(len(content))
@@ -126,7 +126,7 @@ def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(fields) < len(pairs):
         [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
         raise JobError(
-            f"The field {name!r} occurs twice in {json.dumps(fields):.60}. Remove one of them."
+            f"The field {name!r} occurs twice in {quoted_json(fields)}. Remove one of them."
         )
     return fields
 
@@ -158,7 +158,7 @@ def _field_names(
 def _fields(record: Any, names: Sequence[str], place: str, remedy: str = _NAME_FIELDS) -> list[Any]:
     if not isinstance(record, dict):
         raise JobError(
-            f"The file has {json.dumps(record):.60} in {place}, where an object is needed. Write "
+            f"The file has {quoted_json(record)} in {place}, where an object is needed. Write "
             "all samples in the same form."
         )
     if all(name in record for name in names):
@@ -257,7 +257,7 @@ def _as_text(value: Any, place: str) -> Any:
         return [_as_text(item, place) for item in value]
     if not isinstance(value, str) or _SURROGATE.search(value):
         raise JobError(
-            f"The file has {json.dumps(value):.60} in {place}, where a text is needed. Correct "
+            f"The file has {quoted_json(value)} in {place}, where a text is needed. Correct "
             "the value."
         )
     return value
@@ -272,7 +272,7 @@ def _as_numbers(value: Any, place: str) -> Any:
     number = readings(value)[0] if isinstance(value, str) and "," not in value else value
     if not isinstance(number, int | float) or not math.isfinite(number):
         raise JobError(
-            f"The file has {json.dumps(value):.60} in {place}, where a number is needed. Correct "
+            f"The file has {quoted_json(value)} in {place}, where a number is needed. Correct "
             "the value, or remove its record."
         )
     return number

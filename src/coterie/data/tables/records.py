@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -30,7 +29,7 @@ from coterie.data.tables.csv_table import (
 from coterie.data.tables.joined_tables import join_tables
 from coterie.data.tables.kept_tables import kept_table
 from coterie.data.tables.sum_rows import without_sums
-from coterie.errors import JobError, quoted
+from coterie.errors import JobError, quoted, quoted_json
 from coterie.runs.log.event_text import join_some
 
 JSON_SUFFIXES = (".json", ".jsonl")
@@ -202,7 +201,7 @@ def json_cells(samples: JsonSamples, names: Sequence[str]) -> CsvTable:
         for name, value in zip(names, row, strict=True):
             if isinstance(value, list | dict):
                 raise JobError(
-                    f"The field {name} in {word} {number} holds {json.dumps(value):.60}. Give it "
+                    f"The field {name} in {word} {number} holds {quoted_json(value)}. Give it "
                     "one number or text, or null for a missing value."
                 )
     cells = tuple(tuple("" if value is None else str(value) for value in row) for row in rows)

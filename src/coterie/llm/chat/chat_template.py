@@ -11,7 +11,7 @@ from datetime import date
 from functools import lru_cache, partial
 from typing import Any, Literal
 
-from coterie.errors import JobError, quoted
+from coterie.errors import JobError, quoted, quoted_json
 from coterie.llm.chat.image_parts import (
     IMAGE_PART,
     IMAGES,
@@ -258,7 +258,8 @@ def check_messages(messages: object) -> list[dict[str, Any]]:
     """
     if not isinstance(messages, list | tuple) or not messages:
         raise JobError(
-            f"The conversation is {_shown(messages)}. Write it as a list of one or more messages."
+            f"The conversation is {quoted_json(messages)}. Write it as a list of one or more "
+            "messages."
         )
     return [_check_message(each, f"Message {n}") for n, each in enumerate(messages, start=1)]
 
@@ -266,12 +267,12 @@ def check_messages(messages: object) -> list[dict[str, Any]]:
 def _check_message(message: object, name: str) -> dict[str, Any]:
     if not isinstance(message, Mapping):
         raise JobError(
-            f"{name} is {_shown(message)}. Write it as an object with `role` and `content`."
+            f"{name} is {quoted_json(message)}. Write it as an object with `role` and `content`."
         )
     checked = {key: value for key, value in message.items() if value is not None}
     role = "system" if checked.get("role") == "developer" else checked.get("role")
     if role not in ROLES:
-        raise JobError(f"{name} has the role {_shown(role)}. Use one of {', '.join(ROLES)}.")
+        raise JobError(f"{name} has the role {quoted_json(role)}. Use one of {', '.join(ROLES)}.")
     if checked.get("function_call"):
         raise JobError(f"{name} has the deprecated `function_call`. Write it as `tool_calls`.")
     if calls := checked.pop("tool_calls", None):
@@ -317,11 +318,7 @@ def _check_call(call: object, name: str) -> dict[str, Any]:
 def check_text(value: object, name: str) -> str:
     """Return the value if it is a string that a tokenizer can encode."""
     if not isinstance(value, str):
-        raise JobError(f"{name} is {_shown(value)}, but must be a text. Correct it.")
+        raise JobError(f"{name} is {quoted_json(value)}, but must be a text. Correct it.")
     if found := _SURROGATE.search(value):
         raise JobError(f"{name} contains the broken character {found[0]!a}. Remove it.")
     return value
-
-
-def _shown(value: object) -> str:
-    return f"{json.dumps(value, default=str):.60}"

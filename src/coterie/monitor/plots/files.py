@@ -40,7 +40,9 @@ def write_curves(runs: Sequence[RunCurves], wanted: Sequence[str], out: Path) ->
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         if out.suffix.lower() == ".csv":
-            with out.open("w", newline="", encoding="utf-8") as file:
+            # Without a byte order mark, Excel assumes the system's code page.
+            is_ascii = all(map(str.isascii, (*names, *(run.name for run in runs))))
+            with out.open("w", newline="", encoding="utf-8" if is_ascii else "utf-8-sig") as file:
                 write_csv(runs, names, file)
         else:
             figure_of(runs, wanted).savefig(out, dpi=130)

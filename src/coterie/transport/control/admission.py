@@ -162,8 +162,8 @@ def check_agent_name(name: str) -> None:
     if not _NAME_PATTERN.fullmatch(name):
         raise JoinError(
             f"{name!r:.80} is not a valid agent name. Choose one with --name that has at most "
-            f"{MAX_NAME_LENGTH} letters, digits, '.', '-' and '_', and does not start with '.' or "
-            "'-'."
+            f"{MAX_NAME_LENGTH} ASCII letters, digits, '.', '-' and '_', and does not start with "
+            "'.' or '-'."
         )
 
 
