@@ -124,9 +124,10 @@ test-clients: $(CLIENTS_VENV)/.stamp
 		--ignore=tests/clients/test_applications.py
 $(CLIENTS_VENV)/.stamp: $(READY) constraints-libraries.txt constraints-clients.txt
 	$(call extend_venv,$(CLIENTS_VENV))
-	$(CLIENTS_VENV)/bin/python -m pip install --quiet -c constraints.txt -c constraints-libraries.txt \
-		-c constraints-clients.txt -e ".[llm]" anthropic langchain langchain-openai "lm-eval[api]" \
-		openai-agents "pydantic-ai-slim[openai]"
+	sed 's/^chardet==.*/chardet==6.0.0.post1/' constraints.txt >$(@D)/constraints.txt  # for lm-eval
+	$(CLIENTS_VENV)/bin/python -m pip install --quiet -c $(@D)/constraints.txt \
+		-c constraints-libraries.txt -c constraints-clients.txt -e ".[llm]" anthropic langchain \
+		langchain-openai "lm-eval[api]" openai-agents "pydantic-ai-slim[openai]"
 	touch $@
 
 # Codex, opencode and LiteLLM need npm, a gigabyte, and root for their network namespace.

@@ -38,6 +38,7 @@ os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 # Most tests compare exact values. Those in test_cpu_kernels.py let kernels round activations.
 os.environ.setdefault("COTERIE_KERNEL", "portable")
+os.environ["COTERIE_KEEP_AWAKE"] = "off"  # It would contact the services of the desktop.
 os.environ["COTERIE_MEASUREMENTS"] = "off"  # Tests neither read nor write the user's cache.
 os.environ["HF_ASSETS_CACHE"] = tempfile.mkdtemp(prefix="coterie-cache-")
 atexit.register(shutil.rmtree, os.environ["HF_ASSETS_CACHE"], ignore_errors=True)

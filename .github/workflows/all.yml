@@ -26,6 +26,8 @@ jobs:
       fail-fast: false
       matrix:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
+        exclude:
+          - part: arm  # It needs Debian's packages.
     runs-on: ubuntu-latest
     timeout-minutes: 60  # 30 for the part, and the rest for installations and slower runners
     env:
@@ -42,4 +44,10 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables
       - if: matrix.part == 'containers'
         run: sudo apt-get install -y podman runc catatonit netavark aardvark-dns iptables mmdebstrap debian-archive-keyring
+      - if: matrix.part == 'wine'
+        uses: astral-sh/setup-uv@v6
+      - if: matrix.part == 'wine'
+        uses: mamba-org/setup-micromamba@v2
+      - if: matrix.part == 'wine'
+        run: sudo apt-get install -y --no-install-recommends wine wine64 binutils
       - run: sudo --preserve-env env "PATH=$PATH" make test-all PARTS="$PART"

@@ -16,6 +16,12 @@ from coterie.machine import keep_awake as awake
 from coterie.serving.http import events
 
 
+@pytest.fixture(autouse=True)
+def _switched_on(monkeypatch):
+    monkeypatch.delenv(awake.VARIABLE)
+
+
+
 def held_at_each_poll(work, monkeypatch):
     """Return whether sleep is prevented after each poll, and at the end."""
     holders = []

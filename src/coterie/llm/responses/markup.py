@@ -66,9 +66,7 @@ class Markup:
     answer_opening: str = ""
     preamble_opening: str = ""  # replaces `answer_opening` for a text that precedes calls
     thought_state: Literal["possible", "open", "closed"] = "possible"  # at the end of the prompt
-    is_prefilled: bool = (
-        False  # The prompt ends within the thought or, if it is closed, the answer.
-    )
+    is_prefilled: bool = False  # The prompt ends within an open thought, or else the answer.
 
     @property
     def header_end(self) -> str:
