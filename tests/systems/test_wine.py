@@ -128,7 +128,7 @@ def write_language_model(folder):
     )
     transformers.set_seed(0)
     transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
-    chats = [{"question": word, "answer": word} for word in (CHINESE, "再见") * 40]
+    chats = [{"question": f"{n} {w}", "answer": w} for n in range(40) for w in (CHINESE, "再见")]
     problems = [{"prompt": str(n), "answer": str(2 * n)} for n in range(28)]
     for name, records in {"chats": chats, "problems": problems}.items():
         lines = (json.dumps(each, ensure_ascii=False) for each in records)
@@ -191,10 +191,11 @@ def test_a_fine_tuned_model_chats_in_chinese_through_pipes_and_is_served(windows
     options = "--name", "support", "--steps", 60, "--lr", 0.01
     windows.succeed("finetune", "model", "chats.jsonl", *options)
     chat = windows.start("chat", "support", "--temperature", 0, "--max-tokens", 1)
-    chat.stdin.write(f"{CHINESE}\n/clear\n再见\n")
+    chat.stdin.write(f"7 {CHINESE}\n/clear\n7 再见\n")
     done = windows.finish(chat)
     assert done.out.split() == [CHINESE, "再见"], done.err
-    body = {"messages": [{"role": "user", "content": CHINESE}], "temperature": 0, "max_tokens": 1}
+    messages = [{"role": "user", "content": f"7 {CHINESE}"}]
+    body = {"messages": messages, "temperature": 0, "max_tokens": 1}
     response = ask_server(windows, ["serve", "support"], "/v1/chat/completions", body)
     assert json.loads(response)["choices"][0]["message"]["content"].strip() == CHINESE
 
