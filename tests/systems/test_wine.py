@@ -244,5 +244,5 @@ def test_a_model_is_split_between_windows_and_linux(desk, windows):
     done = windows.finish(run)
     assert (done.code, done.answer["steps"]) == (0, 20), done.err
     assert desk.finish(joined).code == 0
-    losses = [event["loss"] for event in desk.events("split") if event["kind"] == "progress"]
+    losses = [e["loss"] for e in desk.events("split") if e["kind"] == "progress" and e["loss"]]
     assert losses[-1] < losses[0]
