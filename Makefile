@@ -38,7 +38,8 @@ END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
 LONG_CORE := 1 2 3 4
 LONG_LIBRARIES := 1 2 3 4
 PARTS ?= check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
-	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients applications ray flower containers wine oldest newest
+	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients applications ray flower containers wine arm \
+	oldest newest
 
 .PHONY: demo setup libraries environments emulated-gpu test test-quick test-core test-libraries
 .PHONY: test-gpu test-long-gpu test-smoke test-trackers test-ray test-oldest test-newest test-check
@@ -181,6 +182,11 @@ test-containers: $(READY)
 .PHONY: test-wine
 test-wine: libraries
 	tests/systems/wine.sh env $(WITH_LIBRARIES) tests/systems/test_wine.py
+
+# Python and the wheels for 64-bit ARM, under qemu-user.
+.PHONY: test-arm
+test-arm: libraries
+	tests/systems/arm.sh env $(WITH_LIBRARIES) tests/systems/test_arm.py
 
 check: lint types arrows doctests docs
 
