@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 from itertools import permutations
+from socket import AF_INET
+from types import SimpleNamespace
 
 import pytest
 
@@ -50,3 +53,15 @@ def test_a_wildcard_becomes_an_address_on_which_it_listens(monkeypatch) -> None:
     assert list(found) == ["[fd00::5]:7", "172.17.0.1:7", "lab:7"]
     monkeypatch.setattr(interfaces, "own_addresses", list)
     assert reachable_endpoint("[::]:7") == "127.0.0.1:7"
+
+
+def test_addresses_are_found_where_the_state_of_interfaces_is_unknown(monkeypatch):
+    def fail():
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    hosts = {"lo": "127.0.0.1", "eth0:1": "10.0.0.5"}
+    entries = {name: [SimpleNamespace(family=AF_INET, address=h)] for name, h in hosts.items()}
+    monkeypatch.setattr(interfaces, "_UNUSED_HOSTS", ())
+    monkeypatch.setattr("psutil.net_if_addrs", lambda: entries)
+    monkeypatch.setattr("psutil.net_if_stats", fail)
+    assert interfaces.own_addresses() == [Address("eth0:1", "10.0.0.5")]

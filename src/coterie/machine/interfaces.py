@@ -80,12 +80,16 @@ def own_addresses() -> list[InterfaceAddress]:
     for host in _UNUSED_HOSTS:
         with suppress(OSError):
             routed.add(local_address((host, 9)))
-    stats = psutil.net_if_stats()
+    addresses = psutil.net_if_addrs()
+    try:
+        flags = {name: state.flags for name, state in psutil.net_if_stats().items() if state.isup}
+    except OSError:  # Emulators such as qemu-user cannot tell the state of an interface.
+        flags = {name.partition(":")[0]: "" for name in addresses}
     return rank_addresses(
-        InterfaceAddress(name, entry.address, entry.address in routed, "pointopoint" in state.flags)
-        for name, entries in psutil.net_if_addrs().items()
-        if (state := stats.get(name.partition(":")[0])) and state.isup
-        if "loopback" not in state.flags
+        InterfaceAddress(name, entry.address, entry.address in routed, "pointopoint" in own_flags)
+        for name, entries in addresses.items()
+        if (own_flags := flags.get(name.partition(":")[0])) is not None
+        if "loopback" not in own_flags
         for entry in entries
         if entry.family in (socket.AF_INET, socket.AF_INET6)
     )
