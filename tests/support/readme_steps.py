@@ -64,7 +64,7 @@ def write_language_model(folder):
     )
     transformers.set_seed(0)
     transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
-    chats = [{"question": word, "answer": word} for word in (CHINESE, "再见") * 40]
+    chats = [{"question": f"{n} {w}", "answer": w} for n in range(40) for w in (CHINESE, "再见")]
     problems = [{"prompt": str(n), "answer": str(2 * n)} for n in range(28)]
     for name, records in {"chats": chats, "problems": problems}.items():
         lines = (json.dumps(each, ensure_ascii=False) for each in records)
