@@ -76,9 +76,9 @@ def test_a_rate_limit_is_awaited_with_one_request(hub, header):
     assert [request.split()[0] for request in hub.requests] == ["HEAD", "GET", "GET"]
 
 
-def test_retry_after_may_be_a_date(monkeypatch):
-    monkeypatch.setattr("time.time", lambda: 1000)
-    assert demanded_wait_s({"Retry-After": formatdate(1090, usegmt=True)}) == 90
+def test_retry_after_may_be_a_date():
+    headers = {"Date": formatdate(1000, usegmt=True), "Retry-After": formatdate(1090, usegmt=True)}
+    assert demanded_wait_s(headers) == 90
 
 
 @pytest.mark.parametrize(

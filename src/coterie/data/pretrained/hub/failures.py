@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import re
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -149,8 +148,9 @@ def demanded_wait_s(headers: Mapping[str, str]) -> float:
     if (after := headers.get("Retry-After", "").strip()).isdecimal():
         waits_s.append(float(after))
     else:
-        with suppress(ValueError, OverflowError):
-            waits_s.append(parsedate_to_datetime(after).timestamp() - time.time())
+        with suppress(ValueError, OverflowError, TypeError):
+            now = parsedate_to_datetime(headers.get("Date", ""))  # This machine's clock may be off.
+            waits_s.append((parsedate_to_datetime(after) - now).total_seconds())
     return max(waits_s)
 
 

@@ -93,10 +93,10 @@ class Repository:
         limit_s = PATIENCE_S if is_needed and not cached else 0
         try:
             found = patiently(lambda: describe(self.url(file)), self.name, limit_s)
-            if path := self._resume(file, found.commit_hash or "", found.etag or "", found.size):
-                return path
-        except NoRanges:
-            pass
+            commit = found.commit_hash or ""
+            with suppress(NoRanges):
+                if path := self._resume(file, commit, found.etag or "", found.size):
+                    return path
         except Exception as error:
             failure = classify(error)
             if cached and (failure is None or failure.is_temporary):
