@@ -21,7 +21,6 @@ def _switched_on(monkeypatch):
     monkeypatch.delenv(awake.VARIABLE)
 
 
-
 def held_at_each_poll(work, monkeypatch):
     """Return whether sleep is prevented after each poll, and at the end."""
     holders = []
