@@ -47,7 +47,6 @@ atexit.register(shutil.rmtree, os.environ["HF_ASSETS_CACHE"], ignore_errors=True
 os.environ["XDG_CONFIG_HOME"] = os.path.join(os.environ["HF_ASSETS_CACHE"], "config")
 os.environ["COTERIE_DISCOVERY"] = "off"
 sys.modules["zeroconf"] = None
-os.environ["DBUS_SESSION_BUS_ADDRESS"] = "disabled:"  # Tests do not ask the desktop to stay awake.
 # A shell starts background jobs with SIGINT ignored, which tests of Ctrl-C would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("coterie", deadline=None, derandomize=True)

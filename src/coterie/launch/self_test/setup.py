@@ -18,6 +18,7 @@ from coterie.errors import JobError
 from coterie.llm.generation.linear import can_pack
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.quantization.quantized import quantization_of
+from coterie.transport.data.nccl import has_nccl
 
 LANGUAGE_PACKAGES = ("transformers", "peft")
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -57,7 +58,7 @@ def describe_setup(device: str) -> list[str]:
         lines.append(f"GPU: {build}, compute capability {major}.{minor}")
         backend: Any = torch.backends.cuda
         kernels["flash attention"] = backend.is_flash_attention_available()
-        kernels["NCCL"] = torch.distributed.is_available() and torch.distributed.is_nccl_available()
+        kernels["NCCL"] = has_nccl()
     parts = (f"{'with' if has else 'without'} {name}" for name, has in kernels.items())
     lines.append(f"PyTorch was built {', '.join(parts)}.")
     return lines + [f"{name}={os.environ[name]}" for name in VARIABLES if name in os.environ]

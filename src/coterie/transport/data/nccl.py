@@ -124,3 +124,8 @@ def interface_of(address: str) -> str:
         if any(entry.address == address for entry in entries):
             return name
     raise RuntimeError(f"no network interface has the address {address}")
+
+
+def has_nccl() -> bool:
+    """Return whether this build of PyTorch includes NCCL."""
+    return dist.is_available() and dist.is_nccl_available()
