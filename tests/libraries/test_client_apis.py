@@ -264,6 +264,22 @@ def test_all_apis_continue_the_last_response(post, prompts, script):
     assert {each.rpartition("<|start|>")[2] for each in prompts} == {"assistant<|answer|>It is"}
 
 
+def test_an_incomplete_item_and_its_continuation_are_one_text(post, prompts, script):
+    script("Paris")
+    items = [*HELLO]
+    for _ in range(3):
+        items += post(RESPONSES, input=items, max_output_tokens=1).json["output"]
+    first, second = (item["content"][0]["text"] for item in items[1:3])
+    assert prompts[-1].endswith(first + second)
+
+
+@pytest.mark.parametrize(
+    "body", [{"continue_final_message": True}, {"add_generation_prompt": False}]
+)
+def test_only_a_response_can_be_continued(post, body):
+    assert post(CHAT, **body).status == 400
+
+
 def test_reasoning_without_an_answer_is_continued(post, script):
     script(" No.</think>Paris")
     begun = {"role": "assistant", "content": None, "reasoning_content": "Lyon?"}

@@ -11,6 +11,7 @@ from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
 from coterie.llm.chat.chat_prompt import render_prompt
 from coterie.llm.chat.history import warn_once
+from coterie.llm.generation import sampling
 from coterie.llm.responses.chat_format import ChatFormat
 from coterie.serving.loading.open import open_model
 from coterie.serving.outputs.chat_predictions import predict_chats
@@ -103,6 +104,12 @@ def test_only_the_repairs_that_a_template_demands_are_made():
     assert "</call><call>" in prompt
 
 
+@pytest.mark.parametrize("refusal", ["system", "interruption", "greeting"])
+def test_calls_keep_their_format_if_another_repair_is_enough(refusal):
+    messages = [SYSTEM, response("A"), user("B"), *calls("a"), user("C")]
+    assert "</call>" in prompt_of(TEMPLATES[refusal], messages)
+
+
 def test_each_separated_call_is_followed_by_its_result():
     prompt = prompt_of(CHANNELS, [user("A"), *calls("a", "b")], TOOLS)
     assert texts(prompt) == ["SeenA", "SeenCalla", "SeenResulta", "SeenCallb", "SeenResultb"]
@@ -113,6 +120,20 @@ def test_what_no_repair_can_show_is_reported(caplog):
     request, result = calls("a")
     prompt_of(CHANNELS, [user("A"), {**request, "content": "Wait."}, result], TOOLS)
     assert "leaves out the text before a tool call" in caplog.text
+
+
+@pytest.mark.parametrize("shown", ["", "{{ m.name }}"])
+def test_a_speaker_whom_the_template_does_not_name_is_reported(caplog, shown):
+    warn_once.cache_clear()
+    source = USUAL.replace("{{ m.role }}", "{{ m.role }}" + shown)
+    prompt = prompt_of(source, [{**user("A"), "name": "Bo"}])
+    assert prompt.count("user") == 1
+    assert ("leaves out the `name`" in caplog.text) == (not shown)
+
+
+def test_an_earlier_refusal_is_the_text_of_its_response():
+    refusal = {"role": "assistant", "content": None, "refusal": "SeenB"}
+    assert texts(prompt_of(USUAL, [user("A"), refusal, user("C")])) == ["SeenA", "SeenB", "SeenC"]
 
 
 def test_a_folded_system_message_cannot_spell_the_markers_of_calls():
@@ -135,6 +156,28 @@ def test_an_answer_is_continued_after_the_thought_that_the_prompt_opens():
     begun = {"role": "assistant", "content": "Hm\n</think>\n\nIt "}
     prompt = prompt_of(template(opening="<think>\n"), [user("A"), begun], continues=True)
     assert prompt.endswith("assistant:<think>\nHm\n</think>\n\nIt ")
+
+
+@pytest.mark.parametrize(
+    ("begun", "kept"),
+    [("It is ", "It is"), ("1.\n", "1.\n"), ("if a:\n   ", "if a:\n   "), ("在哪\ufffd", "在哪")],
+)
+def test_the_model_writes_a_trimmed_space_and_a_broken_character_again(begun, kept):
+    source = USUAL.replace("m.content", "(m.content | trim)")
+    prompt = prompt_of(source, [user("A"), {"role": "assistant", "content": begun}], continues=True)
+    assert prompt.endswith(kept)
+
+
+def test_the_space_that_ends_a_request_is_not_repeated(tmp_path, monkeypatch):
+    model = open_model(reciter.save_reciter(tmp_path / "tiny"), device="cpu")
+    model.tokenizer.chat_template = USUAL.replace("m.content", "(m.content | trim)")
+    tokens = [*model.tokenize(" Paris"), *model.end_tokens]
+    monkeypatch.setattr(sampling, "sample", lambda _, __, seen, n: tokens[len(seen) - n])
+    messages = [user("A"), {"role": "assistant", "content": "It is "}]
+    request = model.chat_request(messages, continues=True)
+    (outputs,) = model.run_requests([request])
+    assert model.parse(request, outputs).text == "Paris"
+    assert model.reader(request, separates_reasoning=True).read(outputs).text == "Paris"
 
 
 def test_generate_fits_and_continues_a_conversation_within_its_context(tmp_path):

@@ -39,6 +39,7 @@ LEFT_OUT = (
     "template if that matters."
 )
 PREAMBLE = "the text before a tool call"
+SPEAKER = "the `name` of a message"
 _MARK = re.compile(r"CoteriePart\d+x")
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -60,11 +61,14 @@ def render_history(template: ChatTemplate, given: History, render: Callable[[His
         except JobError as error:
             return _Attempt(chosen, history, error)
 
-    best = last = attempt(())
-    for repair in REPAIRS:
-        if best.num_lost and repair(last.history) != last.history:
-            last = attempt((*last.repairs, repair))
-            best = min(best, last, key=lambda each: each.num_lost)
+    best = unchanged = attempt(())
+    # Calls lose the format that the model was trained on only if all other repairs fail.
+    for order in [each for each in REPAIRS if each is not repairs.calls_as_text], REPAIRS:
+        last = unchanged
+        for repair in order:
+            if best.num_lost and repair(last.history) != last.history:
+                last = attempt((*last.repairs, repair))
+                best = min(best, last, key=lambda each: each.num_lost)
     if isinstance(best.result, JobError):
         assert isinstance(last.result, JobError)
         raise last.result
@@ -94,10 +98,10 @@ class _Attempt(Generic[T]):
 
     @property
     def num_lost(self) -> float:
-        """Many models were trained without the text before a call, so that needs no repair."""
+        """Many models were trained without names or texts before calls, so those need no repair."""
         if isinstance(self.result, JobError):
             return math.inf
-        return sum(each != PREAMBLE for each in self.left_out)
+        return sum(each not in (PREAMBLE, SPEAKER) for each in self.left_out)
 
 
 def _left_out(template: ChatTemplate, history: History) -> list[str]:
@@ -119,9 +123,11 @@ def _left_out(template: ChatTemplate, history: History) -> list[str]:
         if message["content"].strip():
             role = message["role"]
             changed["content"] += mark(PREAMBLE if calls else f"a message with the role `{role}`")
+        if message["role"] != "tool" and (name := message.get("name")):
+            changed["name"] = f"{name}{mark(SPEAKER)}"
         return changed
 
-    if [each["role"] for each in history.messages] == ["user"]:
+    if [(each["role"], each.get("name")) for each in history.messages] == [("user", None)]:
         return []
     escaped = Markers.of(template.tokenizer).escaped(
         [*map(marked, history.messages)], history.tools
@@ -147,7 +153,7 @@ def _with_ordered_results(messages: Sequence[Message]) -> list[Message]:
 
 def _readable(message: Message) -> Message:
     if message.get("role") in ("assistant", "tool") and message.get("content") is None:
-        message = {**message, "content": ""}
+        message = {**message, "content": message.get("refusal") or ""}
     if not isinstance(calls := message.get("tool_calls"), list):
         return message
     return {**message, "tool_calls": [*map(_readable_call, calls)]}

@@ -11,9 +11,9 @@ from typing import Any, Literal, NamedTuple
 from coterie.errors import CoterieError, JobError
 
 FinishReason = Literal["stop", "length"]
-# Where a prompt ends within a response: in the answer, in a thought that is a part of the
-# response's text, or in reasoning that was sent separately.
-Prefill = Literal["answer", "thought", "reasoning"]
+# Where a prompt ends within a response: in the answer, before the answer's last space, in a thought
+# that is a part of the response's text, or in reasoning that was sent separately.
+Prefill = Literal["answer", "space", "thought", "reasoning"]
 
 MAX_LOGPROBS = 20
 RANGES = {

@@ -88,7 +88,7 @@ class ChatFormat:
     def markup(self, request: Request, options: Options = None) -> Markup:
         """Return the markup of the response to a request that was made with these options."""
         sections = replace(self._sections(json.dumps(dict(options or {}))), calls=self.calls)
-        if request.prefill == "answer":
+        if request.prefill in ("answer", "space"):
             calls = None if sections.answer_opening else self.calls  # The final section has none.
             return replace(sections, calls=calls, thought_state="closed", is_prefilled=True)
         if request.prefill:
@@ -122,6 +122,8 @@ class ChatFormat:
         checked = checked_history(messages)
         last = checked[-1]
         continues = continues and last["role"] == "assistant" and "tool_calls" not in last
+        if continues:  # A token limit may have cut a character, which the model then writes again.
+            checked[-1] = last = {**last, "content": last["content"].rstrip("\ufffd")}
         if continues and not (last["content"].strip() or reasoning_of(last)):
             checked = checked[:-1] or checked
             continues = False

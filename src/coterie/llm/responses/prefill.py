@@ -6,7 +6,14 @@ from collections.abc import Sequence
 
 from coterie.errors import JobError
 from coterie.llm.chat.chat_prompt import Prompt
-from coterie.llm.chat.chat_template import ChatTemplate, Message, Tools
+from coterie.llm.chat.chat_template import (
+    ANSWER,
+    PLAIN_RESPONSE,
+    QUESTION,
+    ChatTemplate,
+    Message,
+    Tools,
+)
 from coterie.llm.responses.markup import THINK, Markup
 from coterie.llm.training_data.chat_endings import Endings
 from coterie.llm.training_data.chat_responses import ServedTurns, reasoning_of
@@ -32,7 +39,15 @@ def prefilled(
     start = text.removesuffix(content)
     if closing not in content and markup.after(start).thought_state == "open":
         text = start + thought.closing + content  # The template has taken it for reasoning.
+    # A token includes the space before its word, so a space at the end derails most models.
+    if text == text.rstrip() + " " and _trims_responses(template):
+        return Prompt(text.rstrip(), "space")
     return Prompt(text, "answer")
+
+
+def _trims_responses(template: ChatTemplate) -> bool:
+    spaced = {**PLAIN_RESPONSE, "content": f"{ANSWER} "}
+    return template.probe([QUESTION, spaced]) == template.probe([QUESTION, PLAIN_RESPONSE])
 
 
 def _in_thought(prompt: str, markup: Markup) -> str:

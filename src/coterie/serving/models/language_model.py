@@ -203,7 +203,8 @@ class LanguageModel(TextGenerator):
         is_json: bool = False,
     ) -> ResponseReader:
         """Return a reader for one response to a chat request."""
-        prefix = " " if self.starts_with_space and not request.prefill else ""
+        drops_space = request.prefill == "space" if request.prefill else self.starts_with_space
+        prefix = " " if drops_space else ""
         separates_reasoning = separates_reasoning or request.prefill == "reasoning"
         if not (tools or separates_reasoning or is_json or self.always_separates_reasoning):
             return ResponseReader(dropped_prefix=prefix)
@@ -218,7 +219,8 @@ class LanguageModel(TextGenerator):
 
     def parse(self, request: Request, outputs: Sequence[Output]) -> Parsed:
         """Return the reasoning and the text of a whole response. Calls stay in the text."""
-        return replace(self.reader(request), dropped_prefix="").read(outputs)
+        reader = self.reader(request)
+        return (reader if request.prefill else replace(reader, dropped_prefix="")).read(outputs)
 
     def text_requests(self, inputs: Arrays) -> list[Request] | None:
         """Return the engine's requests for the inputs of `predict`, or None if it is not used."""

@@ -121,6 +121,16 @@ class ChatParameters(GenerationParameters):
                 "`max_tokens` and `max_completion_tokens` differ. Send only one of them.",
                 "max_tokens",
             )
+        last = self.messages[-1]
+        if self.continue_final_message and (
+            last.get("role") != "assistant" or last.get("tool_calls")
+        ):
+            raise invalid(
+                "Only a message of the assistant without tool calls can be continued. End the "
+                "conversation with one, or remove `continue_final_message` and "
+                "`add_generation_prompt`.",
+                "continue_final_message",
+            )
         for index, tool in enumerate(self.tools):
             function = tool.get("function")
             if not isinstance(function, dict) or not isinstance(function.get("name"), str):

@@ -99,8 +99,10 @@ class ResponsesParameters(SamplingParameters):
         if not isinstance(items, list):
             raise invalid("`input` must be a text or a list of items.", "input")
         messages = [{"role": "system", "content": self.instructions}] if self.instructions else []
+        is_cut_off = False
         for index, item in enumerate(items):
-            _append(messages, _message(item, f"input[{index}]"))
+            _append(messages, _message(item, f"input[{index}]"), is_cut_off)
+            is_cut_off = item.get("status") == "incomplete" and "role" in item
         return messages
 
     def _schema(self) -> Json | None:
@@ -204,12 +206,16 @@ def _part(part: object, name: str) -> Json:
     )
 
 
-def _append(messages: list[Json], message: Json) -> None:
+def _append(messages: list[Json], message: Json, is_cut_off: bool) -> None:
     """Add a message. The reasoning, the text and the calls of one response make up one message."""
-    last = messages[-1] if messages else {"role": ""}
+    last: Json = messages[-1] if messages else {"role": ""}
     has_answer = last.get("content") or last.get("tool_calls")
     starts_response = "reasoning_content" in message and has_answer
     if not last["role"] == message["role"] == "assistant" or starts_response:
         messages.append(message)
-    else:
-        extend_message(last, message)
+        return
+    match last["content"], message["content"]:
+        case [*earlier, {"text": start}], [{"text": rest}, *later] if is_cut_off:
+            last["content"] = earlier
+            message["content"] = [{"type": "text", "text": start + rest}, *later]
+    extend_message(last, message)
