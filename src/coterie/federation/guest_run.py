@@ -18,6 +18,7 @@ from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
 from coterie.federation.own_data import OwnData
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.folder.run_folder import write_job_file
@@ -108,7 +109,8 @@ class GuestRun:
         finally:
             if self._newest is not None:
                 self._say(f"The {which} model is {self._save()}")
-                self._say(f"Use it with: coterie predict {self._folder} FILE --step latest")
+                folder = shell_words(self._folder)
+                self._say(f"Use it with: coterie predict {folder} FILE --step latest")
 
     def _stop_if_requested(self) -> None:
         self._run.poll_requests()

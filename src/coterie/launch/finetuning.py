@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import textwrap
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +15,7 @@ from coterie.errors import JobError
 from coterie.launch.display.output import WriteOutput, warn_if_newer_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.log.event_text import printable
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def write_job(
     if is_dry_run:  # A run loads them as it starts, and they may be slow to import.
         check_functions(prepared.spec, Path.cwd())
     path = write_numbered_job(prepared.values, overrides)
-    advice = f"To change it, edit the file and run: coterie train {path}"
+    advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
     write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
     return path, prepared
 
@@ -132,9 +132,9 @@ class Finetuning:
         if texts and self.prepared.sample:
             texts["after"] = response_after(run_folder, self.prepared)
             texts["expected"] = self.prepared.sample.expected
-        advice = f"Talk to the model with: coterie chat {shlex.quote(str(run_folder))}"
+        advice = f"Talk to the model with: coterie chat {shell_words(run_folder)}"
         if self.serve_options is not None:
-            arguments = shlex.join([str(run_folder), *self.serve_options])
+            arguments = shell_words(run_folder, *self.serve_options)
             advice = f"Serve the model with: coterie serve {arguments}"
         self.write_output(None, [*_labelled(texts), advice])
         return {"sample": texts} if texts else {}

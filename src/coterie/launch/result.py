@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import read_meta, shard_files
 from coterie.runs.folder.find_run import find_run
@@ -38,8 +38,8 @@ class RunResult:
         """The shell command that resumes the run, or "" if it cannot be resumed."""
         if not self._can_resume:
             return ""
-        job_file, folder = (shlex.quote(str(p)) for p in (self.folder / "job.yaml", self.folder))
-        return f"coterie train {job_file} --resume-from {folder}"
+        job_file = self.folder / "job.yaml"
+        return shell_words("coterie", "train", job_file, "--resume-from", self.folder)
 
     @property
     def resume_argument(self) -> str:

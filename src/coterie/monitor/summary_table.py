@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.log.event_text import (
     Event,
     describe_best,
@@ -119,7 +119,7 @@ def load_lines(summary: Event) -> list[str]:
     is_known = bool(run) and not any("= ..." in line for line in lines)
     use = "play episodes" if summary.get("acts") else "make predictions"
     name = "evaluate" if summary.get("acts") else "predict"
-    command = [f"Or {use}: coterie {name} {shlex.quote(run)}"] * is_known
+    command = [f"Or {use}: coterie {name} {shell_words(run)}"] * is_known
     heading = f"Load the {which} weights in Python{folder}:"
     return ["", heading, *(f"  {each}" for each in lines), *command]
 

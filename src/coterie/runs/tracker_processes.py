@@ -5,7 +5,6 @@ The processes read the run folder, so no tracker can block or crash those that t
 
 from __future__ import annotations
 
-import shlex
 import subprocess
 import sys
 import threading
@@ -16,6 +15,7 @@ from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.machine.child_process import start_process
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import EventCallback, printable, texts_of
 
@@ -76,7 +76,7 @@ class TrackerProcesses:
             for process in list(self._processes.values()):
                 process.kill()
         if missing := [name for name in self._threads if name not in self._complete]:
-            command = shlex.join(["coterie", "track", str(self._folder), *missing])
+            command = shell_words("coterie", "track", self._folder, *missing)
             _warn(f"The upload to {', '.join(missing)} is incomplete. Finish it with: {command}")
         return missing
 

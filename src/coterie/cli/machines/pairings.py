@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import JobError
+from coterie.machine.shell_commands import shell_words
 
 if TYPE_CHECKING:
     from coterie.transport.pairing.store import StoredPairing
@@ -53,5 +53,5 @@ def describe_pairing(pairing: StoredPairing) -> str:
     place = f"at {pairing.endpoint}" if pairing.endpoint else "on the local network"
     return (
         f"This machine joins the runs of {pairing.peer.name} {place}, in {pairing.folder}, with "
-        f"{shlex.join(pairing.arguments)}"
+        f"{shell_words(*pairing.arguments)}"
     )

@@ -14,6 +14,7 @@ import typer
 from coterie.cli.output import Encoding, WriteOutput
 from coterie.errors import JobError
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
+from coterie.machine.shell_commands import shell_words
 
 if TYPE_CHECKING:
     from coterie.data.files.sources import DataSource
@@ -168,6 +169,6 @@ def write_data_job(
     """Write a job file for the data into the working directory, and return its path."""
     values, lines = options.job_values(data, Path())
     path = write_numbered_job({"name": job_name(data), **values}, overrides)
-    advice = f"To change it, edit the file and run: coterie train {path}"
+    advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
     write_output(None, [*lines, f"The job is in {path}. {advice}"])
     return path

@@ -18,6 +18,7 @@ from coterie.cli.output import AsJson, Overrides, command_output
 from coterie.cli.training.data_job import TABLE_SUFFIXES, DataOptions
 from coterie.errors import JobError
 from coterie.launch.jobs.job_file import job_name
+from coterie.machine.shell_commands import shell_words
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
@@ -104,7 +105,7 @@ def init(
         job_data = job.model_dump(by_alias=True, mode="json")
         write_output(
             {"path": str(path), "job": job_data},
-            [f"{text} Start training with: coterie train {path}"],
+            [f"{text} Start training with: coterie train {shell_words(path)}"],
         )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import os
-import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -44,6 +43,7 @@ from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.start.early_imports import fork_server, fork_server_for, fork_server_for_file
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.process_replacement import run_instead
+from coterie.machine.shell_commands import shell_words
 from coterie.machine.terminal import outliving_terminal
 from coterie.runs.log.event_text import EventCallback
 from coterie.tracebacks import split_traceback
@@ -324,7 +324,7 @@ def _invite_options(job: Job) -> str:
         options += ["--set", f"listen={job.listen}"]
     if not (job.federation or job.agents.ship) and can_ship(job):
         options += ["--set", "agents.ship=false"]
-    return f" {shlex.join(options)}"
+    return f" {shell_words(*options)}"
 
 
 @dataclass(frozen=True)

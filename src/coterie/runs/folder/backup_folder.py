@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import itertools
 import re
-import shlex
 import shutil
 from pathlib import Path
 
 from coterie.config.job import Job, dump_job
 from coterie.errors import CoterieError
 from coterie.machine.atomic_file import atomic_write, replace_file
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import exclusive_use
@@ -54,7 +54,7 @@ class BackupFolder:
     def resume_command(self) -> str:
         """The command that continues the run on this machine, from any working directory."""
         job_file = str(self.path / "job.yaml")
-        return shlex.join(["coterie", "train", job_file, "--resume-from", str(self.path)])
+        return shell_words("coterie", "train", job_file, "--resume-from", self.path)
 
     def previous_files(self, name: str) -> list[Path]:
         """Return the files that an incoming file will replace."""
