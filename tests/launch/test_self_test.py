@@ -40,6 +40,12 @@ def test_the_report_says_when_no_gpu_was_tested(monkeypatch: pytest.MonkeyPatch)
     assert "none was tested" in report.run_self_test().lines()[-1]
 
 
+def test_the_report_names_the_instructions_that_choose_the_cpu_kernels(monkeypatch) -> None:
+    monkeypatch.setattr(report, "all_checks", lambda *_: {})
+    monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: "SVE256")
+    assert "CPU instructions: SVE256" in report.run_self_test().markdown()
+
+
 def test_a_check_that_needs_an_extra_is_skipped_with_the_remedy(monkeypatch) -> None:
     monkeypatch.setattr("coterie.config.installed._is_installed", lambda package: False)
     checks = {"generation": (pytest.fail, report.LANGUAGE_PACKAGES)}

@@ -51,6 +51,7 @@ def describe_setup(device: str) -> list[str]:
             libraries.append(f"{name} {metadata.version(name)}")
     release = platform.mac_ver()[0] or platform.release().partition("-")[0]
     lines = [f"System release: {release}", f"Libraries: {', '.join(libraries)}"]
+    lines.append(f"CPU instructions: {torch.backends.cpu.get_cpu_capability()}")
     kernels = {"FBGEMM": can_pack()}
     if device == "cuda":
         build = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
