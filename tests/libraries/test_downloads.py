@@ -68,6 +68,30 @@ def test_the_next_command_continues_a_failed_download(hub, monkeypatch, change):
     assert hub.sent_bytes / len(CONTENT) == {"damage": 2, "no ranges": 1.5}.get(change, 1)
 
 
+def test_a_damaged_file_is_downloaded_again(hub):
+    hub.faults["GET"] = ["damage"]
+    assert (download(), hub.sent_bytes) == (CONTENT, 2 * len(CONTENT))
+
+
+@pytest.mark.parametrize(("fault", "has_lengths"), [("damage", True), ("cut", False), (200, True)])
+def test_a_damaged_file_is_named_and_never_cached(hub, fault, has_lengths):
+    hub.has_lengths = has_lengths
+    hub.faults["GET"] = [fault] * FOREVER
+    with pytest.raises(DownloadError, match=r"m\.gguf.*arrived damaged.*HF_ENDPOINT"):
+        download()
+    hub.faults.clear()
+    assert download() == CONTENT
+
+
+def test_a_file_that_the_user_has_downloaded_is_kept(hub):
+    from huggingface_hub import hf_hub_download
+
+    hub.has_lengths = False
+    hub.faults["GET"] = ["damage"]
+    own = Path(hf_hub_download("org/base", "m.gguf")).read_bytes()
+    assert download() == own
+
+
 @pytest.mark.parametrize("header", [{"Retry-After": "200"}, {"RateLimit": '"resolvers";r=0;t=200'}])
 def test_a_rate_limit_is_awaited_with_one_request(hub, header):
     hub.faults["GET"] = [(429, header)]

@@ -23,8 +23,8 @@ class HubHandler(BaseHTTPRequestHandler):
     """Serves the folder `base` as the model org/base.
 
     `faults` maps a part of "METHOD PATH" to what happens to the next such requests: a status, a
-    status with headers, "cut" after half of the body, "drop" or "silence" instead of a response,
-    or None for nothing.
+    status with headers, "cut" after half of the body, "damage" in its last byte, "drop" or
+    "silence" instead of a response, or None for nothing.
     """
 
     def do_GET(self):
@@ -40,11 +40,13 @@ class HubHandler(BaseHTTPRequestHandler):
             status, headers = (fault, {}) if isinstance(fault, int) else fault
             data = b""
         self.send_response(status)
-        for key, value in {**headers, "Content-Length": len(data)}.items():
+        length = {"Content-Length": len(data)} if hub.has_lengths else {}
+        for key, value in (headers | length).items():
             self.send_header(key, value)
         self.end_headers()
         if self.command == "GET":
             data = data[: len(data) // 2] if fault == "cut" else data
+            data = data[:-1] + b"?" if fault == "damage" else data
             hub.sent_bytes += len(data)
             self.wfile.write(data)
 
@@ -92,7 +94,7 @@ def use_endpoint(endpoint, monkeypatch):
 @pytest.fixture
 def hub(monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), HubHandler) as server:
-        vars(server).update(sent_bytes=0, has_ranges=True, requests=[], faults={})
+        vars(server).update(sent_bytes=0, has_ranges=True, has_lengths=True, requests=[], faults={})
         server.clock = virtual_clock(monkeypatch)
         use_endpoint(f"http://127.0.0.1:{server.server_port}", monkeypatch)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)

@@ -45,6 +45,19 @@ class DownloadError(JobError):
     """A download has failed because of the network, the server or the disk, not its name."""
 
 
+class DamagedFile(DownloadError):
+    """A file differs from the size or the checksum that the server has announced."""
+
+    @classmethod
+    def named(cls, what: str) -> DamagedFile:
+        """Return the error for the user."""
+        return cls(
+            f"The file {what} has arrived damaged, and was deleted. Run the command again. If that "
+            "does not help, log in to your network if it asks for that, check your proxy, or set "
+            "HF_ENDPOINT to another mirror of the Hub."
+        )
+
+
 class ShortResponse(Exception):
     """A response has ended before its last byte."""
 

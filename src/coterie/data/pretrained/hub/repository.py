@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.data.pretrained.download_lock import download_lock
-from coterie.data.pretrained.hub.failures import classify
+from coterie.data.pretrained.hub.failures import DamagedFile, classify
 from coterie.data.pretrained.hub.retries import PATIENCE_S, patiently
 from coterie.data.pretrained.hub.streams import NoRanges, stream
 from coterie.data.pretrained.model_cache import cache_folder
@@ -29,6 +29,7 @@ from coterie.machine.keep_awake import keep_awake
 
 COMMIT = re.compile("[0-9a-f]{40}")
 ETAG = re.compile("[0-9a-f]{40}|[0-9a-f]{64}")
+SHA256 = re.compile("[0-9a-f]{64}")  # Only large files have this kind of tag.
 PLAIN_PATH = re.compile(r"[^./\\:][^/\\:]*(/[^./\\:][^/\\:]*)*")  # It cannot leave its folder.
 MIN_SHOWN_BYTES = 8 << 20  # for a progress bar
 
@@ -83,7 +84,7 @@ class Repository:
 
     def download(self, file: str, is_needed: bool = True) -> Path:
         """Return a file in the cache. An interrupted download continues, even in a new process."""
-        from huggingface_hub import constants, get_hf_file_metadata, hf_hub_download
+        from huggingface_hub import constants, get_hf_file_metadata
 
         cached = self.cached(file)
         if cached and COMMIT.fullmatch(self.revision or ""):
@@ -91,11 +92,12 @@ class Repository:
         # Some mirrors fetch a file before they describe it, so their users raise this time-out.
         describe = partial(get_hf_file_metadata, timeout=constants.HF_HUB_ETAG_TIMEOUT)
         limit_s = PATIENCE_S if is_needed and not cached else 0
+        etag = ""
         try:
             found = patiently(lambda: describe(self.url(file)), self.name, limit_s)
-            commit = found.commit_hash or ""
+            etag = found.etag or ""
             with suppress(NoRanges):
-                if path := self._resume(file, commit, found.etag or "", found.size):
+                if path := self._resume(file, found.commit_hash or "", etag, found.size):
                     return path
         except Exception as error:
             failure = classify(error)
@@ -103,8 +105,7 @@ class Repository:
                 return cached
             if failure is None or failure.is_temporary or failure.is_disk_full:
                 raise
-        # The library knows more kinds of servers, and remembers which files do not exist.
-        return Path(patiently(lambda: hf_hub_download(self.name, file, **self._options), self.name))
+        return self._download_with_library(file, etag, cached)
 
     def remember(self, commit: str) -> None:
         """Make the revision stand for this commit whenever the Hub cannot be reached."""
@@ -154,6 +155,25 @@ class Repository:
             return Listing(**json.loads(_listing_file(commit).read_bytes()))
         return None
 
+    def _download_with_library(self, file: str, etag: str, cached: Path | None) -> Path:
+        """Let the library try, which knows more servers and remembers which files do not exist."""
+        from huggingface_hub import hf_hub_download
+
+        blob = self._folder / "blobs" / etag
+        is_checked = SHA256.fullmatch(etag) and not blob.exists()
+        fetch = partial(hf_hub_download, self.name, file, **self._options)
+        try:
+            path = Path(patiently(fetch, self.name))
+        except OSError as error:
+            if type(error) is OSError and error.errno is None and classify(error) is None:
+                raise DamagedFile.named(f"{self.name}/{file}") from error  # It had the wrong size.
+            raise
+        if is_checked and path != cached and not _has_etag(path, etag):
+            path.unlink()
+            blob.unlink(missing_ok=True)
+            raise DamagedFile.named(f"{self.name}/{file}")
+        return path
+
     def _resume(self, file: str, commit: str, etag: str, num_bytes: int | None) -> Path | None:
         """Complete a file, or return None if the server describes it in an unusual way."""
         is_usual = COMMIT.fullmatch(commit) and ETAG.fullmatch(etag) and PLAIN_PATH.fullmatch(file)
@@ -171,7 +191,7 @@ class Repository:
         return path
 
 
-def _fill(blob: Path, url: str, num_bytes: int, what: str) -> None:
+def _fill(blob: Path, url: str, num_bytes: int, what: str, may_repeat: bool = True) -> None:
     from huggingface_hub.utils import tqdm
 
     draft = blob.with_suffix(".incomplete")
@@ -191,16 +211,16 @@ def _fill(blob: Path, url: str, num_bytes: int, what: str) -> None:
             bar.update(file.write(chunk))
         file.flush()
         os.fsync(file.fileno())
-    # A power failure may have damaged what an earlier process has written.
-    if start and not _has_etag(draft, blob.name):
-        draft.unlink()
-        _fill(blob, url, num_bytes, what)
-    else:
-        replace_file(draft, blob)
+    # A small file that an earlier process has begun cannot be checked, but is cheap to repeat.
+    if _has_etag(draft, blob.name) if SHA256.fullmatch(blob.name) else not start:
+        return replace_file(draft, blob)
+    draft.unlink()
+    if not may_repeat:
+        raise DamagedFile.named(what)
+    return _fill(blob, url, num_bytes, what, may_repeat=False)
 
 
 def _has_etag(path: Path, etag: str) -> bool:
-    """Check the SHA-256 of a large file. Small files have other tags, and are cheap to repeat."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest() == etag
 
