@@ -52,6 +52,8 @@ LOWEST_VERSIONS: Mapping[str, str] = {
     "greenlet": "3.1",
     "spake2": "0.9",
     "zeroconf": "0.140.1",
+    "chardet": "6",
+    "wakepy": "1.0",
 }
 
 

@@ -26,7 +26,7 @@ def test_several_outputs_have_classes_of_their_own():
 def test_texts_with_line_ends_survive(tmp_path):
     answers = [{"output": 'one\ntwo, "three"'}, {"output": "é"}]
     assert write_predictions(answers, tmp_path / "a.csv") == 2
-    with (tmp_path / "a.csv").open(encoding="utf-8", newline="") as file:
+    with (tmp_path / "a.csv").open(encoding="utf-8-sig", newline="") as file:
         assert [*csv.DictReader(file)] == answers
     write_predictions(answers, tmp_path / "a.jsonl")
     lines = (tmp_path / "a.jsonl").read_text(encoding="utf-8").splitlines()
