@@ -150,7 +150,7 @@ def test_a_base_model_continues_a_text_like_transformers():
         (torch.nn.Identity(), "a", "Identity"),
         ("base", "", "empty"),
         ("base", ASK, "is a dict"),
-        ("base", ["a", "b" * 100], "has 100 tokens"),
+        ("base", ["a", "b" * 100], "too long: 100 tokens"),
     ],
 )
 def test_generate_refuses_bad_input(model, prompt, message):
