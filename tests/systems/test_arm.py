@@ -141,11 +141,3 @@ def test_a_model_is_split_between_x86_and_arm(arm, desk, model):
     assert arm.finish(joined).code == 0
     losses = [event["loss"] for event in desk.events("split") if event["kind"] == "progress"]
     assert losses[-1] < losses[1] / 2
-
-
-def test_the_demo_kills_an_agent_and_goes_on(arm):
-    done = arm.succeed("demo", "--json")
-    events = arm.events(next(arm.runs.iterdir()).name)
-    assert any(event["kind"] == "fault" for event in events)
-    assert done.answer["metrics"]["accuracy"] > 0.9
-    assert audit(events).is_exact

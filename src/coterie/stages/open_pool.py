@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -166,7 +167,11 @@ class _Members:
 
 def _child(pid: str) -> psutil.Process | None:
     """Return the process with this ID, or None if this process did not start it."""
-    return next((child for child in psutil.Process().children() if str(child.pid) == pid), None)
+    # `Process.children` finds no process under qemu.
+    with suppress(ValueError, OverflowError, psutil.Error):
+        if (child := psutil.Process(int(pid))).ppid() == os.getpid():
+            return child
+    return None
 
 
 def _commands(
