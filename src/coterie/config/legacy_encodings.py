@@ -1,4 +1,4 @@
-"""Finds the encodings in which a file that is not in Unicode may have been saved."""
+"""Detects legacy text encodings, such as GBK, Shift JIS and the Windows code pages."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def describe(encoding: str) -> str:
 
 
 def sample_fields(content: bytes) -> list[bytes]:
-    """Return distinct cells from all over a file that are not in ASCII, starting with its header.
+    """Sample the distinct non-ASCII cells of a file, from its first lines and then all over it.
 
     Numbers, markup and repeated values would only mislead the detector.
     """

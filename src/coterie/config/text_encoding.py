@@ -1,4 +1,4 @@
-"""Decodes the text files of users.
+"""Decodes job files and data files, which may be in Unicode or in a legacy encoding.
 
 Only `detect_encoding` guesses. A command calls it, reports the result and stores it in the job, so
 that every later reader decodes the file in the same way.

@@ -100,7 +100,7 @@ def _for_windows(
 
 
 class _WindowsProcess(subprocess.Popen[Any]):
-    """A child that receives signals, and reports its end, as it would on other systems."""
+    """A `Popen` for Windows with POSIX behaviour: catchable SIGTERM and negative exit codes."""
 
     _was_killed = False
 
@@ -132,7 +132,7 @@ class _WindowsProcess(subprocess.Popen[Any]):
 
 
 def signed_exit_code(code: int) -> int:
-    """Turn the status of a crash on Windows into the negative number of a signal.
+    """Convert a Windows crash status to a POSIX-style exit code, such as -11 for SIGSEGV.
 
     >>> [signed_exit_code(code) for code in (0, 2, -15, 0xC0000005, 0xFFFFFFFF)]
     [0, 2, -15, -11, -9]

@@ -19,7 +19,7 @@ def loaded_libraries() -> dict[str, str]:
 
 
 def library_warning(name: str, libraries: Mapping[str, Mapping[str, str]]) -> str:
-    """Return a warning if an agent has other minor releases than another agent, or else "".
+    """Return a warning if two agents have different minor versions of a library, or else "".
 
     `libraries` has the result of `loaded_libraries` for each agent.
 

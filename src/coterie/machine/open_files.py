@@ -32,5 +32,5 @@ def _is_compressed(file: io.IOBase) -> bool:
 
 
 def memory_file(name: str) -> IO[bytes] | None:
-    """Return a new file that has no path and needs no disk, if the system has such files."""
+    """Create an anonymous in-memory file with `memfd_create`, or return None if that is missing."""
     return open(os.memfd_create(name), "r+b", 0) if hasattr(os, "memfd_create") else None

@@ -23,7 +23,7 @@ Repair = Callable[[History], History]
 
 
 def join_leading_system(history: History) -> History:
-    """Join the system messages at the start."""
+    """Merge the leading system messages into one."""
     leading, rest = _split_leading_system(history)
     return history._replace(messages=[_joined(leading), *rest]) if leading else history
 

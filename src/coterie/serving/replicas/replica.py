@@ -41,7 +41,7 @@ class Replica:
 
     @command
     def describe(self, request: Message) -> Message:
-        """Report the model's name and version, and its context if it can chat."""
+        """Report the model's name and version, and the context length of a chat model."""
         if self._app is None:
             return Message({"version": ""})
         model = self._app.model

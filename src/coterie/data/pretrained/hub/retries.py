@@ -31,7 +31,7 @@ _jitter = random.Random()  # The global generator belongs to the user's script.
 
 
 class Patience:
-    """Waits between the attempts at one download, until it has made no progress for too long."""
+    """Retries a download with exponential backoff, until it has stalled for `limit_s`."""
 
     def __init__(self, what: str, limit_s: float = PATIENCE_S) -> None:
         self._what = what

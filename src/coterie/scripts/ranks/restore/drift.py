@@ -53,7 +53,7 @@ class DriftChecks:
         self.check_at_s = time.monotonic() + pause_s
 
     def _compare_machines(self) -> bool:
-        """Warn of other libraries, and return whether drift has to be corrected."""
+        """Warn if library versions differ, and return whether the ranks' weights need syncing."""
         is_deterministic = torch.are_deterministic_algorithms_enabled()
         own = describe_platform(self.training.device), loaded_libraries(), is_deterministic
         platforms, libraries, are_deterministic = zip(*self.peers.share(own), strict=True)
