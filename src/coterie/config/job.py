@@ -172,6 +172,9 @@ class Agents(JobSection):
     key_minutes: Positive | None = None
     """The minutes for which the printed key admits new agents. Agents that have joined can stay. By
     default the key does not expire."""
+    in_pool: Flag = False
+    """Whether a pool assigns the agents. The run then waits for them without a time limit, and
+    `until.minutes` includes the training before each resume. `coterie pool` sets this key."""
     join_timeout_s: Positive = 60.0
     """The seconds to wait for all agents to join before the run fails. Jobs that fine-tune a
     language model wait 900 seconds by default."""

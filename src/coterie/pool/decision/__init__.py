@@ -1,0 +1,1 @@
+"""Decides which devices each job gets, from what the devices and the runs have measured."""

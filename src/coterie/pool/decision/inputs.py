@@ -1,0 +1,55 @@
+"""The devices and jobs about which the pool decides, and its decision."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True)
+class Device:
+    """A GPU, or the CPU of a machine without one, that has recently reported to the pool."""
+
+    name: str  # It is also the name of its agent in the logs of runs.
+    memory_bytes: int  # that an agent could use if the device were idle
+    flops: float  # measured without any job, or 0 if that is still going on
+    kind: str = "cpu"
+    is_own: bool = False  # whether it is on the pool's machine
+    held: str = ""  # why its owner keeps it, in which case no job gets it
+    job: int | None = None  # to which the previous decision gave it
+    assigned_s: float = 0.0  # for how long that job has had it
+
+
+@dataclass(frozen=True)
+class Measurements:
+    """What the event log of a job's run shows."""
+
+    steps: float = 0.0
+    fraction: float | None = None
+    eta_s: float | None = None
+
+
+@dataclass(frozen=True)
+class Demand:
+    """A job that has not ended."""
+
+    id: int  # A job that was submitted earlier has a lower number.
+    name: str
+    priority: int = 0  # -1, 0 or 1
+    is_server: bool = False
+    is_script: bool = False
+    is_rigid: bool = False  # whether it can only start and stop as a whole, as all jobs on Ray do
+    min_devices: int = 1
+    max_devices: int | None = None
+    memory_bytes: int = 0  # that each agent is predicted to need, or 0 if that is unknown
+    waited_s: float = 0.0  # since it last had a device, or since it was submitted
+    refused_by: Collection[str] = ()  # the devices that cannot run it
+    measured: Measurements = field(default_factory=Measurements)
+
+
+@dataclass(frozen=True)
+class Decision:
+    """The devices of each job, and a sentence that says why it has those or waits."""
+
+    devices: Mapping[int, tuple[str, ...]]
+    reasons: Mapping[int, str]
