@@ -41,6 +41,8 @@ FEATURES = {
     "federation": {"federation": GUESTS},
     "task.lora.dropout": {"task": {"lora": {"dropout": 0.1}}},
     "full": {"task": {"lora": None}},
+    "max_lag": {"task": {"grpo": {"rewards": ["exact"], "max_lag": 2}}, "exact": True},
+    "max_turns": {"task": {"grpo": {"rewards": ["exact"], "max_turns": 2}}},
     "test_loss": {"best": "test_loss"},
     "task": {"task": TASK},
     "task.blocks": {"task": {"blocks": "layers"}},

@@ -145,7 +145,7 @@ def test_records_for_a_language_model_keep_their_encoding(tmp_path):
     record = {"prompt": "表示ソフトとは", "response": "能力です"}  # These contain the byte of "\".
     write(tmp_path / "a.jsonl", json.dumps(record, ensure_ascii=False), "cp932")
     spec = LanguageModelSpec(model="base", train="a.jsonl", encoding="shift_jis")
-    [(_, records)] = RecordReader(spec, tmp_path, []).read("a.jsonl", lambda _, r: r, True)
+    [(_, records)] = RecordReader(spec, tmp_path, []).read("a.jsonl", lambda _, r, o: r, True)
     assert records == [record]
     with pytest.raises(JobError, match=r"`task\.encoding` cannot change"):
         pinned(spec.model_copy(update={"encoding": "gb18030"}), tmp_path, spec.model_dump())

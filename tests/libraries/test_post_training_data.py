@@ -95,6 +95,7 @@ def test_prompts_report_what_the_model_does_not_see(tmp_path):
     assert texts == ["<start>user\nQ<end>\n<start>assistant\n", "T"]
     assert all(each in notes for each in ("Skipped 1 prompts", ": passage.", "prompt=text"))
     assert "passage" not in prompts_of(path, grpo={"rewards": ["own.py:f"]})[1]
+    assert "training: passage, answer." in prompts_of(path, grpo={"rewards": ["regex:a"]})[1]
     assert prompts_of(path, template=None)[0] == ["User: Q\n\nAssistant:", "T"]
 
 

@@ -106,7 +106,7 @@ def test_arguments_that_are_encoded_twice_become_an_object(read, version, expect
 
 def test_a_part_without_text_names_the_field(read):
     with pytest.raises(JobError, match="no field `text`"):
-        read({"messages": [ASK, REPLY | {"content": [{"type": "text", "value": "a"}]}]})
+        read({"messages": [ASK, REPLY | {"content": [{"type": "text", "words": "a"}]}]})
 
 
 def test_prompts_lack_the_fields_that_training_ignores():

@@ -781,6 +781,12 @@ _POST_TRAINING = _group(
     _setting("federation", "The owner's machine prepares every step."),
     _setting("task.lora.dropout", "It would make two passes over the same tokens differ."),
     Restriction(
+        "images",
+        "images",
+        "The model would not see them.",
+        "Remove them, or pass --ignore with the name of their field.",
+    ),
+    Restriction(
         "commands",
         "commands that build the task in one process, such as `coterie simulate`",
         "Their steps need the pool of agents.",
@@ -803,6 +809,22 @@ _POST_TRAINING = _group(
         "predicting their resources on Kubernetes or Slurm",
         "The memory of an agent depends on its roles.",
         "Put the files of rewards and tools into the image.",
+    ),
+    Restriction(
+        "max_lag",
+        "`max_lag` together with `exact`",
+        "An exact run has no lag.",
+        "Remove one of them.",
+        is_ignored=True,
+        applies=lambda job: job.exact and _value(job.task.online, "max_lag"),
+    ),
+    Restriction(
+        "max_turns",
+        "`max_turns` without tools",
+        "A response then has one turn.",
+        "Remove it, or add --tool.",
+        is_ignored=True,
+        applies=lambda job: _value(job.task.online, "max_turns") and not job.task.online.tools,
     ),
     _setting("score_every", "They evaluate by steps.", "Set `evaluate_every` in their section."),
     Restriction(

@@ -19,6 +19,7 @@ from coterie.data.pretrained.chat_settings import add_processor_template, stop_t
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import Tools, end_token_ids
 from coterie.llm.chat.escaped_text import encode
+from coterie.llm.chat.image_inputs import job_vision
 from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.post_training.built_in_rewards import check_answer, check_separators
 from coterie.llm.post_training.episodes import Episode
@@ -50,11 +51,12 @@ class PostTrainingData:
         add_processor_template(tokenizer, *model)
         length = max_length(spec, root)
         stop_ids = stop_token_ids(*model)
+        has_vision = job_vision(spec, root) is not None
         records: Pairs | Prompts
         if spec.dpo:
-            records = load_pairs(spec, root, tokenizer, length, stop_ids)
+            records = load_pairs(spec, root, tokenizer, length, stop_ids, has_vision)
         else:
-            records = load_prompts(spec, root, tokenizer, length, tools)
+            records = load_prompts(spec, root, tokenizer, length, tools, has_vision)
             for name in spec.grpo.rewards if spec.grpo else ():
                 _check_answers(name, [*records.train, *records.validation])
         return cls(records, tokenizer, frozenset({*stop_ids, *end_token_ids(tokenizer)}), length)

@@ -2,7 +2,6 @@
 
 import csv
 import json
-from functools import partial
 
 import pytest
 
@@ -51,5 +50,5 @@ def read(path, parse=parse_pair, headers=pair_headers, **keys):
     """Return the parsed records of a file, and the warnings."""
     spec = LanguageModelSpec(model="base", train=path.name, data_version=3, dpo={}, **keys)
     reader = RecordReader(spec, path.parent, headers(spec.chat_options))
-    [(_, items)] = reader.read(spec.train, partial(parse, options=spec.chat_options), True)
+    [(_, items)] = reader.read(spec.train, parse, True)
     return items, " ".join(reader.notes)

@@ -85,7 +85,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             metavar="N",
             min=2,
             help="Truncate conversations, and split texts, after N tokens. Defaults to 1024, or "
-            "the model's context if that is shorter.",
+            "the model's context if that is shorter. It grows with `--max-new-tokens`.",
         ),
     ] = None
     validation: Annotated[

@@ -15,6 +15,7 @@ from coterie.config.data_names import is_on_hub
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
 from coterie.config.overrides import with_overrides
+from coterie.config.post_training import OnlineSpec
 from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
@@ -42,6 +43,8 @@ MAX_EPOCHS = 10
 MIN_STEPS = 60
 # The schedule ends above zero, so that a run that is resumed with more epochs still learns.
 FINAL_LR_FACTOR = 0.1
+MAX_FACTS = 500  # Larger files are rarely meant to be learned by heart.
+FACT_EPOCHS = 20
 SAMPLE_TOKENS = 48
 TEXT_PROMPT_TOKENS = 24
 
@@ -131,9 +134,9 @@ def _finetuning_job(
 
     job, spec, _ = _draft(name, task, 1.0, overrides)
     config, tokenizer = _open_model(spec, Path(job.root))
-    max_length = _max_length(spec, config)
     lr = _learning_rate(spec, getattr(config, "hidden_size", None))
     resumed = resumed_task_of(_draft(name, task, lr, overrides)[0])
+    max_length = _max_length(spec, config, resumed)
     if (version := resumed.chat_options.data_version if resumed else DATA_VERSION) > 1:
         task = {**task, "data_version": version}
     encoding, detected = _encoding(spec, job.root, resumed)
@@ -154,7 +157,7 @@ def _finetuning_job(
         task = {**task, "template_options": dict(options)}
     values = _complete_values(name, task, lr, overrides, len(data.train))
     description = [*detected, *_describe(data, max_length, tokenizer, spec.template_date)]
-    description.append(describe_trained(spec, job.root))
+    description += [*_advice_on_facts(spec, data), describe_trained(spec, job.root)]
     if spec.lora is not None and data.sample.messages:
         description += _end_token_warning(
             stop_token_ids(*locate(spec, job.root)), config, tokenizer
@@ -253,16 +256,21 @@ def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:
     return config.get_text_config(), load_tokenizer(source, revision, spec.trust_remote_code)
 
 
-def _max_length(spec: LanguageModelSpec, config: Any) -> int:
+def _max_length(spec: LanguageModelSpec, config: Any, resumed: LanguageModelSpec | None) -> int:
+    """Return the user's limit, or a default that leaves room for long generated responses."""
+    wanted = spec.max_length
+    if spec.online and "max_length" not in spec.model_fields_set:
+        wanted += max(0, spec.online.max_new_tokens - OnlineSpec().max_new_tokens)
+        wanted = max(wanted, resumed.max_length) if resumed else wanted
     context: int = getattr(config, "max_position_embeddings", None) or 0
     if context <= 0:
-        return spec.max_length
+        return wanted
     if spec.max_length > context and "max_length" in spec.model_fields_set:
         raise JobError(
             f"The maximum length {spec.max_length} exceeds the model's context of {context} "
             "tokens. Lower --max-length."
         )
-    return min(spec.max_length, context)
+    return min(wanted, context)
 
 
 def _describe(data: ChatExamples, max_length: int, tokenizer: Any, day: date | None) -> list[str]:
@@ -280,6 +288,16 @@ def _describe(data: ChatExamples, max_length: int, tokenizer: Any, day: date | N
             "the current date."
         )
     return [*lines, *data.choice]
+
+
+def _advice_on_facts(spec: LanguageModelSpec, data: ChatExamples) -> list[str]:
+    """Say how a small file is learned by heart, because the data does not show that it must be."""
+    if len(data.train) > MAX_FACTS or spec.validation is not None:
+        return []
+    return [
+        "The model does not learn the examples for validation. To teach it a file in which each "
+        f"record is a different fact, pass --validation 0 --epochs {FACT_EPOCHS}."
+    ]
 
 
 def _end_token_warning(stop_ids: list[int], config: Any, tokenizer: Any) -> list[str]:

@@ -10,13 +10,13 @@ from typing import NamedTuple
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
 from coterie.llm.chat.template_options import Options
-from coterie.llm.post_training.built_in_rewards import WITH_ANSWER, built_in, is_built_in
+from coterie.llm.post_training.built_in_rewards import built_in, is_built_in
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.post_training.user_code import split_reference
 from coterie.llm.post_training.user_process import RewardError, UserProcess
-from coterie.llm.training_data.chats import note_places
 from coterie.llm.training_data.example_text import Part, example_parts
+from coterie.llm.training_data.record_parser import note_places
 from coterie.tasks.post_training import PostTrainingData
 
 
@@ -56,9 +56,7 @@ def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
             [f"Objective: {_objective(spec)}. Prompts: {counts}"],
             Episode(train[0], None).example(),
         )
-    if not {*rewards}.isdisjoint(WITH_ANSWER):
-        fields = ", ".join(f"`{name}`" for name in dict.fromkeys(p.answer_field for p in train))
-        lines.append(f"The right answers are read from {fields}.")
+    lines += data.records.description
     parts = example_parts(data.tokenizer, example)
     records = data.records
     rejected = example_parts(data.tokenizer, train[0].rejected[0]) if spec.dpo else []

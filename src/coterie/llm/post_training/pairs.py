@@ -9,21 +9,24 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from coterie.config.chat_options import ChatOptions
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.files.data_file import DataFile
-from coterie.data.files.sources import reading
+from coterie.data.files.sources import DataSource, reading
 from coterie.data.progress import progress
+from coterie.errors import JobError
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate
 from coterie.llm.chat.template_options import Options, check_options
 from coterie.llm.post_training.pair_forms import pair_headers, parse_pair, split_rejected
-from coterie.llm.post_training.records import RecordReader
+from coterie.llm.post_training.records import UNUSED, RecordReader
 from coterie.llm.training.token_tree import shared_length
 from coterie.llm.training_data.chat_endings import Endings
-from coterie.llm.training_data.chat_examples import IGNORED, Example
+from coterie.llm.training_data.chat_examples import IGNORED, Example, describe_choice
 from coterie.llm.training_data.chat_tokens import TokenizedFile, size_of
-from coterie.llm.training_data.chats import Chat, note_fields, note_places
+from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.choose_options import choose_options
 from coterie.llm.training_data.image_examples import ExampleTokens
+from coterie.llm.training_data.record_parser import note_fields, note_places
 
 Parsed = tuple[Chat, Chat, list[str]]
 
@@ -55,6 +58,7 @@ class Pairs:
     validation: list[Pair]
     notes: Sequence[str]
     template_options: Options
+    description: Sequence[str] = ()  # of how the records are read
 
 
 def load_pairs(
@@ -63,34 +67,45 @@ def load_pairs(
     tokenizer: Any,
     max_length: int,
     stop_ids: Collection[int],
+    has_vision: bool = False,
+    evaluated: DataSource | None = None,
 ) -> Pairs:
-    """Read, tokenize and split a job's pairs. Raise JobError for a bad file or record."""
-    options = spec.chat_options
-    reader = RecordReader[list[Parsed]](spec, root, pair_headers(options))
+    """Read, tokenize and split a job's pairs, or else read only the `evaluated` ones.
 
-    def parse(place: str, record: Any) -> list[Parsed]:
-        first, *others = split_rejected(record, options)
-        places = [place, *(f"{place}, pair {n}" for n in range(2, len(others) + 2))]
-        return [parse_pair(*each, options) for each in zip(places, [first, *others], strict=True)]
+    Raises:
+        JobError: If a file cannot be read, or has a bad record.
+    """
+    if roles := spec.columns.keys() & {"response", "text"}:
+        raise JobError(
+            f"--columns names the part `{min(roles)}`, which a pair does not have. Name its "
+            "responses with chosen=NAME,rejected=NAME."
+        )
+    headers = pair_headers(spec.chat_options)
+    reader = RecordReader[list[Parsed]](spec, root, headers, has_vision, evaluated)
 
-    def read(names: str | list[str], is_training: bool) -> list[tuple[DataFile, list[Parsed]]]:
-        files = reader.read(names, parse, is_training)
-        for file, records in files:
-            several = [pairs[0][0].place for pairs in records if len(pairs) > 1]
-            reader.note(file, note_places(SEVERAL_REJECTED, several))
-        return [(file, [pair for pairs in records for pair in pairs]) for file, records in files]
+    def flattened(file: DataFile, records: list[list[Parsed]]) -> tuple[DataFile, list[Parsed]]:
+        several = [pairs[0][0].place for pairs in records if len(pairs) > 1]
+        reader.note(file, note_places(SEVERAL_REJECTED, several))
+        return file, [pair for pairs in records for pair in pairs]
 
     check_options(tokenizer, spec.template_options)
     tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
     template = ChatTemplate(tokenizer, spec.template_options, spec.template_date)
-    train = read(spec.train, is_training=True)
-    held_out = read(names, False) if (names := reader.validation_files) else []
+    train, held_out = ([flattened(*each) for each in files] for files in reader.read_all(_parse))
     chats = [each[0] for _, parsed in train for each in parsed if each[0].messages]
-    template = template.with_variables(choose_options(template, Endings(template, stop_ids), chats))
+    chosen = choose_options(template, Endings(template, stop_ids), chats) if chats else {}
+    template = template.with_variables(chosen)
     tokenizing = _Tokenizing(reader, template, Endings(template, stop_ids), max_length)
     parts = ([p for each in files for p in tokenizing.pairs(*each)] for files in (train, held_out))
     train_pairs, validation = reader.split(next(parts), next(parts), lambda pair: pair.prompt)
-    return Pairs(train_pairs, validation, reader.notes, dict(template.variables))
+    choice = describe_choice(chosen)
+    return Pairs(train_pairs, validation, reader.notes, dict(template.variables), choice)
+
+
+def _parse(place: str, record: Any, options: ChatOptions) -> list[Parsed]:
+    first, *others = split_rejected(record, options)
+    places = [place, *(f"{place}, pair {n}" for n in range(2, len(others) + 2))]
+    return [parse_pair(*each, options) for each in zip(places, [first, *others], strict=True)]
 
 
 @dataclass(frozen=True)
@@ -122,13 +137,13 @@ class _Tokenizing:
             f"Skipped {len(skipped):,} pairs in which a response is empty, or both are equal "
             f"within {self.max_length:,} tokens"
         )
-        unused = dict.fromkeys(name for *_, names in parsed for name in names)
+        unused = self.reader.unused_paths(name for *_, names in parsed for name in names)
         texts = [(a.place, max(map(len, self._tokens(a, b)))) for a, b, _ in parsed if a.text]
         long = [place for place, length in texts if length > self.max_length]
         self.reader.note(file, note_places(PLAIN_TEXTS, [place for place, _ in texts]))
         self.reader.note(file, note_places(f"Truncated to {self.max_length:,} tokens", long))
         self.reader.note(file, note_places(text, skipped))
-        self.reader.note(file, note_fields("These fields are not used for training", unused))
+        self.reader.note(file, note_fields(UNUSED, unused))
         return pairs
 
     def _tokens(self, *chats: Chat) -> list[list[int]]:

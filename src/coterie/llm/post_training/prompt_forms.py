@@ -18,7 +18,7 @@ from coterie.llm.training_data.chat_forms import (
 )
 from coterie.llm.training_data.chat_marks import Marks
 from coterie.llm.training_data.chat_messages import fields_of, messages_in_cell
-from coterie.llm.training_data.chats import Chat, parse_chat, parse_prompts
+from coterie.llm.training_data.chats import Chat, check_size, parse_chat, parse_prompts
 
 PROBLEM = "problem"  # the prompt of MATH and of the data sets that are derived from it
 VERL_ANSWER = "reward_model.ground_truth"
@@ -74,7 +74,9 @@ def parse_questions(place: str, record: object, options: ChatOptions) -> Iterato
             )
         if chat.messages and not any(each["content"].strip() for each in chat.messages):
             raise JobError("The record has no prompt. Add one, or remove the record.")
-        unused = [n for n, v in others.items() if is_filled(v) and n != name.partition(".")[0]]
+        check_size(chat)
+        left = {**others, **{n: fields[n] for n in fields.keys() & spent}}
+        unused = [n for n, v in left.items() if is_filled(v) and n != name.partition(".")[0]]
         yield Question(chat, has_messages, name, None if _is_blank(answer) else answer, unused)
 
 

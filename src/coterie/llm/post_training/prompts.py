@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -11,16 +11,32 @@ from typing import Any
 from coterie.config.chat_options import ChatOptions
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.files.data_file import DataFile
+from coterie.data.files.sources import DataSource
 from coterie.errors import JobError
-from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate, Tools
+from coterie.llm.chat.chat_template import (
+    PLAIN_RESPONSE,
+    PLAIN_TEMPLATE,
+    QUESTION,
+    ChatTemplate,
+    Tools,
+    without_fields,
+)
 from coterie.llm.chat.escaped_text import encode
 from coterie.llm.chat.markers import Markers
-from coterie.llm.chat.template_options import bind_options, check_options
-from coterie.llm.post_training.built_in_rewards import is_built_in
+from coterie.llm.chat.template_options import bind_options, check_options, describe
+from coterie.llm.post_training.built_in_rewards import WITH_ANSWER, is_built_in
 from coterie.llm.post_training.prompt_forms import Question, parse_questions, prompt_headers
-from coterie.llm.post_training.records import RecordReader
+from coterie.llm.post_training.records import UNUSED, Files, RecordReader
 from coterie.llm.responses.chat_format import ChatFormat
-from coterie.llm.training_data.chats import Chat, note_fields, note_places
+from coterie.llm.training_data.chat_endings import Endings
+from coterie.llm.training_data.chat_forms import CONVERSATIONS
+from coterie.llm.training_data.chat_rendering import Turn, render_chat
+from coterie.llm.training_data.chat_tokens import HAS_MARKERS, LEFT_OUT
+from coterie.llm.training_data.chats import Chat
+from coterie.llm.training_data.choose_options import choose_options
+from coterie.llm.training_data.image_records import IMAGE_FIELDS
+from coterie.llm.training_data.record_parser import note_fields, note_places
+from coterie.llm.training_data.template_fields import TemplateFields
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".xlsx")
 # Codes such as 007, and those too long for 64 bits, stay texts.
@@ -53,12 +69,21 @@ class Prompts:
     validation: list[Prompt]
     notes: Sequence[str]
     template_options: Mapping[str, Any]
+    description: Sequence[str] = ()  # of how the records are read
 
 
 def load_prompts(
-    spec: LanguageModelSpec, root: str | Path, tokenizer: Any, max_length: int, tools: Tools = None
+    spec: LanguageModelSpec,
+    root: str | Path,
+    tokenizer: Any,
+    max_length: int,
+    tools: Tools = None,
+    has_vision: bool = False,
+    evaluated: DataSource | None = None,
 ) -> Prompts:
     """Read, tokenize and split a job's prompts, and bind the template's options to the tokenizer.
+
+    With `evaluated`, only those prompts are read.
 
     Raises:
         JobError: If a file cannot be read, or has a bad record.
@@ -66,28 +91,70 @@ def load_prompts(
     options = spec.chat_options
     check_options(tokenizer, spec.template_options)
     bind_options(tokenizer, spec.template_options)
-    reader = RecordReader[list[Prompt]](spec, root, prompt_headers(options))
-    parse = _Parser(ChatTemplate(tokenizer, {}, spec.template_date), options, tools)
+    reader = RecordReader[list[Prompt]](spec, root, prompt_headers(options), has_vision, evaluated)
+    parse = _Parser(ChatTemplate(tokenizer, {}, spec.template_date), tools)
     rows: list[dict[str, Any]] = []
 
-    def read(files: str | list[str] | None, is_training: bool) -> Iterator[Prompt]:
-        for file, records in reader.read(files, parse, is_training) if files else ():
+    def read(files: Files[list[Prompt]]) -> Iterator[Prompt]:
+        for file, records in files:
             _check_document(file, records)
             prompts = _fitting(reader, file, [p for each in records for p in each], max_length)
             rows.extend(each.columns for each in prompts if file.suffix in TABLE_SUFFIXES)
             yield from prompts
 
-    parts = [*read(spec.train, True)], [*read(reader.validation_files, False)]
+    train, held_out = ([*read(files)] for files in reader.read_all(parse))
     _convert_numbers(rows)
-    if not spec.grpo or all(map(is_built_in, spec.grpo.rewards)):
-        reader.notes += note_fields("These fields are not used for training", parse.unused)
-    if parse.has_texts and tokenizer.chat_template not in (None, PLAIN_TEMPLATE):
-        reader.notes.append(
-            "The model continues each `text` without its chat template. To have it respond as an "
-            "assistant, pass --columns prompt=text."
-        )
-    train, validation = reader.split(*parts, key=lambda prompt: prompt.tokens)
-    return Prompts(train, validation, reader.notes, spec.template_options)
+    description = _account_for_fields(reader, parse.unused, [*train, *held_out])
+    reader.notes += [*parse.notes(), *_note_limits(spec, [*train, *held_out], max_length)]
+    reader.notes += _note_thinking(spec, tokenizer) if parse.has_chats else []
+    train, validation = reader.split(train, held_out, key=lambda prompt: prompt.tokens)
+    return Prompts(train, validation, reader.notes, spec.template_options, description)
+
+
+def _account_for_fields(
+    reader: RecordReader[Any], unseen: Collection[str], prompts: Sequence[Prompt]
+) -> list[str]:
+    """Warn of the fields that nothing can read, and return lines about those that rewards read."""
+    rewards = reader.spec.grpo.rewards if reader.spec.grpo else ()
+    answers = [*dict.fromkeys(each.answer_field for each in prompts if each.answer is not None)]
+    lines = []
+    if not {*rewards}.isdisjoint(WITH_ANSWER):
+        lines.append(f"The right answers are read from {', '.join(f'`{n}`' for n in answers)}.")
+        answers = []
+    paths = reader.unused_paths([*unseen, *(n for n in answers if n not in CONVERSATIONS)])
+    paths += ["the final response" for name in answers if name in CONVERSATIONS]
+    if not all(map(is_built_in, rewards)):
+        lines += note_fields("Only your rewards can read these fields, and not the model", paths)
+        paths = [path for path in paths if path.partition(".")[0] in IMAGE_FIELDS]
+        reader.notes += note_fields("The model reads only text, and does not see", paths)
+    else:
+        reader.notes += note_fields(UNUSED, paths)
+    return lines
+
+
+def _note_limits(spec: LanguageModelSpec, prompts: Sequence[Prompt], max_length: int) -> list[str]:
+    assert spec.online is not None
+    wanted = spec.online.max_new_tokens
+    lengths = [len(each.tokens) for each in prompts if len(each.tokens) + wanted > max_length]
+    text = (
+        f"--max-length {max_length} leaves fewer than the {wanted} tokens of --max-new-tokens for "
+        f"the responses to {len(lengths):,} of {len(prompts):,} prompts. Raise it to "
+        f"{max(lengths, default=0) + wanted}, or lower --max-new-tokens."
+    )
+    return [text] if lengths else []
+
+
+def _note_thinking(spec: LanguageModelSpec, tokenizer: Any) -> list[str]:
+    """Name the switches that imitation would set for responses without reasoning."""
+    assert spec.online is not None
+    template = ChatTemplate(tokenizer, spec.template_options, spec.template_date)
+    direct = choose_options(template, Endings(template, ()), [Chat("", [QUESTION, PLAIN_RESPONSE])])
+    text = (
+        "The chat template lets the model think before it answers, and its thoughts count towards "
+        f"--max-new-tokens {spec.online.max_new_tokens}. For direct answers, pass "
+        f"--template-option {describe(direct)}. To keep the thoughts, raise the limit if necessary."
+    )
+    return [text] if direct else []
 
 
 def _convert_numbers(rows: Sequence[dict[str, Any]]) -> None:
@@ -124,20 +191,38 @@ def _fitting(
 
 
 class _Parser:
-    def __init__(self, template: ChatTemplate, options: ChatOptions, tools: Tools) -> None:
+    def __init__(self, template: ChatTemplate, tools: Tools) -> None:
         self._template = template
-        self._options = options
         self._tools = tools
         self._format = ChatFormat(template.tokenizer, ())
         self.unused: dict[str, None] = {}
-        self.has_texts = False
+        self.has_chats = self._has_texts = self._has_own_tools = False
+        self._with_markers: list[str] = []
+        self._fields = TemplateFields(self._turn)
 
-    def __call__(self, place: str, record: Any) -> list[Prompt]:
+    def notes(self) -> list[str]:
+        """Return the warnings about what the model does not get as it is written."""
+        notes = [
+            *note_places(f"{HAS_MARKERS}, which is read as plain text", self._with_markers),
+            *note_fields(LEFT_OUT, self._fields.unused),
+        ]
+        if self._has_texts and self._template.tokenizer.chat_template not in (None, PLAIN_TEMPLATE):
+            notes.append(
+                "The model continues each `text` without its chat template. To have it respond as "
+                "an assistant, pass --columns prompt=text."
+            )
+        if self._has_own_tools:
+            notes.append("The functions of --tool replace the `tools` that the records list.")
+        return notes
+
+    def __call__(self, place: str, record: Any, options: ChatOptions) -> list[Prompt]:
         columns = dict(record) if isinstance(record, Mapping) else {}
         prompts = []
-        for each in parse_questions(place, record, self._options):
+        for each in parse_questions(place, record, options):
             self.unused.update(dict.fromkeys(each.unused))
-            self.has_texts |= not each.chat.messages
+            self.has_chats |= bool(each.chat.messages)
+            self._has_texts |= not each.chat.messages
+            self._has_own_tools |= bool(each.chat.tools)
             tokens, written = self._tokens(each.chat), self._written(each)
             prompts.append(
                 Prompt(place, tokens, written, {**columns}, each.answer, each.answer_field)
@@ -163,6 +248,17 @@ class _Parser:
                 "FILE.py:NAME for each, or --ignore tools."
             )
         tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
-        messages, tools = self._format.conversation(chat.messages, self._tools)
-        escaped = Markers.of(tokenizer).escaped(messages, tools)
-        return tuple(encode(tokenizer, self._template.prompt(*escaped)))
+        if Markers.of(tokenizer).escaped(chat.messages, None)[0] != [*chat.messages]:
+            self._with_markers.append(chat.place)
+        earlier = [{**m, "weight": 0} if m["role"] == "assistant" else m for m in chat.messages]
+        answered = Chat(chat.place, [*earlier, PLAIN_RESPONSE])
+        rendered = render_chat(self._turn, answered)
+        self._fields.check(answered, rendered)
+        [(text, [(end, _)])] = rendered.texts
+        return tuple(encode(tokenizer, text[:end]))
+
+    def _turn(self, chat: Chat, position: int) -> Turn:
+        asked = [without_fields(each, ["weight"]) for each in chat.messages[:position]]
+        messages, tools = self._format.conversation(asked, self._tools)
+        escaped = Markers.of(self._template.tokenizer).escaped(messages, tools)
+        return Turn(self._template.prompt(*escaped), chat.messages[position]["content"])

@@ -2,24 +2,63 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from coterie.config.chat_options import ChatOptions, Condition
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.support import unsupported
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import DataSource, files_of, reading
 from coterie.errors import JobError
-from coterie.llm.training_data.chat_forms import field_name
-from coterie.llm.training_data.chat_marks import Marks
+from coterie.llm.chat.chat_template import NO_VISION
+from coterie.llm.training_data.chat_forms import field_name, is_filled
+from coterie.llm.training_data.chat_marks import IN_MESSAGE
 from coterie.llm.training_data.chat_messages import fields_of
-from coterie.llm.training_data.chat_records import Forms, Records, read_records
-from coterie.llm.training_data.chat_tokens import naming_place
-from coterie.llm.training_data.chats import note_places
+from coterie.llm.training_data.chat_records import Forms
+from coterie.llm.training_data.image_records import IMAGE_FIELDS
+from coterie.llm.training_data.record_parser import RecordParser, note_places, parse_file
 from coterie.llm.training_data.validation_split import held_out_records
 
 Item = TypeVar("Item")
+Parse = Callable[[str, Any, ChatOptions], Item]  # gets a record and its place
+Files = list[tuple[DataFile, list[Item]]]
+
+UNUSED = "These fields are not used for training"
+
+
+class _ItemParser(RecordParser, Generic[Item]):
+    def __init__(self, parse: Parse[Item], has_vision: bool, options: ChatOptions) -> None:
+        super().__init__(options)
+        self._parse = parse
+        self._image_fields = [
+            n for n in IMAGE_FIELDS if has_vision and not self.marks.is_ignored(n)
+        ]
+        self.items: list[Item] = []
+
+    def absent_columns(self) -> list[str]:
+        return self.absent(self.options.columns.values())
+
+    def add(self, place: str, record: Any) -> None:
+        fields = fields_of(record)
+        if not self.marks.allows_record(fields, has_responses=False):
+            self.excluded.append(place)
+            return
+        if any(is_filled(fields.get(name)) for name in self._image_fields):
+            raise JobError(unsupported("post-training/images"))
+        try:
+            self.items.append(self._parse(place, record, self.options))
+        except JobError as error:
+            if str(error) == NO_VISION:  # Another model would not help.
+                raise JobError(unsupported("post-training/images")) from None
+            raise
+
+    def notes(self) -> list[str]:
+        text = f"Skipped the records that --keep excludes ({len(self.excluded):,} in all)"
+        return note_places(text, self.excluded)
 
 
 @dataclass
@@ -29,50 +68,46 @@ class RecordReader(Generic[Item]):
     spec: LanguageModelSpec
     root: str | Path
     forms: Forms  # by which the header of a table is found
+    has_vision: bool = False  # Otherwise, a record's `images` are a field like any other.
+    evaluated: DataSource | None = None  # replaces the job's files, and is held out as a whole
     notes: list[str] = field(default_factory=list)
+    _idle_paths: dict[str, None] = field(default_factory=dict)  # that no option names
+
+    def read_all(self, parse: Parse[Item]) -> tuple[Files[Item], Files[Item]]:
+        """Parse the files for training, and those for validation."""
+        if self.evaluated:
+            return [], self.read(self.evaluated, parse, False)
+        train = self.read(self.spec.train, parse, True)
+        return train, self.read(names, parse, False) if (names := self.validation_files) else []
 
     def read(
-        self, names: str | list[str], parse: Callable[[str, Any], Item], is_training: bool
-    ) -> list[tuple[DataFile, list[Item]]]:
-        """Parse the records that meet the job's `keep`, given their places."""
-        files = files_of(DataSource.of(names, self.root).read_as(self.spec.encoding))
-        return [(file, self._read_file(file, parse, is_training)) for file in files]
-
-    def _read_file(
-        self, file: DataFile, parse: Callable[[str, Any], Item], is_training: bool
-    ) -> list[Item]:
-        marks = Marks(self.spec.chat_options)
-        items = []
-        excluded = []
-        with reading(file):
-            records, notes = read_records(file, self.forms)
-            for place, record in records:
-                with naming_place(place):
-                    if not marks.allows_record(fields_of(record), has_responses=False):
-                        excluded.append(place)
-            if marks.missing and is_training:
+        self, data: str | list[str] | DataSource, parse: Parse[Item], is_training: bool
+    ) -> Files[Item]:
+        """Parse the records that meet the job's `keep`."""
+        options = self.spec.chat_options
+        for condition in map(Condition.parse, options.keep):
+            if field_name(condition.path).startswith(IN_MESSAGE):
                 raise JobError(
-                    f"--keep names the field `{min(marks.missing)}`, which no record has. Correct "
-                    "the name."
+                    f"--keep names `{condition.path}`, but with pairs, rewards or a teacher, it "
+                    "selects whole records. Name a field of the records instead."
                 )
-            if is_training:
-                self._check_columns(records)
-            skipped = set() if marks.missing else set(excluded)
-            for place, record in records:
-                if place not in skipped:
-                    with naming_place(place):
-                        items.append(parse(place, record))
-        text = f"Skipped the records that --keep excludes ({len(skipped):,} in all)"
-        self.note(file, [*notes, *note_places(text, excluded if skipped else [])])
-        return items
+        if not isinstance(data, DataSource):
+            data = DataSource.of(data, self.root).read_as(self.spec.encoding)
+        new_parser = partial(_ItemParser[Item], parse, self.has_vision)
+        files = []
+        for file in files_of(data):
+            with reading(file):
+                parser, notes = parse_file(file, self.forms, options, is_training, new_parser)
+            marks = parser.marks
+            self._idle_paths.update((path, None) for path in marks.unused if path not in marks.used)
+            self.note(file, notes)
+            files.append((file, parser.items))
+        return files
 
-    def _check_columns(self, records: Records) -> None:
-        present = {name for _, record in records for name in fields_of(record)}
-        for name in map(field_name, self.spec.columns.values()):
-            if present.isdisjoint((name, name.partition(".")[0])):
-                raise JobError(
-                    f"--columns names the field `{name}`, which no record has. Correct the name."
-                )
+    def unused_paths(self, names: Iterable[str]) -> list[str]:
+        """Return the paths within these fields, except those that --keep or --ignore names."""
+        starts = tuple({f"{name}." for name in names})
+        return [path for path in self._idle_paths if f"{path}.".startswith(starts)]
 
     def note(self, file: DataFile, notes: Sequence[str]) -> None:
         """Add warnings about a file."""
@@ -87,6 +122,8 @@ class RecordReader(Generic[Item]):
         self, train: list[Any], held_out: list[Any], key: Callable[[Any], Hashable]
     ) -> tuple[list[Any], list[Any]]:
         """Return the items for training and validation. Those with equal keys stay together."""
+        if self.evaluated and held_out:
+            return [], held_out
         if not train or (self.validation_files and not held_out):
             raise JobError(" ".join(["No record is left to train or evaluate on.", *self.notes]))
         keys = [*map(key, train)]

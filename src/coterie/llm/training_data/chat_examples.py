@@ -141,7 +141,7 @@ def load_examples(
         about["num_truncated"],
         _restored(Chat(**about["sample"])),
         used,
-        _describe_choice({name: value for name, value in used.items() if name not in given}),
+        describe_choice({name: value for name, value in used.items() if name not in given}),
     )
 
 
@@ -167,7 +167,8 @@ def _dated(options: ChatOptions, tokenizer: Any) -> ChatOptions:
     )
 
 
-def _describe_choice(chosen: Options) -> tuple[str, ...]:
+def describe_choice(chosen: Options) -> tuple[str, ...]:
+    """Return a sentence about the template's options that were chosen for the data, if any."""
     text = (
         f"The chat template gets {describe(chosen)} in training and serving, because the data's "
         "responses then follow the prompt. Override that with --template-option, or with "

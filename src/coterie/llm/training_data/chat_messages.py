@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from coterie.errors import JobError
+from coterie.llm.chat.chat_template import check_text
 from coterie.llm.training_data.chat_forms import (
     CALL_ROLES,
     KNOWN_FORMS,
@@ -54,6 +55,7 @@ def parse_messages(conversation: object) -> list[dict[str, Any]]:
         role = role.strip().lower() if isinstance(role, str) else role
         if message.get("content") is None:
             message["content"] = message.pop("value", None)
+        message = _from_typed_values(message, role)
         if message.get("weight") not in (None, 0, 1):
             raise JobError(f"A message has the weight {message['weight']!r:.20}. Use 0 or 1.")
         if role in CALL_ROLES:
@@ -68,6 +70,33 @@ def parse_messages(conversation: object) -> list[dict[str, Any]]:
                 continue
         messages.append({**message, "role": SHAREGPT_ROLES.get(str(role), role)})
     return messages
+
+
+def _from_typed_values(message: dict[str, Any], role: object) -> dict[str, Any]:
+    """Convert the form of LLaMA-Factory v1, in which each part has a `type` and a `value`."""
+    parts = message["content"]
+    if not isinstance(parts, list) or not parts or not all(map(_is_typed_value, parts)):
+        return message
+    converted = {**message, "content": []}
+    weight = converted.pop("loss_weight", None)
+    if weight is not None and (role == "assistant" or weight != 0):
+        converted["weight"] = weight
+    for part in parts:
+        others = {name: value for name, value in part.items() if name != "value"}
+        if part["type"] == "reasoning":
+            earlier = converted.get("reasoning_content") or ""
+            converted["reasoning_content"] = earlier + check_text(part["value"], "The reasoning")
+        elif part["type"] == "tool_call":
+            calls = from_json(part["value"], "A tool call")
+            listed = map(_as_call, calls if isinstance(calls, list) else [calls])
+            converted["tool_calls"] = [*(converted.get("tool_calls") or ()), *listed]
+        else:
+            converted["content"].append({**others, str(part["type"]): part["value"]})
+    return converted
+
+
+def _is_typed_value(part: object) -> bool:
+    return isinstance(part, Mapping) and part.keys() >= {"type", "value"} and "text" not in part
 
 
 def _is_same_turn(previous: Mapping[str, Any], call: Mapping[str, Any]) -> bool:

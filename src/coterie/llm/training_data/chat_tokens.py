@@ -21,11 +21,12 @@ from coterie.llm.chat.markers import Markers
 from coterie.llm.training_data.chat_endings import Endings
 from coterie.llm.training_data.chat_rendering import Span, Turns, render_chat
 from coterie.llm.training_data.chat_responses import ServedTurns
-from coterie.llm.training_data.chats import Chat, note_fields, note_places
+from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.former_rendering import FormerTurns
 from coterie.llm.training_data.image_examples import ExampleTokens, image_examples
 from coterie.llm.training_data.long_text import tokenize_long_text
 from coterie.llm.training_data.prompt_tokens import EncodedText, Labeller
+from coterie.llm.training_data.record_parser import note_fields, note_places
 from coterie.llm.training_data.template_fields import TemplateFields
 
 BATCH_CHARS = 250_000
@@ -33,6 +34,8 @@ NO_REASONING = (
     "The reasoning of these responses is not trained on, because the chat template has no place "
     "for it after the prompt. To train it, switch thinking on, or use a model that thinks"
 )
+HAS_MARKERS = "A message contains one of the model's special tokens"
+LEFT_OUT = "The model's chat template leaves out these fields"
 _OPTIONS = {"verbose": False, "return_attention_mask": False, "return_token_type_ids": False}
 
 # The examples of a conversation, or a piece of a text. They stay on one side of the split.
@@ -96,11 +99,8 @@ class TokenizedFile:
             *note_places(
                 f"Skipped because no response starts within {length} tokens", self._skipped
             ),
-            *note_places(
-                f"A message contains one of the model's special tokens, which {reading}",
-                self._with_markers,
-            ),
-            *note_fields("The model's chat template leaves out these fields", fields),
+            *note_places(f"{HAS_MARKERS}, which {reading}", self._with_markers),
+            *note_fields(LEFT_OUT, fields),
         ]
 
     def _add_all(self) -> None:

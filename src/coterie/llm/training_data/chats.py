@@ -1,7 +1,4 @@
-"""Reads conversations and texts for fine-tuning from the records of a file.
-
-Every record becomes a `Chat`, is reported in a note, or causes an error that names its line.
-"""
+"""Reads conversations and texts for fine-tuning from the records of a file."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from coterie.config.chat_options import DEFAULT_OPTIONS, ChatOptions, ColumnRole, Condition
+from coterie.config.chat_options import DEFAULT_OPTIONS, ChatOptions, ColumnRole
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import files_of, reading
 from coterie.errors import JobError
@@ -33,7 +30,7 @@ from coterie.llm.training_data.chat_forms import (
     is_filled,
     leaves,
 )
-from coterie.llm.training_data.chat_marks import IN_MESSAGE, Marks, PairsFound
+from coterie.llm.training_data.chat_marks import IN_MESSAGE, Marks
 from coterie.llm.training_data.chat_messages import (
     as_tool,
     decode_arguments,
@@ -44,21 +41,24 @@ from coterie.llm.training_data.chat_messages import (
     parse_messages,
     take,
 )
-from coterie.llm.training_data.chat_records import Records, read_records
 from coterie.llm.training_data.image_records import (
     NO_PROMPT,
     lists_images,
     with_full_paths,
     with_listed_images,
 )
-from coterie.runs.log.event_text import join_some
+from coterie.llm.training_data.record_parser import (
+    RecordParser,
+    note_fields,
+    note_places,
+    parse_file,
+)
 
 MESSAGE_FIELDS = ("role", "content", "weight", "tool_calls")
 MAX_TEXT_CHARS = 100_000_000
 # A conversation is rendered again for each response, and is tokenized in one piece.
 MAX_CONVERSATION_CHARS = 2_000_000
 MAX_MESSAGES = 1_000
-MAX_LISTED_FIELDS = 40
 
 
 @dataclass(frozen=True)
@@ -99,11 +99,7 @@ def read_chats(
     """
     [file] = files_of(path)
     with reading(path):
-        records, notes = read_records(file, header_forms(options))
-        parser = _Parser(records, options)
-        while not is_training and (fewer := parser.applicable_options()) != parser.options:
-            parser = _Parser(records, fewer)
-        parser.check()
+        parser, notes = parse_file(file, header_forms(options), options, is_training, _Parser)
         if not parser.chats and (is_required or not parser.excluded):
             raise JobError(
                 "Every response is empty, marked as bad or excluded by --keep. Check the records."
@@ -112,7 +108,7 @@ def read_chats(
             )
     for chat in parser.chats if options.vision else ():
         with_full_paths(chat.messages, file.path.parent)
-    return parser.chats, notes + parser.notes()
+    return parser.chats, notes
 
 
 def header_forms(options: ChatOptions) -> list[tuple[str, ...]]:
@@ -126,7 +122,6 @@ def parse_prompts(
     place: str, record: object, options: ChatOptions
 ) -> Iterator[tuple[Chat, dict[str, Any]]]:
     """Yield the chats of a record without their final responses, and the unused fields."""
-    is_ignored = Marks(options).is_ignored
     for fields in _instances(fields_of(record)):
         for name in options.ignore:
             fields.pop(field_name(name), None)
@@ -141,11 +136,7 @@ def parse_prompts(
         if fields.keys() & PROMPTS and fields.keys().isdisjoint((*RESPONSES, *CONVERSATIONS)):
             fields["response"] = ""
         chat = _take_chat(place, fields, options)
-        kept = [
-            {k: v for k, v in each.items() if k in MESSAGE_FIELDS or not is_ignored(IN_MESSAGE + k)}
-            for each in chat.messages
-        ]
-        messages = _checked(kept, options)
+        messages = _checked(_without_ignored(chat.messages, options), options)
         if messages and messages[-1]["role"] == "assistant":
             messages.pop()
         if not (messages or chat.text.strip()):
@@ -159,69 +150,26 @@ def parse_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> tupl
     fields = {name: value for name, value in fields.items() if not is_ignored(name)}
     replaced = _rename(fields, options.columns)
     chat = _take_chat(place, fields, options)
-    chat = replace(chat, messages=_checked(chat.messages, options))
-    _check_size(chat)
+    chat = replace(chat, messages=_checked(_without_ignored(chat.messages, options), options))
+    check_size(chat)
     return chat, [name for name, value in (fields | replaced).items() if is_filled(value)]
 
 
-def note_places(text: str, places: Sequence[str]) -> list[str]:
-    """Return a warning that lists some of the places, or none if there are no places."""
-    return [f"{text}: {join_some([*dict.fromkeys(places)], ', ')}."] if places else []
+class _Parser(RecordParser):
+    """Turns records into the chats whose responses are imitated."""
 
-
-def note_fields(text: str, paths: Iterable[str]) -> list[str]:
-    """Return a warning that lists fields, or none if there are no fields."""
-    names = [f"{path:.80}" for path in paths]
-    if len(names) > MAX_LISTED_FIELDS:
-        names[MAX_LISTED_FIELDS:] = [f"and {len(names) - MAX_LISTED_FIELDS:,} others"]
-    return [f"{text}: {', '.join(names)}."] if names else []
-
-
-class _Parser:
-    """Turns records into chats, and accounts for everything that it leaves out."""
-
-    def __init__(self, records: Records, options: ChatOptions) -> None:
-        self.options = options
-        self.marks = Marks(options)
+    def __init__(self, options: ChatOptions) -> None:
+        super().__init__(options)
         self.chats: list[Chat] = []
-        self.excluded: list[str] = []
         self._empty: list[str] = []
         self._unanswered: list[str] = []
-        self._missing_columns = {*map(field_name, options.columns.values())}
-        self._problems: dict[str, str] = {}
-        for place, record in records:
-            try:
-                for fields in _instances(fields_of(record)):
-                    self._add(place, fields)
-            except PairsFound as error:
-                raise PairsFound(f"{place.capitalize()}: {error}") from None
-            except JobError as error:
-                self._problems[place] = str(error)
-            except RecursionError:
-                self._problems[place] = "The record is nested too deeply. Remove it."
 
-    def check(self) -> None:
-        """Raise JobError if records are invalid, or if an option names a field that is absent."""
-        if self._problems and not self._missing_columns:
-            first, *others = self._problems
-            more = note_places("There are more bad records", others)
-            raise JobError(" ".join([f"{first.capitalize()}: {self._problems[first]}", *more]))
-        if missing := self._missing_columns or self.marks.missing:
-            option = "--columns" if self._missing_columns else "--keep"
-            raise JobError(
-                f"{option} names the field `{min(missing)}`, which no record has. Correct the name."
-            )
+    def names_in(self, record: Any) -> Iterable[str]:
+        return (name for fields in _instances(fields_of(record)) for name in fields)
 
-    def applicable_options(self) -> ChatOptions:
-        """Return the options without the columns, or else the conditions, that the file lacks."""
-        options = self.options
-        missing = self._missing_columns
-        if missing:
-            columns = {r: n for r, n in options.columns.items() if field_name(n) not in missing}
-            return replace(options, columns=columns)
-        absent = self.marks.missing
-        keep = [c for c in options.keep if field_name(Condition.parse(c).path) not in absent]
-        return replace(options, keep=keep) if absent else options
+    def add(self, place: str, record: Any) -> None:
+        for fields in _instances(fields_of(record)):
+            self._add(place, fields)
 
     def notes(self) -> list[str]:
         marks = self.marks
@@ -243,7 +191,6 @@ class _Parser:
         ]
 
     def _add(self, place: str, fields: dict[str, Any]) -> None:
-        self._missing_columns.difference_update(fields)
         fields = {name: value for name, value in fields.items() if not self.marks.is_ignored(name)}
         replaced = _rename(fields, self.options.columns)
         self.marks.refuse_pairs(fields.items())
@@ -255,7 +202,7 @@ class _Parser:
         messages = _checked([self._judged(place, each) for each in chat.messages], self.options)
         chat = Chat(place, messages, chat.tools, chat.text)
         if self.options.data_version > 1:
-            _check_size(chat)
+            check_size(chat)
         if chat.responses or chat.text.strip():
             self.chats.append(chat)
             if messages and messages[-1]["role"] != "assistant":
@@ -283,6 +230,14 @@ class _Parser:
         return {name: value for name, value in message.items() if name not in spent}
 
 
+def _without_ignored(messages: Sequence[Message], options: ChatOptions) -> list[Message]:
+    is_ignored = Marks(options).is_ignored
+    return [
+        {k: v for k, v in each.items() if k in MESSAGE_FIELDS or not is_ignored(IN_MESSAGE + k)}
+        for each in messages
+    ]
+
+
 def _checked(messages: Sequence[Message], options: ChatOptions) -> list[dict[str, Any]]:
     checked = check_messages(messages) if messages else []
     if options.vision is None and images_of(checked):
@@ -292,7 +247,8 @@ def _checked(messages: Sequence[Message], options: ChatOptions) -> list[dict[str
     return checked
 
 
-def _check_size(chat: Chat) -> None:
+def check_size(chat: Chat) -> None:
+    """Raise JobError if a record is too large to be rendered and tokenized."""
     texts = (value for each in chat.messages for name, value in each.items() if name != IMAGES)
     num_chars = sum(len(str(value)) for value in texts)
     for size, limit, unit in (

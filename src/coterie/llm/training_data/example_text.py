@@ -52,7 +52,7 @@ def example_lines(parts: Sequence[Part]) -> list[str]:
     for part in parts:
         label, rows = "TRAINED" if part["trained"] else " prompt", _rows(part["text"])
         labelled = [f"{label} | {row}" for row in rows]
-        if (num_hidden := len(rows) - MAX_PART_LINES) > 1:
+        if part["trained"] and (num_hidden := len(rows) - MAX_PART_LINES) > 1:
             half = MAX_PART_LINES // 2
             labelled[half:-half] = [f"{label}   ({num_hidden:,} more lines)"]
         lines += labelled

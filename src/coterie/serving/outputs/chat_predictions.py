@@ -18,8 +18,9 @@ from coterie.llm.generation.request import Request
 from coterie.llm.training_data.chat_forms import CONVERSATIONS, PROMPTS, are_messages, field_name
 from coterie.llm.training_data.chat_records import Records, read_records
 from coterie.llm.training_data.chat_tokens import naming_place
-from coterie.llm.training_data.chats import Chat, header_forms, note_fields, parse_prompts
+from coterie.llm.training_data.chats import Chat, header_forms, parse_prompts
 from coterie.llm.training_data.image_records import IMAGE_FIELDS, NO_PROMPT, lists_images
+from coterie.llm.training_data.record_parser import note_fields
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.torch_model import OUTPUT
 from coterie.serving.outputs.class_predictions import Prediction
