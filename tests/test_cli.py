@@ -157,9 +157,16 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "finetune": [
             *("model", "data", *LEARN, "--reward", "--teacher", "--teacher-bits", "--tool"),
-            *("--group-size", "--max-new-tokens", "--steps", "--lora", "--full", "--batch", "--lr"),
+            *(
+                "--group-size",
+                "--max-new-tokens",
+                "--temperature",
+                "--kl-penalty",
+                "--skip-cut-off",
+            ),
+            *("--steps", "--lora", "--full", "--batch", "--lr"),
             *("--max-length", "--validation", "--encoding", "--columns", "--keep", "--ignore"),
-            "--template-option",
+            *("--template-option", "--system-prompt"),
             *("--stages", "--bits"),
             *("--trust-remote-code", "--dry-run", "--set"),
             *("--resume", "--resume-from", "--runs", "--json", "--plain"),

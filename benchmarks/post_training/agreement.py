@@ -6,7 +6,8 @@ in a run. An error is the norm of the difference, relative to the norm of TRL's 
 
 Each side tokenizes the pairs of DPO itself. TRL also trains on the line break that the chat
 template writes after the end token, so it is measured with and without that token. The samples of
-GRPO have stale log-probabilities, so that both clipping bounds and the cap are active.
+GRPO have stale log-probabilities, so that both clipping bounds and the cap are active. TRL
+derives its prompts, advantages, masks and reference from the same responses and rewards.
 """
 
 from __future__ import annotations
@@ -27,11 +28,14 @@ from torch.nn.utils.rnn import pad_sequence
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from benchmarks.post_training.tasks import STUDENT, as_chat, load_model
+from coterie.config.chat_options import SYSTEM_PROMPT
 from coterie.config.job import parse_job
 from coterie.llm.models.model import adapter_weights
 from coterie.llm.objectives.grpo import advantages
+from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.samples import Sample
-from coterie.llm.training_data.chat_examples import IGNORED, Example
+from coterie.llm.training_data.chat_examples import IGNORED
+from coterie.stages.post_training.judges import grpo_sample
 from coterie.stages.post_training.preferences import PreferenceTask
 from coterie.stages.post_training.task import IS_TEACHER, ObjectiveTask
 from coterie.stages.post_training.teacher import TeacherModel
@@ -45,8 +49,21 @@ PAIRS = [
     {"prompt": "What is 7 + 15?", "chosen": "7 + 15 = 22", "rejected": "7 + 15 = 21, I think."},
     {"prompt": "Name a colour.", "chosen": "Blue is a colour.", "rejected": "Table."},
 ]
-REWARDS = (1.0, 0.0)  # of the two responses to each prompt, which are those of the pairs
+REWARDS = (1.0, 0.0, 0.5, 0.0)  # of the two responses to each prompt, which are those of the pairs
 STALE_RATIOS = (0.5, 0.9, 1.1, 2.0, 6.0)  # of consecutive tokens
+# Each case has the keys of `task.grpo`, the same settings for TRL, and a system prompt.
+GRPO_CASES: dict[str, tuple[Row, Row, str]] = {
+    "GRPO, stale samples": ({}, {}, ""),
+    "GRPO, temperature 0.7": ({"temperature": 0.7}, {"temperature": 0.7}, ""),
+    "GRPO, KL penalty 0.5": ({"kl_penalty": 0.5}, {"beta": 0.5}, ""),
+    "GRPO, cut-off left out": ({"skip_cut_off": True}, {"mask_truncated_completions": True}, ""),
+    "GRPO, system prompt": ({}, {}, "Answer briefly."),
+    "GRPO, all four": (
+        {"temperature": 1.3, "kl_penalty": 0.5, "skip_cut_off": True},
+        {"temperature": 1.3, "beta": 0.5, "mask_truncated_completions": True},
+        "Answer briefly.",
+    ),
+}
 
 Outcome = tuple[float, Tensor]  # a loss and its gradient
 
@@ -101,16 +118,18 @@ class Coterie:
         self.shard.use_adapter(True)
         return torch.as_tensor(found)
 
-    def responses(self) -> list[Sample]:
-        """Return the texts of the pairs as if the model had generated them."""
-        data, samples = self.task.data, []
+    def episodes(self) -> list[Episode]:
+        """Return the texts of the pairs as generated responses, of which the second is cut off."""
+        data, episodes = self.task.data, list[Episode]()
         for prompt, pair in zip(data.records.train, PAIRS, strict=True):
             for text in pair["chosen"], pair["rejected"]:
-                own = [*data.tokenizer.encode(text), data.tokenizer.eos_token_id]
-                labels = np.array([IGNORED] * len(prompt.tokens) + own)
-                example = Example(input_ids=np.array([*prompt.tokens, *own]), labels=labels)
-                samples.append(Sample([example], len(own)))
-        return samples
+                is_cut_off = len(episodes) == 1
+                own = data.tokenizer.encode(text) + [data.tokenizer.eos_token_id] * (not is_cut_off)
+                episodes.append(Episode(prompt, 0, own, [True] * len(own), is_cut_off=is_cut_off))
+        return episodes
+
+    def responses(self) -> list[Sample]:
+        return [Sample([each.example()], len(each.tokens)) for each in self.episodes()]
 
 
 def hidden(shard: Any, batch: StageBatch) -> Any:
@@ -191,23 +210,44 @@ def dpo(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
 
 
 def grpo(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
-    coterie, samples = Coterie(folder, grpo={"rewards": ["regex:.*"]}), []
-    settings = coterie.spec.grpo
+    for case, (keys, config, system) in GRPO_CASES.items():
+        options = {SYSTEM_PROMPT: system} if system else {}
+        coterie = Coterie(folder, grpo={"rewards": ["regex:.*"], **keys}, template_options=options)
+        episodes, samples = coterie.episodes(), stale_samples(coterie)
+        trainer, inputs = trl_step(folder, coterie.spec.grpo, config, system, episodes)
+        stale = pad_sequence([each.inputs["sampled_L"] for each in samples], True)
+        other = trl_outcome(trainer, inputs | {"old_per_token_logps": stale})
+        yield compare(case, coterie.train(samples), other)
+
+
+def stale_samples(coterie: Coterie) -> list[Sample]:
+    settings, samples = coterie.spec.grpo, []
     assert settings is not None
-    found = advantages(REWARDS, settings) * len(PAIRS)
-    for sample, advantage in zip(coterie.responses(), found, strict=True):
-        ratios_L = torch.tensor(np.resize(STALE_RATIOS, sample.num_labels), dtype=torch.float32)
-        sampled_L = coterie.score(sample) - ratios_L.log()
-        inputs = {"sampled_L": sampled_L, "advantages_L": torch.full_like(sampled_L, advantage)}
-        samples.append(replace(sample, inputs=inputs))
+    found = advantages(REWARDS[:2], settings) + advantages(REWARDS[2:], settings)
+    for episode, advantage in zip(coterie.episodes(), found, strict=True):
+        bare = Sample([episode.example()], 1)
+        ratios_L = torch.tensor(np.resize(STALE_RATIOS, bare.num_labels), dtype=torch.float32)
+        episode.logprobs = (coterie.score(bare) - ratios_L.log()).tolist()
+        sample = grpo_sample(episode, advantage, settings)
+        if settings.kl_penalty:
+            reference_L = coterie.score(bare, uses_adapter=False)
+            sample = replace(sample, inputs={**sample.inputs, "reference_L": reference_L})
+        samples.append(sample)
+    return samples
+
+
+def trl_step(
+    folder: Path, settings: Any, config: Row, system: str, episodes: Sequence[Episode]
+) -> tuple[Any, dict[str, Any]]:
+    """Let TRL prepare the inputs of its loss, as if it had generated these responses."""
     bounds = {"epsilon": settings.clip_low, "epsilon_high": settings.clip_high}
-    config = {**bounds, "delta": settings.max_ratio, "loss_type": "dapo", "num_generations": 2}
-    trainer = make_trainer("GRPO", folder, PAIRS, config, reward_funcs=lambda **_: [])
-    inputs = trl_inputs(samples) | {
-        "advantages": torch.tensor(found),
-        "old_per_token_logps": pad_sequence([each.inputs["sampled_L"] for each in samples], True),
-    }
-    yield compare("GRPO, stale samples", coterie.train(samples), trl_outcome(trainer, inputs))
+    plain = {"delta": settings.max_ratio, "loss_type": "dapo", "scale_rewards": "none"}
+    config = {**bounds, **plain, "num_generations": 2, **config}
+    trainer = make_trainer("GRPO", folder, PAIRS, config, reward_funcs=lambda **_: [*REWARDS])
+    trainer._generate_single_turn = lambda *_: ([each.tokens for each in episodes], None, None)
+    first = [{"role": "system", "content": system}] if system else []
+    prompts = [{"prompt": first + as_chat(pair)} for pair in PAIRS for _ in range(2)]
+    return trainer, trainer._generate_and_score_completions(prompts)
 
 
 @torch.no_grad()
@@ -247,16 +287,20 @@ def distillation(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
             yield compare(f"distillation, {divergence} KL, {tokens}", own, other)
 
 
+OBJECTIVES = {"dpo": dpo, "grpo": grpo, "distillation": distillation}
+
+
 def measure(args: argparse.Namespace) -> Iterator[Row]:
-    for objective in dpo, grpo, distillation:
+    for name in args.objectives:
         with TemporaryDirectory() as folder:
-            for row in objective(Path(folder), args):
+            for row in OBJECTIVES[name](Path(folder), args):
                 yield {**row, "trl": metadata.version("trl")}
 
 
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--teacher", default=TEACHER)
+    parser.add_argument("--objectives", nargs="+", choices=OBJECTIVES, default=[*OBJECTIVES])
     args = parser.parse_args()
     results = Results(args, [])
     results.add(() if args.show else measure(args))

@@ -15,7 +15,7 @@ from __future__ import annotations
 import argparse
 import pkgutil
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -68,15 +68,11 @@ def trl_config(job: Row) -> Any:
     )
 
 
-def make_trainer(job: Row, task: Task) -> Any:
+def make_trainer(job: Row, train: Sequence[Row], reward: Callable[..., list[float]]) -> Any:
     import datasets
     import peft
     import transformers
     import trl
-
-    def reward(completions: list[Any], answer: list[str], **_: Any) -> list[float]:
-        responses = (completion[0]["content"] for completion in completions)
-        return [*map(float, map(task.is_correct, responses, answer))]
 
     def create(section: str, first: Any) -> Any:
         return pkgutil.resolve_name(job[section]["call"])(first, **job[section]["with"])
@@ -89,14 +85,14 @@ def make_trainer(job: Row, task: Task) -> Any:
         lora_alpha=lora["alpha"] or 2 * lora["rank"],
         target_modules=lora["modules"] or "all-linear",
     )
-    model, (train, _) = peft.get_peft_model(model, adapter), task.split()
+    model = peft.get_peft_model(model, adapter)
     optimizer = create("optimizer", [each for each in model.parameters() if each.requires_grad])
     order = SampleOrder(len(train), job["seed"]).order(0).tolist()
     trainer = trl.GRPOTrainer(
         model,
         reward,
         trl_config(job),
-        datasets.Dataset.from_list([{**train[i], "prompt": as_chat(train[i])} for i in order]),
+        datasets.Dataset.from_list([train[i] for i in order]),
         processing_class=tokenizer,
         optimizers=(optimizer, create("scheduler", optimizer)),
     )
@@ -107,7 +103,12 @@ def make_trainer(job: Row, task: Task) -> Any:
 def race_trl(job: Row, task: Task, args: argparse.Namespace) -> Row:
     import transformers
 
-    trainer, race, generations_s = make_trainer(job, task), Race(args), []
+    def reward(completions: list[Any], answer: list[str], **_: Any) -> list[float]:
+        responses = (completion[0]["content"] for completion in completions)
+        return [*map(float, map(task.is_correct, responses, answer))]
+
+    train = [{**record, "prompt": as_chat(record)} for record in task.split()[0]]
+    trainer, race, generations_s = make_trainer(job, train, reward), Race(args), []
     model, generate, held_out = trainer.model, trainer._generate, task.split()[1][: args.held_out]
 
     def timed_generate(*arguments: Any) -> Any:

@@ -109,13 +109,17 @@ def accuracy(model: Any, tokenizer: Any, task: Task, records: Sequence[Row]) -> 
 
 
 def write_job(
-    folder: Path, train: Sequence[Row], held_out: Sequence[Row], options: Sequence[object]
+    folder: Path,
+    train: Sequence[Row],
+    held_out: Sequence[Row],
+    options: Sequence[object],
+    model: str = STUDENT,
 ) -> dict[str, Any]:
     """Write the records into a folder, and return the job that `coterie finetune` writes."""
     for name, records in (("train", train), ("held_out", held_out)):
         (folder / f"{name}.jsonl").write_text("".join(f"{json.dumps(r)}\n" for r in records))
     words = [
-        *(sys.executable, "-m", "coterie.cli", "finetune", STUDENT, folder / "train.jsonl"),
+        *(sys.executable, "-m", "coterie.cli", "finetune", model, folder / "train.jsonl"),
         *("--validation", folder / "held_out.jsonl", "--max-new-tokens", MAX_NEW_TOKENS),
         *("--set", "task.precision=float32", "--name", "run", "--dry-run", *options),
     ]

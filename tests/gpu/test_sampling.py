@@ -80,6 +80,7 @@ def test_greedy_choices_errors_and_log_probabilities_are_those_of_the_cpu():
     rows = [
         (LOGITS, Draw(greedy, [0], 1, 3)),
         (LOGITS, Target(2, 20)),
+        (LOGITS, Draw(Sampling(0.5, top_k=1, scales_logprobs=True), [0], 1, 3)),
         (broken, Draw(Sampling(top_p=0.5), [0], 1, 1)),
         (broken, Target(2, 0)),
         (LOGITS, Draw(Sampling(top_k=2), [0], 1, None, Mask(bits()))),

@@ -11,17 +11,22 @@ import torch.nn.functional as F
 from typer.testing import CliRunner
 
 from coterie.cli import app
+from coterie.config.post_training import GrpoSpec
 from coterie.errors import CoterieError, JobError
 from coterie.launch.split.split_needs import predict_stage_needs
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.request import Output
 from coterie.llm.models.model import adapter_weights, initialize_adapter
+from coterie.llm.post_training.episodes import Episode
+from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.training_data.chat_examples import IGNORED
 from coterie.runs.folder.requests import send_request
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
 from coterie.stages.post_training.generator import GeneratorService
+from coterie.stages.post_training.judges import grpo_sample
+from coterie.stages.post_training.preferences import PreferenceTask
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.sharded_state import trained_tensors
 from tests.support.llm.chats import CHATML, byte_tokenizer, transformers
@@ -80,7 +85,24 @@ def test_dpo_trains_like_a_plain_loop_despite_a_loss(root, threads, num_stages, 
     loss = dpo_loss(load(root / "base"))
     assert_like_plain_loop(root, result, threads.steps, loss, has_adapter=bool(lora))
     assert result.summary["kills_survived"] == 1
-    assert result.summary["metrics"].keys() == {"test_loss", "preference_accuracy", "margin"}
+    names = {"test_loss", "preference_accuracy", "margin", "chosen_logprob"}
+    assert result.summary["metrics"].keys() == names
+
+
+@pytest.mark.parametrize("lr", [1.0, pytest.param(1e-9, marks=pytest.mark.long)])
+def test_dpo_warns_if_the_chosen_responses_become_unlikely(root, threads, lr):
+    # This loss lowers the probability of every response.
+    (root / "harmful.py").write_text("def loss(logprobs_L, **_):\n    return logprobs_L.sum()\n")
+    task = {"dpo": {"loss": "harmful:loss"}, "validation": 0, "max_grad_norm": 1.0}
+    optimizer = {"call": "torch.optim:SGD", "with": {"lr": lr}}
+    result = train(root, task, optimizer=optimizer, until={"steps": 2})
+    warnings = " ".join(each["text"] for each in events_of(result, "warning"))
+    assert ("chosen responses has fallen" in warnings) == (lr == 1)
+    if lr < 1:
+        pairs = PreferenceTask(job_of(root, task)).data.records.validation
+        expected = torch.cat([logprobs(load(root / "base"), each.chosen[0]) for each in pairs])
+        found = result.summary["metrics"]["chosen_logprob"]
+        assert found == pytest.approx(expected.mean().item(), abs=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -136,6 +158,45 @@ def test_exact_grpo_is_the_same_on_one_agent_and_on_several_that_are_lost(root, 
     assert_like_plain_loop(root, result, threads.steps, grpo_loss)
     assert tokens_of(threads.steps) == expected
     assert {each["lag"] for each in events_of(result, "responses")} == {0}
+
+
+@pytest.mark.parametrize("num_stages", [1, 2])
+def test_grpo_applies_its_temperature_and_kl_penalty_after_a_resume_too(root, threads, num_stages):
+    reference = load(root / "base")
+
+    def loss(model, samples):
+        total = 0
+        for each in samples:
+            own, base = (logprobs(m, each.examples[0], 0.7) for m in (model, reference))
+            torch.testing.assert_close(own, each.inputs["sampled_L"], atol=1e-3, rtol=0)
+            gaps = base.detach() - own
+            terms = 0.3 * (gaps.exp() - gaps - 1) - each.inputs["advantages_L"]
+            total += ((own - own.detach()).exp() * terms).sum()
+        return total / sum(each.num_labels for each in samples)
+
+    task = {"grpo": GRPO | {"temperature": 0.7, "kl_penalty": 0.3}, "stages": num_stages}
+    first = train(root, task, until={"steps": 2}, exact=True)
+    result = train(root, task, first.folder, exact=True)
+    assert_like_plain_loop(root, result, threads.steps, loss)
+    divergences = [each["kl"] for each in events_of(result, "responses")]
+    assert divergences[0] < 1e-6 < 1e-3 < divergences[-1]
+
+
+@pytest.mark.parametrize(("is_cut_off", "weight"), [(True, 0), (False, 2)])
+def test_a_skipped_response_is_neither_trained_on_nor_counted(is_cut_off, weight):
+    settings = GrpoSpec(rewards=["exact"], skip_cut_off=True, kl_penalty=0.1)
+    prompt = Prompt("", (1,), "", {})
+    episode = Episode(prompt, 0, [2, 3], [True] * 2, [-1.0] * 2, is_cut_off=is_cut_off)
+    sample = grpo_sample(episode, 0.0, settings)
+    assert (sample.weight, sample.has_gradient) == (weight, not is_cut_off)
+
+
+@pytest.mark.long
+def test_a_step_whose_responses_are_all_skipped_is_reported(root, threads):
+    settings = {"skip_cut_off": True, "kl_penalty": 0.1, "max_new_tokens": 1}
+    result = train(root, {"grpo": GRPO | settings}, until={"steps": 1})
+    assert "so none is trained on" in events_of(result, "warning")[0]["text"]
+    assert (result.exit_code, threads.counts["loss"]) == (0, 0)
 
 
 def test_the_loss_corrects_for_lag_and_a_stuck_generator_stalls_nobody(root, threads):
@@ -311,6 +372,8 @@ def test_the_command_recognises_pairs_and_writes_each_section(root, monkeypatch)
     assert "needs the right answer" in dry_run("prompts.jsonl", "--reward", "number")
     assert "names no function" in dry_run("prompts.jsonl", "--reward", "numbers")
     assert "Add --reward or --teacher" in dry_run("prompts.jsonl", "--group-size", "2")
+    assert "applies only to GRPO" in dry_run("pairs.jsonl", "--kl-penalty=0")
+    assert "temperature" in dry_run("prompts.jsonl", "--reward=regex:a+", "--temperature=0")
     with pytest.raises(JobError, match=refusal("online/deploy")):
         predict_stage_needs(job_of(root, {"grpo": GRPO}), 1)
     with pytest.raises(JobError, match=refusal("post-training/commands")):

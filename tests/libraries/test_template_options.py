@@ -67,6 +67,21 @@ def test_the_chosen_options_reach_every_use_of_the_run():
     assert as_trained["test_loss"] < 0.1 < thinking["test_loss"]
 
 
+def test_the_system_prompt_reaches_every_use_of_the_run():
+    summary, _ = finetune(*QUICK, "--system-prompt=Be 简短.", "--validation=chats.jsonl")
+    assert run("export", "chats", "--to=huggingface", "--out=out").exit_code == 0
+    exported = transformers.AutoTokenizer.from_pretrained("out")
+    assert exported.apply_chat_template([ASK], tokenize=False).startswith("<start>system:Be 简短.")
+    for model in open_model("chats"), GenerationService(Source.find("chats"), "best", {}, 1).model:
+        assert "system:Be 简短." in model.tokenizer.decode(model.chat_request([ASK]).prompt)
+    scores = json.loads(run("evaluate", "chats", "chats.jsonl", "--json").stdout)
+    assert scores["test_loss"] == pytest.approx(summary["metrics"]["test_loss"], abs=1e-4)
+    assert (
+        "cannot change"
+        in finetune("--resume", "--system-prompt=No.", "--validation=chats.jsonl")[0]["error"]
+    )
+
+
 def test_a_job_without_options_gets_them_too():
     finetune("--dry-run", *QUICK)
     result = run("train", "chats.yaml", "--set=task.template_options={}")

@@ -51,12 +51,16 @@ class Options(TypedDict, total=False):
     keep: str | Sequence[str]
     ignore: str | Sequence[str]
     template_options: Mapping[str, JsonValue]
+    system_prompt: str
     reward: Any
     tools: Any
     teacher: Any
     teacher_bits: Literal[32, 16, 8, 4]
     group_size: PositiveInt
     max_new_tokens: PositiveInt
+    temperature: PositiveFloat
+    kl_penalty: Annotated[float, Field(ge=0)]
+    skip_cut_off: bool
     seed: int
     bits: Literal[32, 16, 8, 4]
     trust_remote_code: bool
@@ -90,7 +94,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
             of the forms that the command reads.
         **options: The keyword arguments below, and these options of the command: `name`, `epochs`,
             `steps`, `lora`, `full`, `batch`, `lr`, `max_length`, `seed`, `bits`, `teacher_bits`,
-            `group_size`, `max_new_tokens`,
+            `group_size`, `max_new_tokens`, `temperature`, `kl_penalty`, `skip_cut_off`,
             `trust_remote_code`, `agents`, `stages`, `memory`, `speeds`, `strategy`, `exact`,
             `invite`, `share_data`, `backup_on`, `encrypt`, `dashboard` and `runs`. An option that
             is None has its default.
@@ -102,6 +106,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         keep: The conditions that a response must meet to be trained on, such as `"rating>=4"`.
         ignore: The fields that have no meaning for training.
         template_options: The options of the chat template, such as `{"enable_thinking": False}`.
+        system_prompt: The system prompt of every conversation that has none, also after training.
         reward: A reward for GRPO, such as `"number"` or a function of a module, or a list of them.
         tools: The functions that the model may call while it responds.
         teacher: The model to distil, in any form of `model`.

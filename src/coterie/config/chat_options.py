@@ -17,6 +17,7 @@ ColumnRole = Literal[
     "messages", "prompt", "context", "response", "system", "tools", "text", "chosen", "rejected"
 ]
 DATA_VERSION: Final = 4
+SYSTEM_PROMPT: Final = "default_system_prompt"  # an option that every chat template takes
 OptionValue = bool | int | float | str | list[str]
 TemplateOptions = dict[
     Annotated[str, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")],

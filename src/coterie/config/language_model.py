@@ -84,7 +84,8 @@ class LanguageModelSpec(JobSection):
     """The fields that have no meaning for training, such as a `label` that names a topic."""
     template_options: TemplateOptions = Field(default_factory=dict)
     """The options of the model's chat template, such as `{enable_thinking: false}`. The trained
-    model is served with them too. Switches that you do not set are chosen to suit the data."""
+    model is served with them too. Switches that you do not set are chosen to suit the data. Every
+    template also takes `default_system_prompt`, for conversations without a system message."""
     template_date: Annotated[date, PlainSerializer(date.isoformat)] | None = None
     """The date in the examples, if the chat template writes one. A run sets it to the day on which
     it starts, so that its examples never change."""
@@ -143,6 +144,11 @@ class LanguageModelSpec(JobSection):
         """The section of an objective for which the model generates its own responses."""
         return self.grpo or self.distillation
 
+    @property
+    def temperature(self) -> float:
+        """The number by which logits are divided when responses are sampled and trained on."""
+        return self.grpo.temperature if self.grpo else 1.0
+
     @field_validator("keep")
     @classmethod
     def _check_conditions(cls, conditions: list[str]) -> list[str]:
@@ -185,9 +191,9 @@ class LanguageModelSpec(JobSection):
             resumed.template_date,
         ):
             raise JobError(
-                "`task.template_options` and `task.template_date` cannot change when a run "
-                "resumes, because the model has learned its prompts. Remove them, or start a new "
-                "run."
+                "The system prompt, `task.template_options` and `task.template_date` cannot change "
+                "when a run resumes, because the model has learned its prompts. Remove them, or "
+                "start a new run."
             )
         return self.model_copy(update=kept)
 

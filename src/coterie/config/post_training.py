@@ -63,6 +63,15 @@ class GrpoSpec(OnlineSpec):
     """The largest ratio of the learner's probability to the generator's that gets a gradient."""
     scale_rewards: Flag = False
     """Whether advantages are divided by the standard deviation of their group's rewards."""
+    temperature: Annotated[float, Field(strict=True, ge=0.01, le=100)] = 1.0
+    """The temperature at which responses are sampled. The loss uses the same distribution, and
+    evaluations are greedy."""
+    kl_penalty: Annotated[float, Field(strict=True, ge=0, allow_inf_nan=False)] = 0.0
+    """The weight of the KL divergence from the model that the run started with, which TRL calls
+    `beta`. A penalty adds a forward pass to each step."""
+    skip_cut_off: Flag = False
+    """Whether responses that a limit has cut off are left out of the loss. Their rewards still
+    count towards the mean of their group."""
 
 
 class DistillationSpec(OnlineSpec):

@@ -23,6 +23,7 @@ FIELDS: Mapping[str, Mapping[str, str]] = {  # The curve of each field, by event
         "useful": "train/useful_responses",
         "cut_off": "train/cut_off",
         "tokens": "train/response_tokens",
+        "kl": "train/kl",
         "lag": "system/lag",
     },
     "checkpoint": {"seconds": "system/checkpoint_s"},

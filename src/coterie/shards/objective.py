@@ -23,9 +23,12 @@ class ObjectiveShard:
     them, because a pair needs one loss. They are then computed one after the other.
     """
 
-    def __init__(self, shard: CausalShard, loss: Callable[..., Tensor] | None) -> None:
+    def __init__(
+        self, shard: CausalShard, loss: Callable[..., Tensor] | None, temperature: float = 1.0
+    ) -> None:
         self._shard = shard
         self._loss = loss
+        self._temperature = temperature
         self._uses_adapter = True
         self.model: nn.Module = shard.model
         self.num_exact_channels = shard.num_exact_channels
@@ -77,8 +80,12 @@ class ObjectiveShard:
         shard = self._shard
         tokens_LK = labels.view(len(labels), -1)
         hidden = hidden.to(shard.device)
-        found_LK = token_logprobs(shard.logits, hidden, positions_L, tokens_LK, shard.logit_tokens)
+        found_LK = token_logprobs(self._logits, hidden, positions_L, tokens_LK, shard.logit_tokens)
         return found_LK.view(labels.shape)
+
+    def _logits(self, hidden: Tensor) -> Tensor:
+        logits = self._shard.logits(hidden)
+        return logits if self._temperature == 1 else logits.float() / self._temperature
 
     def top_logprobs(
         self, hidden: Tensor, positions_L: Tensor, num_top: int, limit: int

@@ -115,15 +115,16 @@ def load(folder):
     return transformers.AutoModelForCausalLM.from_pretrained(folder)
 
 
-def log_softmax(model, example):
+def log_softmax(model, example, temperature=1):
     """Return the log-probabilities of all tokens at each label, and the labels."""
     ids, labels = (torch.from_numpy(example[key]) for key in ("input_ids", "labels"))
     is_label = labels[1:] != IGNORED
-    return model(ids[None]).logits[0, :-1][is_label].log_softmax(1), labels[1:][is_label]
+    logits = model(ids[None]).logits[0, :-1][is_label] / temperature
+    return logits.log_softmax(1), labels[1:][is_label]
 
 
-def logprobs(model, example):
-    values, labels = log_softmax(model, example)
+def logprobs(model, example, temperature=1):
+    values, labels = log_softmax(model, example, temperature)
     return values.gather(1, labels[:, None])[:, 0]
 
 

@@ -126,6 +126,14 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             "training and serving. It can be repeated. Switches default to what suits the data.",
         ),
     ] = None
+    system_prompt: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TEXT",
+            help="The system prompt of every conversation that has none. The trained model and its "
+            "exports keep it.",
+        ),
+    ] = None
     stages: Annotated[
         int | None,
         typer.Option(

@@ -54,3 +54,23 @@ class ObjectiveOptions:
             metavar="N", min=1, help="Cut generated responses off after N tokens. Defaults to 256."
         ),
     ] = None
+    temperature: Annotated[
+        float | None,
+        typer.Option(
+            metavar="T", help="Sample GRPO's responses at this temperature. Defaults to 1."
+        ),
+    ] = None
+    kl_penalty: Annotated[
+        float | None,
+        typer.Option(
+            metavar="WEIGHT",
+            help="Hold GRPO close to the model that it starts with, like TRL's `beta`. Defaults "
+            "to 0.",
+        ),
+    ] = None
+    skip_cut_off: Annotated[
+        bool,
+        typer.Option(
+            "--skip-cut-off", help="Leave responses that were cut off out of GRPO's loss."
+        ),
+    ] = False

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from coterie.config.chat_options import SYSTEM_PROMPT
 from coterie.errors import JobError
 from coterie.launch.jobs.run_settings import RunSettings
 
@@ -30,6 +31,7 @@ class FinetuneSettings(RunSettings):
     keep: Sequence[str] | None = None
     ignore: Sequence[str] | None = None
     template_options: Mapping[str, Any] | None = None
+    system_prompt: str | None = None
     stages: int | None = None
     bits: int | None = None
     trust_remote_code: bool = False
@@ -39,6 +41,9 @@ class FinetuneSettings(RunSettings):
     tools: list[str] | None = None
     group_size: int | None = None
     max_new_tokens: int | None = None
+    temperature: float | None = None
+    kl_penalty: float | None = None
+    skip_cut_off: bool = False
     changed_keys: Sequence[str] | None = None  # as `key=value`
     resume: bool = False
     resume_from: Path | None = None
@@ -55,6 +60,7 @@ class FinetuneSettings(RunSettings):
             raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
         objective = self.objective_section()
         rank = None if self.full else self.lora or (ONLINE_RANK if objective else DEFAULT_RANK)
+        system = {} if self.system_prompt is None else {SYSTEM_PROMPT: self.system_prompt}
         optional = {
             "validation": None
             if self.validation is None
@@ -63,7 +69,7 @@ class FinetuneSettings(RunSettings):
             "columns": dict(self.columns or {}) or None,
             "keep": list(self.keep or ()) or None,
             "ignore": [n.strip() for each in self.ignore or () for n in each.split(",")] or None,
-            "template_options": dict(self.template_options or {}) or None,
+            "template_options": {**(self.template_options or {}), **system} or None,
             "max_length": self.max_length,
             "stages": self.stages,
             "bits": self.bits,
@@ -89,6 +95,12 @@ class FinetuneSettings(RunSettings):
                 "--tool, --group-size and --max-new-tokens concern responses that the model "
                 "generates during training. Add --reward or --teacher, or remove them."
             )
+        for name in ("temperature", "kl_penalty", "skip_cut_off"):
+            if (value := getattr(self, name)) is not None and value is not False:
+                if not self.rewards:
+                    option = f"--{name.replace('_', '-')}"
+                    raise JobError(f"{option} applies only to GRPO. Add --reward, or remove it.")
+                given[name] = value
         return {"grpo" if self.rewards else "distillation": given} if given else {}
 
     def overrides(self) -> list[str]:

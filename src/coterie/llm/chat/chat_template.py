@@ -11,6 +11,7 @@ from datetime import date
 from functools import lru_cache, partial
 from typing import Any, Literal
 
+from coterie.config.chat_options import SYSTEM_PROMPT
 from coterie.errors import JobError, quoted, quoted_json
 from coterie.llm.chat.image_parts import (
     IMAGE_PART,
@@ -150,6 +151,15 @@ class ChatTemplate:
                     "instruction-tuned version."
                 )
 
+    def system_line(self) -> str:
+        """Return the Jinja line that adds `SYSTEM_PROMPT` unless there is a system message."""
+        has_parts = self._content_form() == "parts"
+        content = f'[{{"type": "text", "text": {SYSTEM_PROMPT}}}]' if has_parts else SYSTEM_PROMPT
+        return (
+            f'{{%- set messages = [{{"role": "system", "content": {content}}}] + messages '
+            f'if {SYSTEM_PROMPT} and messages[0]["role"] != "system" else messages %}}\n'
+        )
+
     def _content_form(self) -> ContentForm:
         """Find out whether the template reads a message's text as a string or as parts."""
         source = str(self.tokenizer.chat_template)
@@ -187,9 +197,10 @@ class ChatTemplate:
             ) from None
 
     def _source(self, tools: Tools) -> str:
+        source = self.system_line() if self.variables.get(SYSTEM_PROMPT) else ""
         if not self.tokenizer.chat_template:
-            return PLAIN_TEMPLATE
-        source: str = self.tokenizer.get_chat_template(None, tools or None)
+            return source + PLAIN_TEMPLATE
+        source += self.tokenizer.get_chat_template(None, tools or None)
         return _on_day(source, self.day) if self.day else source
 
 

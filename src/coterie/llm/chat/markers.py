@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from coterie.config.chat_options import SYSTEM_PROMPT
 from coterie.llm.chat.chat_template import (
     ANSWER,
     PLAIN_RESPONSE,
@@ -101,7 +102,8 @@ def _find(tokenizer: Any, source: str) -> tuple[set[str], set[str]]:
     added = [each for each in tokenizer.added_tokens_decoder.values() if each.content[1:].strip()]
     special = {each.content for each in added if each.special}
     special |= {each for each in tokenizer.all_special_tokens if each[1:].strip()}
-    probe = ChatTemplate(tokenizer).probe
+    # A tag that the system prompt explains would otherwise count as the marker of a turn.
+    probe = ChatTemplate(tokenizer, {SYSTEM_PROMPT: ""}).probe
     system = {**QUESTION, "role": "system"}
     call = {**REASONED_RESPONSE, "content": "", "tool_calls": [PROBE_CALL]}
     asked = probe([QUESTION]) + probe([system, QUESTION])

@@ -1,7 +1,8 @@
 """Checks the options of a chat template, such as `enable_thinking`, and binds them to a tokenizer.
 
 Options become defaults at the head of the template. Everything that holds the tokenizer then
-renders the same prompts, also after an export, and a caller can still pass other values.
+renders the same prompts, also after an export, and a caller can still pass other values. The option
+`SYSTEM_PROMPT` also adds a line that puts it into the conversation, so every template takes it.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ import difflib
 import inspect
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from coterie.config.chat_options import OptionValue
+from coterie.config.chat_options import SYSTEM_PROMPT, OptionValue
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import (
     PLAIN_RESPONSE,
+    PLAIN_TEMPLATE,
     QUESTION,
     REASONED_RESPONSE,
     ChatTemplate,
@@ -41,6 +43,7 @@ _PROBES: tuple[tuple[Any, Any, bool], ...] = (
     ([_PICTURE, PLAIN_RESPONSE, QUESTION], None, True),
 )
 _HEAD = re.compile(r"(\{%- set (\w+) = \2 if \2 is defined else .* %\}\n)+")
+_BOUND_SYSTEM = re.compile(rf'\{{%- set ({SYSTEM_PROMPT}) = \1 if \1 is defined else (".*") %\}}\n')
 _GLOBALS = ("messages", "strftime_now", "raise_exception", "namespace", "range", "dict")
 
 
@@ -50,24 +53,49 @@ def bind_options(tokenizer: Any, options: Options) -> None:
         f"{{%- set {name} = {name} if {name} is defined else {_literal(value)} %}}\n"
         for name, value in options.items()
     )
+    if SYSTEM_PROMPT in options and bound_system_prompt(tokenizer) is None:
+        line = ChatTemplate(tokenizer).system_line()
+        tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
+        _rewrite(tokenizer, lambda source: (own := _head(source)) + line + source[len(own) :])
+    _rewrite(tokenizer, lambda source: head + source)
+
+
+def bound_system_prompt(tokenizer: Any) -> str | None:
+    """Return the system prompt that `bind_options` has given to a tokenizer, or None."""
+    found = _BOUND_SYSTEM.search(_own_head(tokenizer))
+    return json.loads(found[2]) if found else None
+
+
+def _rewrite(tokenizer: Any, change: Callable[[str], str]) -> None:
     if isinstance(template := tokenizer.chat_template, dict):
-        tokenizer.chat_template = {name: head + each for name, each in template.items()}
+        tokenizer.chat_template = {name: change(each) for name, each in template.items()}
     elif template:
-        tokenizer.chat_template = head + template
+        tokenizer.chat_template = change(template)
+
+
+def _head(source: str) -> str:
+    return found[0] if (found := _HEAD.match(source)) else ""
+
+
+def _own_head(tokenizer: Any) -> str:
+    own = tokenizer.chat_template or ""
+    return _head(own if isinstance(own, str) else next(iter(own.values())))
 
 
 def with_other_template(tokenizer: Any, source: str) -> Any:
     """Return a copy of a tokenizer that has another chat template, and the same bound options."""
-    own = tokenizer.chat_template or ""
-    head = _HEAD.match(own if isinstance(own, str) else next(iter(own.values())))
     other = copy.copy(tokenizer)
-    other.chat_template = (head[0] if head else "") + source
+    other.chat_template = source
+    line = "" if bound_system_prompt(tokenizer) is None else ChatTemplate(other).system_line()
+    other.chat_template = _own_head(tokenizer) + line + source
     return other
 
 
 def check_options(tokenizer: Any, options: Options) -> None:
     """Raise JobError if the chat template refuses an option, or if the option has no effect."""
-    if not options:
+    if SYSTEM_PROMPT in options:
+        _check_system_prompt(tokenizer, options[SYSTEM_PROMPT])
+    if not (options := {name: each for name, each in options.items() if name != SYSTEM_PROMPT}):
         return
     template = ChatTemplate(tokenizer)
     names = _names(tokenizer)
@@ -89,6 +117,17 @@ def check_options(tokenizer: Any, options: Options) -> None:
                 f"The option {describe({name: value})} has no effect on the model's chat template. "
                 + ("Set it to true or false." if is_switch else "Correct it, or remove it.")
             )
+
+
+def _check_system_prompt(tokenizer: Any, value: OptionValue) -> None:
+    if not isinstance(value, str):
+        raise JobError(f"The system prompt is {value!r:.40}, but must be a text. Put it in quotes.")
+    probed = ChatTemplate(tokenizer, {SYSTEM_PROMPT: _OTHER_TEXT}).probe(*_PROBES[0])
+    if value and _OTHER_TEXT not in probed:
+        raise JobError(
+            "The model's chat template has no place for a system prompt. Remove the option, and "
+            "put its text into the user's messages."
+        )
 
 
 def switches(template: ChatTemplate) -> Iterator[dict[str, OptionValue]]:
@@ -142,7 +181,7 @@ def _refusal(template: ChatTemplate) -> str:
 
 def _names(tokenizer: Any) -> list[str]:
     """Return the names in the template that a caller can set. Only rendering tells what they do."""
-    taken = {*inspect.signature(tokenizer.apply_chat_template).parameters, *_GLOBALS}
+    taken = {*inspect.signature(tokenizer.apply_chat_template).parameters, *_GLOBALS, SYSTEM_PROMPT}
     return sorted(_lexemes(tokenizer, "name") - taken - tokenizer.special_tokens_map.keys())
 
 

@@ -60,6 +60,9 @@ def draw_tokens(logits: Sequence[Tensor], draws: Sequence[Draw]) -> list[Sampled
     tokens_R1 = greedy_R1
     if any(row.draw.sampling.temperature >= MIN_TEMPERATURE for row in rows):
         tokens_R1 = _sample(scores_RV - best_R1, greedy_R1, [row.draw for row in rows])
+    temperatures = [row.draw.sampling.logprob_temperature for row in rows]
+    if {*temperatures} != {1}:
+        logits_RV = logits_RV / _upload(temperatures, torch.float32, logits_RV)[:, None]
     results = _read(logits_RV, tokens_R1, best_R1, [row.draw.num_top for row in rows])
     return [_decide([next(results) for _ in group], group[0].draw) for group in groups]
 

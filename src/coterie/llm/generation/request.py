@@ -75,6 +75,7 @@ class Sampling:
     logit_bias: tuple[tuple[int, float], ...] = ()  # pairs of a token and its bias
     # Every request has a seed, so that another replica can continue it with the same tokens.
     seed: int = field(default_factory=lambda: secrets.randbits(63))
+    scales_logprobs: bool = False  # whether the temperature also applies to log-probabilities
 
     def __post_init__(self) -> None:
         for name, (low, high) in RANGES.items():
@@ -86,6 +87,11 @@ class Sampling:
                 f"`logit_bias` has a value out of range. Use -{MAX_BIAS} to {MAX_BIAS}.",
                 "logit_bias",
             )
+
+    @property
+    def logprob_temperature(self) -> float:
+        """The temperature of the reported log-probabilities."""
+        return (self.temperature or 1.0) if self.scales_logprobs else 1.0
 
 
 @dataclass(frozen=True)

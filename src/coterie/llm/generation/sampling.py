@@ -45,6 +45,8 @@ def sample_output(
         token = sample(masked_V, sampling, tokens, num_prompt)
     if num_top is None:
         return Sampled(token)
+    if sampling.logprob_temperature != 1:
+        logits_V = logits_V / np.float32(sampling.logprob_temperature)
     return Sampled(token, *log_probabilities(logits_V, token, num_top))
 
 

@@ -24,17 +24,34 @@ def advantages(rewards: Sequence[float], settings: GrpoSpec) -> list[float]:
     return [(reward - mean) / scale for reward in rewards]
 
 
-def loss(logprobs_L: Tensor, sampled_L: Tensor, advantages_L: Tensor, settings: GrpoSpec) -> Tensor:
-    """Return the clipped policy loss, summed over the tokens.
+def loss(
+    logprobs_L: Tensor,
+    sampled_L: Tensor,
+    advantages_L: Tensor,
+    settings: GrpoSpec,
+    reference_L: Tensor | None = None,
+) -> Tensor:
+    """Return the clipped policy loss and the KL penalty, summed over the tokens.
 
     Args:
         logprobs_L: The log-probabilities of the tokens under the model.
         sampled_L: The same under the adapter that has sampled them, which may be older.
         advantages_L: The advantage of each token's response.
         settings: The job's section `task.grpo`.
+        reference_L: The log-probabilities under the reference, if the job has a KL penalty.
     """
     ratios_L = (logprobs_L - sampled_L).exp()
     clipped_L = ratios_L.clamp(1 - settings.clip_low, 1 + settings.clip_high)
     # Clipping alone leaves the ratio unbounded where the advantage is negative.
     capped_L = ratios_L.clamp(max=settings.max_ratio)
-    return -torch.minimum(capped_L * advantages_L, clipped_L * advantages_L).sum()
+    losses_L = -torch.minimum(capped_L * advantages_L, clipped_L * advantages_L)
+    if reference_L is not None:
+        # The ratio makes the gradient an unbiased estimate of that of KL(model ‖ reference).
+        losses_L = losses_L + settings.kl_penalty * ratios_L * kl_estimates(logprobs_L, reference_L)
+    return losses_L.sum()
+
+
+def kl_estimates(logprobs_L: Tensor, reference_L: Tensor) -> Tensor:
+    """Estimate KL(model ‖ reference) at each token that was sampled from the model."""
+    differences_L = reference_L - logprobs_L
+    return differences_L.expm1() - differences_L

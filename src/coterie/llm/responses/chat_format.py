@@ -23,6 +23,7 @@ from coterie.llm.chat.chat_template import (
 from coterie.llm.chat.history import checked_history, render_history
 from coterie.llm.chat.markers import Markers
 from coterie.llm.chat.repairs import History
+from coterie.llm.chat.template_options import bound_system_prompt
 from coterie.llm.chat.tool_calls import PROBE_CALL, PROBE_TOOL
 from coterie.llm.generation.request import Request
 from coterie.llm.responses.calls_in_text import (
@@ -148,6 +149,7 @@ class ChatFormat:
         text = _describe_tools(escaped, self.calls)
         if first["role"] == "system":
             return [{**first, "content": f"{first['content']}\n\n{text}"}, *checked[1:]], None
+        text = "\n\n".join(filter(None, [bound_system_prompt(self._tokenizer), text]))
         return [{"role": "system", "content": text}, *checked], None
 
     def _with_reasoning(self, message: Message) -> Message:

@@ -16,7 +16,7 @@ from typing import Any, NotRequired, TypedDict
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.config.chat_options import DEFAULT_OPTIONS, ChatOptions
+from coterie.config.chat_options import DEFAULT_OPTIONS, SYSTEM_PROMPT, ChatOptions
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import Data, DataSource, files_of, reading
@@ -131,6 +131,10 @@ def load_examples(
     examples = _examples(arrays)
     if (used := about["template_options"]) != given:  # `finetune` writes them into its job.
         cached([*settings, sorted(used.items())], lambda: arrays)
+    if given.get(SYSTEM_PROMPT) and not about["has_conversations"]:
+        raise JobError(
+            "A system prompt needs conversations, but the data has only texts. Remove it."
+        )
     if about["has_conversations"] and not tokenizer.chat_template:
         tokenizer.chat_template = PLAIN_TEMPLATE
     bind_options(tokenizer, used)

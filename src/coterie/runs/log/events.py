@@ -323,6 +323,8 @@ class Responses(Record, kind="responses"):
     """The number of prompts to which each agent has responded."""
     wait_s: float
     """The time for which the learner has waited for them."""
+    kl: float = OPTIONAL
+    """Their mean KL divergence per token from the reference, if the job has a KL penalty."""
 
 
 class SampleResponse(Record, kind="sample"):

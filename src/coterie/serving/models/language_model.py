@@ -129,7 +129,7 @@ class LanguageModel(TextGenerator):
     @property
     def starts_with_space(self) -> bool:
         """Whether the template leaves the space before a response for the model to generate."""
-        return (self.tokenizer.chat_template or PLAIN_TEMPLATE) == PLAIN_TEMPLATE
+        return str(self.tokenizer.chat_template or PLAIN_TEMPLATE).endswith(PLAIN_TEMPLATE)
 
     @property
     def default_max_tokens(self) -> int:

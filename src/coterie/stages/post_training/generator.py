@@ -99,7 +99,8 @@ class GeneratorService:
     def generate(self, request: Message) -> Message:
         """Continue groups of requests that share a prompt, and return the sampled tokens."""
         self._use_received()
-        groups = [[*_requests(each)] for each in request.values["groups"]]
+        temperature = spec_of(self._job).temperature
+        groups = [[*_requests(each, temperature)] for each in request.values["groups"]]
         outputs = self._run(groups, request.values["number"])
         return Message(
             {"version": self._version, "lengths": [*map(len, outputs)]},
@@ -156,8 +157,10 @@ class GeneratorService:
         return [outputs[key] for key in sorted(outputs)]
 
 
-def _requests(group: Mapping[str, Any]) -> Iterator[Request]:
-    """Sample from the model's own distribution, as the loss assumes. Without a seed, be greedy."""
+def _requests(group: Mapping[str, Any], temperature: float) -> Iterator[Request]:
+    """Sample from the distribution that the loss assumes, or greedily if there is no seed."""
     for seed in group["seeds"]:
-        sampling = Sampling(temperature=0) if seed is None else Sampling(seed=seed)
+        sampling = Sampling(
+            0 if seed is None else temperature, seed=seed or 0, scales_logprobs=True
+        )
         yield Request(tuple(group["prompt"]), sampling, group["max_tokens"], logprobs=0)

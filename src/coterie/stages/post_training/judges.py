@@ -13,11 +13,12 @@ import torch
 from coterie.config.post_training import REWARD, DistillationSpec, GrpoSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import TrainingError
-from coterie.llm.objectives.grpo import advantages
+from coterie.llm.objectives.grpo import advantages, kl_estimates
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.samples import Sample
 from coterie.llm.training.packing import count_labels
 from coterie.llm.training_data.chat_examples import Example
+from coterie.runs.log import events
 from coterie.stages.post_training.online_feed import Groups, Judged, OnlineFeed
 from coterie.stages.post_training.online_task import OnlineTask
 from coterie.stages.post_training.task import score_samples
@@ -54,8 +55,7 @@ class GrpoFeed(OnlineFeed):
         size = settings.group_size
         parts = (rewards[start : start + size] for start in range(0, len(rewards), size))
         found = [each for part in parts for each in advantages(part, settings)]
-        # The user's own loss may have a gradient without an advantage.
-        sample = partial(_sample, is_always_trained=settings.loss is not None)
+        sample = partial(grpo_sample, settings=settings)
         return Judged([*map(sample, episodes, found)], rewards)
 
     async def measure(
@@ -63,6 +63,27 @@ class GrpoFeed(OnlineFeed):
     ) -> tuple[dict[str, float], Sequence[float]]:
         rewards = await self._rewards(episodes)
         return {REWARD: statistics.fmean(rewards)}, rewards
+
+    async def add_reference(
+        self, learner: SplitLearner, samples: Sequence[Sample], event: events.Responses
+    ) -> Sequence[Sample]:
+        settings = self.task.settings
+        assert isinstance(settings, GrpoSpec)
+        trained = [each for each in samples if each.has_gradient]
+        if not (settings.kl_penalty and trained):
+            return samples
+        score = partial(score_samples, shares=self.task.shares_prefixes, uses_adapter=False)
+        scores = await learner.run(lambda pipelines, size: score(pipelines, trained, size))
+        references = [each["logprobs"] for each in scores]
+        sampled_L = torch.cat([each.inputs["sampled_L"] for each in trained])
+        event.kl = float(kl_estimates(sampled_L, torch.cat(references)).mean())
+        remaining = iter(references)
+        return [
+            replace(each, inputs={**each.inputs, "reference_L": next(remaining)})
+            if each.has_gradient
+            else each
+            for each in samples
+        ]
 
     async def check(self, learner: SplitLearner, groups: Groups, judged: Judged) -> None:
         await super().check(learner, groups, judged)
@@ -78,7 +99,8 @@ class GrpoFeed(OnlineFeed):
                 f"({statistics.fmean(judged.rewards):.3g} on average), so they teach nothing. If "
                 "that continues, check the reward, and use prompts that the model can solve.",
             )
-        self._has_learned |= is_useful
+        trained = (each for each in judged.samples if each.has_gradient)
+        self._has_learned |= any(each.inputs["advantages_L"].any() for each in trained)
 
     async def _check_agreement(self, learner: SplitLearner, samples: Sequence[Sample]) -> None:
         """Check once that a generator with a trained adapter computes what the learner does."""
@@ -112,10 +134,14 @@ class GrpoFeed(OnlineFeed):
         return rewards
 
 
-def _sample(episode: Episode, advantage: float, is_always_trained: bool) -> Sample:
+def grpo_sample(episode: Episode, advantage: float, settings: GrpoSpec) -> Sample:
+    """Return the sample of a response, without the reference's log-probabilities."""
     sampled_L = torch.tensor(episode.logprobs)
     inputs = {"sampled_L": sampled_L, "advantages_L": torch.full_like(sampled_L, advantage)}
-    has_gradient = is_always_trained or advantage != 0
+    if settings.skip_cut_off and episode.is_cut_off:
+        return Sample([episode.example()], 0, inputs, has_gradient=False)
+    # A KL penalty or the user's own loss has a gradient even without an advantage.
+    has_gradient = advantage != 0 or settings.kl_penalty > 0 or settings.loss is not None
     return Sample([episode.example()], len(sampled_L), inputs, has_gradient=has_gradient)
 
 

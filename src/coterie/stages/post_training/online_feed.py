@@ -83,11 +83,21 @@ class OnlineFeed(Feed):
     async def check(self, learner: SplitLearner, groups: Groups, judged: Judged) -> None:
         """Warn about the responses of a step before the learner trains on them."""
         if all(each.is_cut_off for group in groups for each in group):
+            effect = (
+                "" if any(each.weight for each in judged.samples) else ", so none is trained on"
+            )
             self.warn_once(
                 "cut off",
-                f"All responses of step {self.num_steps + 1} were cut off before they ended. If "
-                "they are meant to be longer, raise --max-new-tokens or --max-length.",
+                f"All responses of step {self.num_steps + 1} were cut off before they ended"
+                f"{effect}. If they are meant to be longer, raise --max-new-tokens or "
+                "--max-length.",
             )
+
+    async def add_reference(
+        self, learner: SplitLearner, samples: Sequence[Sample], event: events.Responses
+    ) -> Sequence[Sample]:
+        """Add the reference's log-probabilities if the loss needs them, and record the KL."""
+        return samples
 
     def warn_once(self, topic: str, text: str) -> None:
         """Log a warning, unless the run has already warned about its topic."""
@@ -116,11 +126,13 @@ class OnlineFeed(Feed):
         assert [*step.indices] == [*indices], "the prompts were generated in another order"
         judged = await self._wait(asyncio.shield(step.judged), step.leases)
         groups = [lease.result.result() for lease in step.leases]
-        self.context.log(self._describe(step, judged, time.monotonic() - began_s))
+        event = self._describe(step, judged, time.monotonic() - began_s)
         await self.check(learner, groups, judged)
         self._upcoming.popleft()
         self._generators.begin_learning()
-        return judged.samples
+        samples = await self.add_reference(learner, judged.samples, event)
+        self.context.log(event)
+        return samples
 
     async def end_step(self, learner: SplitLearner) -> None:
         self.num_steps += 1

@@ -26,6 +26,7 @@ from coterie.stages.training.learner import SplitLearner
 from coterie.tasks.post_training import PostTrainingData
 
 SCORED_PAIRS = 64  # that a lost agent makes the run score again
+MAX_CHOSEN_DROP = math.log(2)  # of the log-probability per token, before the run warns
 
 
 class PreferenceTask(ObjectiveTask):
@@ -64,6 +65,7 @@ class _PreferenceFeed(Feed):
         self._context = context
         self._pairs = [*task.data.records.train, *task.data.records.validation]
         self._reference: dict[int, Tensor] = {}
+        self._has_warned = False
 
     async def prepare(self) -> None:
         if self._task.work.trains_all:
@@ -88,11 +90,27 @@ class _PreferenceFeed(Feed):
         scored = [*zip(await self._score(learner, indices, True), samples, strict=True)]
         found = [float(margins(own, **each.inputs, settings=settings)) for own, each in scored]
         losses = [float(self._task.loss(own, **each.inputs)) for own, each in scored]
+        is_chosen_L = torch.cat([each.inputs["signs_L"] for each in samples]) > 0
+        chosen_L = torch.cat([own for own, _ in scored])[is_chosen_L]
+        reference_L = torch.cat([each.inputs["reference_L"] for each in samples])[is_chosen_L]
+        self._check_chosen(float(chosen_L.mean()), float(reference_L.mean()))
         return {
             TEST_LOSS: statistics.fmean(losses),
             "preference_accuracy": statistics.fmean(margin > 0 for margin in found),
             "margin": statistics.fmean(found),
+            "chosen_logprob": float(chosen_L.mean()),
         }
+
+    def _check_chosen(self, logprob: float, reference: float) -> None:
+        """Warn once if the chosen responses become unlikely, which the loss does not show."""
+        if reference - logprob > MAX_CHOSEN_DROP and not self._has_warned:
+            self._has_warned = True
+            text = (
+                f"The log-probability of the chosen responses has fallen from {reference:.2f} to "
+                f"{logprob:.2f} per token, so the model may be degenerating. Read some of its "
+                "responses. If they are worse, lower --lr or raise `task.dpo.beta`."
+            )
+            self._context.log(events.RunWarning(text=text))
 
     async def _score(
         self, learner: SplitLearner, indices: Sequence[int], uses_adapter: bool

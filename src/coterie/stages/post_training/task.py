@@ -55,7 +55,8 @@ class ObjectiveTask(PretrainedSplit):
         """Build a shard of the learner, or of the teacher."""
         if not values.get(IS_TEACHER):
             trained = PretrainedSplit.build_shard(job, values, shard, bits, device)
-            return ObjectiveShard(trained, objective_loss(spec_of(job), job.root))
+            spec = spec_of(job)
+            return ObjectiveShard(trained, objective_loss(spec, job.root), spec.temperature)
         source = accepted_source(job, values["source"])
         return ObjectiveShard(_frozen_shard(source, shard, bits, device), None)
 
