@@ -33,6 +33,7 @@ from coterie.former_names import add_former_names
 if TYPE_CHECKING:
     from coterie.api.finetune import finetune
     from coterie.api.generate import generate
+    from coterie.api.submit import submit
     from coterie.config.job import Job, load_job
     from coterie.launch.federate import federate
     from coterie.launch.train import train
@@ -117,6 +118,7 @@ __all__ = [
     "own_loss",
     "parse",
     "shared_dataset",
+    "submit",
     "train",
 ]
 
@@ -131,6 +133,7 @@ except metadata.PackageNotFoundError:
 _LAZY_NAMES = {
     "api.finetune": ("finetune",),
     "api.generate": ("generate",),
+    "api.submit": ("submit",),
     "config.job": ("Job", "load_job"),
     "launch.federate": ("federate",),
     "launch.train": ("train",),

@@ -8,7 +8,7 @@ from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError, format_size
 from coterie.machine.resources import memory_available_bytes
-from coterie.model_split import Training
+from coterie.model_split import ModelSize, Training
 
 
 def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
@@ -16,9 +16,25 @@ def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
 
     `gpu_bits` are those in which the GPU with that memory computes by default, or 0 for a CPU.
     """
+    from coterie.planner.split.memory import fits_whole, saving_bytes
+
+    size, work = _size_and_work(job)
+    if gpu_bits and saving_bytes(size, work) > memory_available_bytes():
+        return False  # Shards are saved one tensor at a time.
+    return fits_whole(size, work, memory_bytes, gpu_bits, job.agents.num_requested != 1)
+
+
+def least_whole_bytes(job: Job) -> int:
+    """Return the memory that a job's whole language model needs on the most frugal device."""
+    from coterie.planner.split.memory import whole_bytes
+
+    size, work = _size_and_work(job)
+    return int(min(whole_bytes(size, work, gpu_bits) for gpu_bits in (0, 16)))
+
+
+def _size_and_work(job: Job) -> tuple[ModelSize, Training]:
     from coterie.data.pretrained.weights import ModelSource
     from coterie.llm.models.size import model_size
-    from coterie.planner.split.memory import fits_whole, saving_bytes
     from coterie.tasks.fine_tuning import max_length
 
     spec = job.task
@@ -26,10 +42,7 @@ def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
     length = max_length(spec, job.root)
     size = model_size(ModelSource.of(spec, job.root), spec.lora)
     work = Training(job.batch * length, length, job.batch, trains_all=spec.lora is None)
-    work = replace(work, compute_bits=spec.compute_bits)
-    if gpu_bits and saving_bytes(size, work) > memory_available_bytes():
-        return False  # Shards are saved one tensor at a time.
-    return fits_whole(size, work, memory_bytes, gpu_bits, job.agents.num_requested != 1)
+    return size, replace(work, compute_bits=spec.compute_bits)
 
 
 def check_memory_limit(job: Job, limit_bytes: int | None) -> None:

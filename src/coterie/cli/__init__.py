@@ -20,6 +20,7 @@ from coterie.cli.inspection import dashboard, inspect_run, runs
 from coterie.cli.machines import cache, doctor, join, pairings
 from coterie.cli.models import chat, evaluate, predict, serve
 from coterie.cli.planning import plan
+from coterie.cli.pool import jobs, pool, submit
 from coterie.cli.process_exit import exit_process
 from coterie.cli.training import finetune, init, train
 from coterie.machine.activity_meter import is_overloaded
@@ -88,12 +89,14 @@ for command in (
     *(inspect_run.graph, doctor.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
     *(finetune.finetune, chat.chat, pairings.pairings),
+    *(pool.pool, jobs.queue, jobs.wait, jobs.cancel, jobs.priority),
 ):
     app.command(cls=Command)(command)
 app.command(cls=Command, context_settings=train.RUN_SETTINGS)(train.run)
+app.command(cls=Command, context_settings=train.RUN_SETTINGS)(submit.submit)
 app.command(cls=train.UpCommand, context_settings=train.UP_SETTINGS)(train.up)
 app.add_typer(runs.app, name="runs")
 app.add_typer(cache.app, name="cache")
 app.add_typer(deploy.app, name="deploy")
-for internal_command in (join.stand_by, serve.replica, serve.stage):
+for internal_command in (join.stand_by, serve.replica, serve.stage, pool.queued_job):
     app.command(cls=Command, hidden=True)(internal_command)

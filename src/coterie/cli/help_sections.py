@@ -20,6 +20,7 @@ COMMANDS_BY_SECTION = {
         "graph",
     ),
     "Train on several machines": ("up", "join", "pairings", "federate", "doctor", "cache"),
+    "Queue jobs": ("pool", "submit", "queue", "wait", "cancel", "priority"),
     "Plan a cluster": ("plan", "simulate", "place"),
     "Deploy and configure": ("deploy", "keys", "health", "schema"),
 }

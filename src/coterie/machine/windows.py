@@ -1,12 +1,15 @@
-"""The calls of Windows that stand in for signals, `flock` and `select`."""
+"""The calls of Windows that stand in for signals, `flock`, `select` and symbolic links."""
 
 from __future__ import annotations
 
 import ctypes
 import functools
 import importlib
+import os
+import subprocess
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 EVENT_MODIFY_STATE = 0x2
@@ -71,6 +74,15 @@ def has_data(descriptor: int) -> bool:
     num_bytes = ctypes.c_uint32()
     _kernel().PeekNamedPipe(_handle(descriptor), None, 0, None, ctypes.pointer(num_bytes), None)
     return num_bytes.value > 0
+
+
+def make_junction(folder: Path, link: Path) -> None:
+    """Link to a folder, which needs no privilege. Raise OSError if that fails."""
+    # In variables, the paths stay text even if they contain % or &.
+    variables = {**os.environ, "COTERIE_LINK": str(link), "COTERIE_FOLDER": str(folder)}
+    command = 'cmd /d /v:off /c mklink /J "%COTERIE_LINK%" "%COTERIE_FOLDER%"'
+    if subprocess.run(command, env=variables, capture_output=True).returncode:
+        raise OSError(f"Cannot link to {folder}. Set --runs to a folder on an NTFS drive.")
 
 
 def _handle(descriptor: int) -> ctypes.c_void_p:

@@ -81,7 +81,7 @@ def serve(
     with command_output(as_json) as write_output:
         if options.invite and not options.listen:  # The HTTP API keeps its own --host.
             options = replace(options, listen="*:0")
-        _check_options(options, len(source))
+        check_serve_options(options, len(source))
         from coterie.machine.devices import announce_device
         from coterie.serving.http.access import Access
         from coterie.serving.http.endpoint import Endpoint
@@ -110,7 +110,7 @@ def serve(
                 (_serve_inviting if options.invite else _serve)(session, found[0])
 
 
-def _check_options(options: ServeOptions, num_sources: int) -> None:
+def check_serve_options(options: ServeOptions, num_sources: int) -> None:
     from coterie.config.installed import require_package
 
     options.check()

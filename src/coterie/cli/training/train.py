@@ -246,26 +246,38 @@ def train(
     """
     with command_output(as_json) as write_output, ExitStack() as stack:
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
-        stack.enter_context(fork_server_for_file(path := paths[0], overrides))
-        from coterie.config.job import load_job
-        from coterie.data.files.sources import DataSource
-
-        if options.is_data(data := DataSource.of(paths)):
-            if options.resume or options.resume_from or options.continues:
-                raise JobError(
-                    f"A run is resumed from its job file, not from {data}. Name the job file that "
-                    "the first command wrote, as in: coterie train NAME.yaml --resume"
-                )
-            from coterie.data.tables.kept_tables import keeping_tables
-
-            stack.enter_context(keeping_tables())
-            path = write_data_job(data, options, overrides, write_output)
-            overrides = []
-        job = options.with_keys(load_job(path, overrides))
+        stack.enter_context(fork_server_for_file(paths[0], overrides))
+        job, path = load_job_or_data(paths, options, overrides, write_output, stack)
+        job = options.with_keys(job)
         job = options.settings().with_invitation(job, options.changed_keys)
         job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
+
+
+def load_job_or_data(
+    paths: Sequence[Path],
+    options: TrainOptions,
+    overrides: Sequence[str],
+    write_output: WriteOutput,
+    stack: ExitStack,
+) -> tuple[Job, Path]:
+    """Return the job and its file, which is written first if the paths name data."""
+    from coterie.config.job import load_job
+    from coterie.data.files.sources import DataSource
+
+    if not options.is_data(data := DataSource.of(paths)):
+        return load_job(paths[0], overrides), paths[0]
+    if options.resume or options.resume_from or options.continues:
+        raise JobError(
+            f"A run is resumed from its job file, not from {data}. Name the job file that the "
+            "first command wrote, as in: coterie train NAME.yaml --resume"
+        )
+    from coterie.data.tables.kept_tables import keeping_tables
+
+    stack.enter_context(keeping_tables())
+    path = write_data_job(data, options, overrides, write_output)
+    return load_job(path), path
 
 
 def choose_run(

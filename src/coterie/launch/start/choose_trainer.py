@@ -64,28 +64,22 @@ Setups = Mapping[str, "LearnerSetup"]  # by task
 @outliving_terminal()
 @keep_awake()
 def launch(
-    job: Job, runs: Path, resume: Path | None, show: EventCallback, setups: Setups | None = None
+    job: Job,
+    runs: Path,
+    resume: Path | None,
+    show: EventCallback,
+    setups: Setups | None = None,
+    reserved: Path | None = None,
 ) -> RunResult:
     """Run a job in a new folder under `runs`, or resume the run or checkpoint at `resume`.
 
-    `setups` are tasks that are already built, for a job that trains in this process. Bad input
-    raises a CoterieError and leaves no folder behind.
+    `setups` are tasks that are already built, for a job that trains in this process. `reserved` is
+    an existing folder for a new run. Bad input raises a CoterieError and leaves no folder behind.
     """
-    if job.federation is not None:
-        raise JobError(unsupported("federation/train"))
-    _announce_device(job)
-    job = _resolve_auto_values(job)
-    _check_backup(job)
-    check_named_code(job)
-    check_installed(job)
-    resume_point = find_resume_point(job, resume)
-    checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
-    job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
-    job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
+    job, resume_point, has_shards = check_launch(job, resume)
     setups = setups and with_space_versions(setups, job)
-    has_shards = is_split(job, checkpoint_folder)
     with (
-        open_run_folder(job, runs, resume) as run_folder,
+        open_run_folder(job, runs, resume, reserved) as run_folder,
         using_backup_models(run_folder),
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
@@ -100,6 +94,22 @@ def launch(
         train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
         with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
+
+
+def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None, bool]:
+    """Check a job, and return it as it runs, its checkpoint, and whether its model is split."""
+    if job.federation is not None:
+        raise JobError(unsupported("federation/train"))
+    _announce_device(job)
+    job = _resolve_auto_values(job)
+    _check_backup(job)
+    check_named_code(job)
+    check_installed(job)
+    resume_point = find_resume_point(job, resume)
+    checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
+    job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
+    job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
+    return job, resume_point, is_split(job, checkpoint_folder)
 
 
 def _resumed_meta(resume: Path | None, checkpoint_folder: Path | None) -> Mapping[str, Any]:

@@ -139,11 +139,14 @@ def fits_whole(
     size: ModelSize, work: Work, memory_bytes: int, gpu_bits: int = 0, has_peers: bool = False
 ) -> bool:
     """Return whether an agent can load the whole model and use it."""
+    return whole_bytes(size, work, gpu_bits, has_peers) <= memory_bytes
+
+
+def whole_bytes(size: ModelSize, work: Work, gpu_bits: int = 0, has_peers: bool = False) -> float:
+    """Return the memory with which an agent can load the whole model and use it."""
     if gpu_bits := computed_bits(work, gpu_bits):
-        needed_bytes = _whole_gpu_bytes(size, work, gpu_bits, has_peers)
-    else:
-        needed_bytes = _whole_cpu_bytes(size, work)
-    return bool(SAFETY_FACTOR * needed_bytes <= memory_bytes)
+        return float(SAFETY_FACTOR * _whole_gpu_bytes(size, work, gpu_bits, has_peers))
+    return float(SAFETY_FACTOR * _whole_cpu_bytes(size, work))
 
 
 def _whole_cpu_bytes(size: ModelSize, work: Work) -> float:

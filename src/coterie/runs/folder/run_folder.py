@@ -130,7 +130,9 @@ def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
 
 
 @contextmanager
-def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]:
+def open_run_folder(
+    job: Job, runs: Path, resume: Path | None, reserved: Path | None = None
+) -> Iterator[Path]:
     """Lock a new or resumed run folder, and write the job file into it.
 
     If the job is refused, a new folder is removed unless it contains weights, and a resumed folder
@@ -141,7 +143,7 @@ def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]
         _check_same_preprocessing(job, resumed_folder / "job.yaml")
     with ExitStack() as stack:
         try:
-            run_folder = resumed_folder or reserve_folder(runs, job.name)
+            run_folder = resumed_folder or reserved or reserve_folder(runs, job.name)
             stack.enter_context(exclusive_use(run_folder))
             release_backup(run_folder)
             job_file = run_folder / "job.yaml"
@@ -249,10 +251,15 @@ def finished_summary(folder: Path, job: Job) -> Mapping[str, Any] | None:
     return last.get("summary", {}) if until == job.until else None
 
 
+def is_resumable(folder: Path) -> bool:
+    """Return whether a run can continue from what it or its script has saved."""
+    return bool(checkpoint.run_checkpoints(folder)) or resumes_without_checkpoint(folder)
+
+
 def prepare_folder(folder: Path) -> Path | None:
     """Return the folder if it can be resumed. Otherwise, move it aside and return None."""
     check_unused(folder)
-    if checkpoint.run_checkpoints(folder) or resumes_without_checkpoint(folder):
+    if is_resumable(folder):
         return folder
     if folder.exists():
         try:

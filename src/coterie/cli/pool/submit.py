@@ -1,0 +1,212 @@
+"""The `submit` command, which checks a command line and adds its job to the queue."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+
+import typer
+
+from coterie.cli.models.serve_options import ServeOptions
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import AsJson, WriteOutput, command_output, parse_overrides, reject_option
+from coterie.cli.training import train
+from coterie.cli.training.finetune import FinetuneOptions
+from coterie.errors import JobError
+from coterie.runs.log.event_log import WARNING_PREFIX
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+    from coterie.pool.queue import Entry, Queue, Submission
+    from coterie.pool.submission import Request
+
+COMMANDS = ("train", "finetune", "run", "serve")
+# The pool makes these choices itself, or nobody is there to see their result.
+REFUSED_OPTIONS = {
+    *("--invite", "--dashboard", "--alone", "--dry-run", "--continue", "--keys", "--listen"),
+    *("--ship", "--wait", "--device", "--ray-address"),
+}
+Options = TypeVar("Options")
+
+
+@dataclass(frozen=True)
+class SubmitOptions:
+    priority: Annotated[
+        str,
+        typer.Option(
+            metavar="low|normal|high", help="Jobs of a higher priority take devices from others."
+        ),
+    ] = "normal"
+    min_devices: Annotated[
+        int | None,
+        typer.Option(
+            *("--min-devices", "--min-replicas"),
+            metavar="N",
+            min=1,
+            help="Run the job only on at least N devices. A server reserves that many.",
+        ),
+    ] = None
+    max_devices: Annotated[
+        int | None,
+        typer.Option(
+            *("--max-devices", "--max-replicas"),
+            metavar="N",
+            min=1,
+            help="Give the job at most N devices. Defaults to the job's number of agents, if it "
+            "has one.",
+        ),
+    ] = None
+
+
+@expand_options(SubmitOptions)
+def submit(
+    context: typer.Context,
+    words: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="COMMAND [ARGS]",
+            help="`train`, `finetune`, `run` or `serve`, with its usual arguments and options.",
+            callback=reject_option,
+        ),
+    ],
+    options: SubmitOptions,
+    as_json: AsJson = False,
+) -> None:
+    """Add a job to the pool's queue.
+
+    The job is checked at once, and its Python files are copied. The options of `submit` go before
+    the job's command.
+
+        coterie submit train job.yaml --epochs 20
+        coterie submit finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
+        coterie submit --priority high --max-replicas 2 serve support
+    """
+    with command_output(as_json):
+        given = _parse(context, words)
+    with command_output(as_json or given["as_json"]) as write_output:
+        from coterie.pool.overview import job_row
+        from coterie.pool.queue import Queue, priority_of
+        from coterie.pool.submission import Request, submit_training
+
+        queue = Queue()
+        priority = priority_of(options.priority)
+        queue.fact("python")  # A queue that cannot be used must not leave folders behind.
+        request = Request(words, Path(given["runs"]), options.min_devices, options.max_devices)
+        if words[0] == "serve":
+            submissions = [_server(given, request)]
+        else:
+            job, resumed = _training_job(given, request, write_output)
+            _check_not_queued(queue, resumed)
+            submissions = [submit_training(job, request, resumed)]
+        entries = queue.add(submissions, priority)
+        write_output({"jobs": [*map(job_row, entries)]}, _describe(queue, entries))
+
+
+def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
+    """Parse a command line as the command itself would, and return its parameters."""
+    if words[0] not in COMMANDS:
+        raise JobError(
+            f"Name one of the commands {', '.join(COMMANDS)} before {words[0]}, as in: coterie "
+            "submit train job.yaml"
+        )
+    root: Any = context.find_root()
+    command = root.command.get_command(root, words[0])
+    given: dict[str, Any] = command.make_context(words[0], [*words[1:]], root).params
+    for each in command.params:
+        if each.opts[0] in REFUSED_OPTIONS and given.get(each.name):
+            raise JobError(f"Queued jobs do not support {each.opts[0]}. Remove it.")
+    return given
+
+
+def _options(kind: type[Options], given: Mapping[str, Any]) -> Options:
+    return kind(**{each.name: given[each.name] for each in fields(kind)})  # type: ignore[arg-type]
+
+
+def _training_job(
+    given: Mapping[str, Any], request: Request, write_output: WriteOutput
+) -> tuple[Job, Path | None]:
+    """Return the job of `train`, `finetune` or `run`, and the run that it resumes."""
+    from coterie.config.job import load_job
+    from coterie.launch.finetuning import write_job
+    from coterie.launch.start.choose_trainer import script_job
+    from coterie.runs.folder.job_runs import JobRuns
+
+    command = request.words[0]
+    if command == "finetune":
+        settings = _options(FinetuneOptions, given).settings()
+        path, _ = write_job(given["model"], given["data"], settings, request.runs, write_output)
+        job = load_job(path)
+    else:
+        options = _options(
+            train.TrainOptions if command == "train" else train.ScriptRunOptions, given
+        )
+        overrides = [*options.overrides(), *parse_overrides(given["changed_keys"] or ())]
+        if isinstance(options, train.TrainOptions):
+            with ExitStack() as stack:
+                paths = [*map(Path, given["paths"])]
+                job, path = train.load_job_or_data(paths, options, overrides, write_output, stack)
+        else:
+            path = Path(given["words"][0])
+            job = script_job(path, given["words"][1:], {}, overrides)
+    own = JobRuns(job, path, request.runs, is_generated=command == "finetune")
+    resumed = own.resume_path(given["resume"], given["resume_from"] and Path(given["resume_from"]))
+    return own.recorded(resumed), resumed
+
+
+def _check_not_queued(queue: Queue, resumed: Path | None) -> None:
+    for entry in queue.active() if resumed else ():
+        if resumed and entry.submission.run_path.resolve() == resumed.resolve():
+            raise JobError(f"{entry.name} is already in the queue. Wait for it, or cancel it.")
+
+
+def _server(given: Mapping[str, Any], request: Request) -> Submission:
+    from coterie.cli.models.serve import check_serve_options
+    from coterie.config.support import unsupported
+    from coterie.machine.addresses import is_loopback
+    from coterie.pool.submission import submit_server
+    from coterie.serving.loading.source import find_sources
+
+    options = _options(ServeOptions, given)
+    check_serve_options(options, len(given["source"]))
+    if len(given["source"]) > 1 or options.engine != "local":
+        raise JobError(
+            "A queued server has one model, and uses the pool's devices. Run it directly."
+        )
+    if options.model or options.use:
+        raise JobError(unsupported("serve/joining", "--model" if options.model else "--use"))
+    if not (is_loopback(options.host) or options.token_file):
+        raise JobError("A queued server has no screen on which to show a token. Add --token-file.")
+    if not options.port:
+        raise JobError("A queued server needs a port that stays the same. Set --port.")
+    (source,) = find_sources(given["source"], request.runs)
+    if not source.newest_version(options.step):
+        raise JobError(
+            f"{source.name} has no weights yet. Submit the server once it has saved some."
+        )
+    num_devices = max(options.replicas, options.agents or 1, options.num_stages or 1)
+    job = source.job and source.job.model_copy(update={"root": source.root})
+    return submit_server(options.name or source.name, job, num_devices, request)
+
+
+def _describe(queue: Queue, entries: Sequence[Entry]) -> list[str]:
+    from coterie.pool.overview import NO_POOL
+
+    lines = [
+        f"Queued {each.name} as job {each.id}. Its folder is {each.submission.run_folder}."
+        for each in entries
+    ]
+    if ".code" in (root := entries[0].submission.root):
+        lines.append(
+            f"Its Python files were copied to {os.path.relpath(root)}. It reads other files, such "
+            "as data and configuration, when it runs."
+        )
+    if not queue.has_pool():
+        lines.append(NO_POOL)
+    elif (python := queue.fact("python")) != sys.prefix:
+        lines.append(f"{WARNING_PREFIX}The job will run in the pool's environment, {python}.")
+    return lines

@@ -1,0 +1,163 @@
+"""Starts, stops and runs the process of a job, which outlives the pool.
+
+The process holds the job's lock for as long as it lives, and records its own end in the queue. It
+runs the job only if the queue still names its start, so a job never runs twice at once.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+from filelock import FileLock, Timeout
+
+from coterie.errors import CoterieError, TrainingError
+from coterie.machine.addresses import format_host_port
+from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line, start_process
+from coterie.machine.signals import send_signal
+from coterie.pool.queue import Entry, Queue, State
+from coterie.pool.run_claim import release_claim, renew_claim
+from coterie.runs.folder.run_lock import find_user
+from coterie.transport.control.key_files import write_key_files
+
+COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "queued-job")
+OUTPUT_FILE = "output.log"
+KEYS_FOLDER = "keys"
+MAX_CRASHES = 5  # in a row, without progress in between
+
+
+def start(
+    queue: Queue, entry: Entry, host: str, port: int, num_awaited: int
+) -> subprocess.Popen[bytes] | None:
+    """Start or resume a queued job with new keys, unless it has just been cancelled."""
+    folder = queue.job_folder(entry.id)
+    shutil.rmtree(folder / KEYS_FOLDER, ignore_errors=True)
+    write_key_files(folder / KEYS_FOLDER)
+    run_id = secrets.token_hex(8)
+    changes = {"run_id": run_id, "port": port, "num_awaited": num_awaited, "pid": 0}
+    if not queue.update(
+        entry.id, {"state": "queued"}, state="running", started_s=time.time(), **changes
+    ):
+        return None
+    command = [*COMMAND, str(queue.folder), str(entry.id), run_id, format_host_port(host, port)]
+    try:
+        with (folder / OUTPUT_FILE).open("ab") as output:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            return start_process(command, True, cwd=entry.submission.folder, **streams)
+    except OSError as error:
+        _end(queue, queue.get(entry.id), "failed", f"Cannot start the job: {error}.")
+        return None
+
+
+def stop(queue: Queue, entry: Entry) -> None:
+    """Ask a running job to save and exit. Unless it is cancelled, it returns to the queue."""
+    if queue.update(entry.id, {"state": "running", "run_id": entry.run_id}, is_stopping=True):
+        with _lock_if_free(queue, entry) as is_free:
+            if not is_free and (pid := queue.get(entry.id).pid):
+                send_signal(pid, signal.SIGTERM)
+
+
+def cancel(queue: Queue, entry: Entry, failure: str = "") -> None:
+    """End a job for good, as failed if there is a `failure`. A running one first saves."""
+    queue.update(
+        entry.id, {"ended_s": None, "is_cancelled": False}, is_cancelled=True, reason=failure
+    )
+    if not _end_cancelled(queue, entry, was="queued"):
+        stop(queue, queue.get(entry.id))
+
+
+def settle(queue: Queue, entry: Entry) -> None:
+    """Return a job to the queue if its processes have ended without recording that."""
+    with _lock_if_free(queue, entry) as is_free:
+        # A coordinator still saves for a moment after its command has been killed.
+        if is_free and find_user(entry.submission.run_path) is None:
+            output = last_log_line(queue.job_folder(entry.id) / OUTPUT_FILE)
+            _requeue(queue, entry, output or "Its process was killed.")
+
+
+def run(
+    queue: Queue, job_id: int, run_id: str, listen: str, serve: Callable[[Sequence[str]], int]
+) -> None:
+    """Be the process of a job. `serve` runs a command line, and returns its exit code."""
+    folder = queue.job_folder(job_id)
+    with FileLock(folder / "lock"):
+        expected = {"state": "running", "run_id": run_id, "is_stopping": False}
+        if not queue.update(job_id, expected, pid=os.getpid()):
+            return
+        entry = queue.get(job_id)
+        try:
+            renew_claim(entry.submission)
+            if entry.submission.is_server:
+                exit_code = serve(_serve_words(entry, listen, folder / KEYS_FOLDER))
+                error = last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
+                exit_code = exit_code or EXIT_INTERRUPTED
+            else:
+                from coterie.pool.queued_run import train
+
+                exit_code, error = train(entry, listen, folder / KEYS_FOLDER)
+        except TrainingError as crash:  # The coordinator has died, which is not the job's fault.
+            _requeue(queue, entry, str(crash))
+        except CoterieError as refusal:
+            _end(queue, entry, "failed", str(refusal))
+        else:
+            if exit_code == EXIT_INTERRUPTED:
+                _requeue(queue, entry)
+            else:
+                _end(queue, entry, "failed" if exit_code else "done", error if exit_code else "")
+
+
+def _serve_words(entry: Entry, listen: str, keys: Path) -> list[str]:
+    submission = entry.submission
+    words = [*submission.words, "--replicas=0", f"--listen={listen}", f"--keys={keys}"]
+    words.append(f"--log-to={submission.run_folder}")
+    return words + ["--ship", f"--code-root={submission.root}"] * bool(submission.root)
+
+
+def _requeue(queue: Queue, entry: Entry, crash: str = "") -> None:
+    """Let a job wait again, unless it was cancelled or keeps crashing."""
+    expected = {"state": "running", "run_id": entry.run_id, "is_cancelled": False}
+    current = queue.get(entry.id)
+    has_rebooted = psutil.boot_time() > (entry.started_s or 0)
+    num_crashes = current.num_crashes + bool(crash and not (current.is_stopping or has_rebooted))
+    changes = {"is_stopping": False, "num_crashes": num_crashes, "waiting_since_s": time.time()}
+    if num_crashes >= MAX_CRASHES:
+        _end(queue, entry, "failed", f"It has crashed {num_crashes} times in a row: {crash}")
+    elif not queue.update(entry.id, expected, state="queued", **changes):
+        _end_cancelled(queue, entry, was="running")
+
+
+def _end_cancelled(queue: Queue, entry: Entry, was: State) -> bool:
+    failure = queue.get(entry.id).reason
+    return _end(queue, entry, "failed" if failure else "cancelled", failure, was)
+
+
+def _end(
+    queue: Queue, entry: Entry, state: State, reason: str = "", was: State = "running"
+) -> bool:
+    expected = {"state": was} | ({"run_id": entry.run_id} if was == "running" else {})
+    if has_ended := queue.update(
+        entry.id, expected, state=state, reason=reason, ended_s=time.time()
+    ):
+        shutil.rmtree(queue.job_folder(entry.id) / KEYS_FOLDER, ignore_errors=True)
+        release_claim(entry.submission)
+    return has_ended
+
+
+@contextmanager
+def _lock_if_free(queue: Queue, entry: Entry) -> Iterator[bool]:
+    lock = FileLock(queue.job_folder(entry.id) / "lock", timeout=0)
+    with suppress(Timeout):
+        lock.acquire()
+    try:
+        yield lock.is_locked
+    finally:
+        lock.release()

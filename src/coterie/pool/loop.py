@@ -1,0 +1,278 @@
+"""The pool's loop, which collects what machines and runs report, decides, and applies that."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+from coterie.pool import job_process
+from coterie.pool.decision.decide import decide
+from coterie.pool.decision.inputs import Decision, Demand, Device
+from coterie.pool.moves import Exits, Start, is_ready, next_job
+from coterie.pool.port import Machine
+from coterie.pool.queue import Entry, Queue, update_job
+from coterie.pool.running_jobs import RunningJobs
+from coterie.transport.pairing.assignments import Assignment, DeviceState
+
+DECIDE_S = 2.0  # between two decisions, unless a job or a device comes or goes
+SILENCE_S = 20.0  # after which a device is absent
+RETURN_S = 600.0  # for which a run waits for an absent device, which may hold unsaved steps
+ENDINGS = {"done": "has finished", "failed": "has failed", "cancelled": "was cancelled"}
+
+
+@dataclass
+class Report:
+    """What a device has last said, and what the pool has last decided about it."""
+
+    state: DeviceState
+    pairing_id: str
+    is_own: bool
+    heard_s: float
+    is_decided: bool = False
+    target: int | None = None
+    target_since_s: float = 0.0
+    handled_exit: str = ""
+
+
+class PoolLoop:
+    """Call `tick` regularly, and `assign` from any thread whenever a machine reports."""
+
+    def __init__(self, queue: Queue, jobs: RunningJobs, tell: Callable[[str], object]) -> None:
+        self._queue = queue
+        self._jobs = jobs
+        self._tell = tell
+        self._lock = threading.Lock()
+        self._now_s = 0.0
+        self._entries: dict[int, Entry] = {}
+        self._starts: dict[int, Start] = {}
+        self._decision = Decision({}, {})
+        self._exits = defaultdict[int, dict[str, Exits]](dict)  # by job and device
+        self._inputs: object = None
+        self._decided_s = 0.0
+        self._stored: object = None
+        self._reports = {
+            each["name"]: Report(
+                DeviceState(**each), each["pairing_id"], each["is_own"], -SILENCE_S
+            )
+            for each in queue.fact("devices") or ()
+        }
+        # After a restart, the devices that were present get the time to report their work.
+        self._awaited = {each["name"] for each in queue.fact("devices") or () if each["run_id"]}
+
+    def assign(self, machine: Machine) -> list[Assignment] | None:
+        """Record the devices of a machine and return their runs, or None before any decision."""
+        with self._lock:
+            for state in machine.devices:
+                new = Report(state, machine.pairing_id, machine.is_own, self._now_s)
+                report = self._reports.setdefault(state.name, new)
+                report.state = state
+                report.pairing_id = machine.pairing_id
+                report.heard_s = self._now_s
+                self._awaited.discard(state.name)
+            if self._inputs is None:
+                return None
+            found = (self._assignment(self._reports[each.name]) for each in machine.devices)
+            return [each for each in found if each]
+
+    def tick(self, now_s: float) -> None:
+        """Advance to a time that does not count the pool's own pauses."""
+        entries = self._jobs.refresh()
+        with self._lock:
+            self._now_s = now_s
+            self._announce_ends(entries)
+            self._entries = {entry.id: entry for entry in entries}
+            running = [entry for entry in entries if entry.state == "running"]
+            self._starts = {entry.id: self._jobs.start_of(entry) for entry in running}
+            if self._awaited and now_s < SILENCE_S:
+                return
+            self._note_exits()
+            self._decide()
+            self._stop_jobs(running)
+            self._start_jobs(running)
+            self._store_devices()
+
+    def forget_revoked(self, read_pairings: Callable[[], Collection[str]]) -> None:
+        """Restart the runs whose keys a revoked machine may have, since each start has new keys."""
+        with self._lock:
+            paired_ids = read_pairings()
+            revoked = [n for n, each in self._reports.items() if each.pairing_id not in paired_ids]
+            for name in revoked:
+                report = self._reports.pop(name)
+                self._awaited.discard(name)
+                for entry in self._queue.active():
+                    turns = self._queue.turns(entry.started_s) if entry.started_s else ()
+                    worked = {(turn["device"], turn["job"]) for turn in turns}
+                    if (name, entry.id) in worked or entry.id == report.target:
+                        job_process.stop(self._queue, entry)
+
+    def _assignment(self, report: Report) -> Assignment | None:
+        current = self._working_for(report)
+        if report.is_decided:
+            has_devices = current is not None and bool(self._decision.devices.get(current.job))
+            job = next_job(current, report.target, self._starts, has_devices)
+        else:
+            job = current.job if current else None
+        if job is None or report.state.held:
+            return None
+        entry = self._entries[job]
+        submission = entry.submission
+        paths = {"folder": submission.folder, "root": submission.root} if report.is_own else {}
+        return Assignment(
+            device=report.state.name,
+            run_id=entry.run_id,
+            job=entry.name,
+            port=entry.port,
+            key=self._jobs.key_of(entry),
+            **paths,
+        )
+
+    def _working_for(self, report: Report) -> Start | None:
+        run_id = report.state.run_id
+        return next(
+            (s for s in self._starts.values() if self._entries[s.job].run_id == run_id), None
+        )
+
+    def _is_present(self, report: Report) -> bool:
+        return self._now_s - report.heard_s < SILENCE_S
+
+    def _note_exits(self) -> None:
+        """Avoid a device on which a job's agent fails, and end a job that fails on all of them."""
+        serving = [self._entries[job] for job, start in self._starts.items() if not start.is_ending]
+        by_run_id = {entry.run_id: entry for entry in serving}
+        for name, report in self._reports.items():
+            ended = report.state.last_exit
+            if ended is None or ended.id == report.handled_exit:
+                continue
+            report.handled_exit = ended.id
+            if not ended.exit_code or (entry := by_run_id.get(ended.run_id)) is None:
+                continue
+            exits = self._exits[entry.id]
+            error = ended.error or f"Its agent has ended with code {ended.exit_code}."
+            steps = self._jobs.measured(entry).steps
+            exits[name] = exits.get(name, Exits()).after(error, steps, self._now_s)
+            self._tell(f"{entry.name} has failed on {name}: {error}")
+            if all(exits.get(each, Exits()).is_hopeless for each in self._reports):
+                job_process.cancel(self._queue, entry, f"No device can run it. On {name}: {error}")
+
+    def _decide(self) -> None:
+        demands = list(self._demands())
+        present = {name: each for name, each in self._reports.items() if self._is_present(each)}
+        inputs = (
+            [(each.id, each.priority, each.refused_by) for each in demands],
+            [(name, each.state.held) for name, each in present.items()],
+        )
+        if inputs == self._inputs and self._now_s < self._decided_s + DECIDE_S:
+            return
+        self._inputs = inputs
+        self._decided_s = self._now_s
+        self._decision = decide(demands, [self._device(each) for each in present.values()])
+        targets = {name: job for job, names in self._decision.devices.items() for name in names}
+        for name, report in self._reports.items():
+            report.is_decided = name in present
+            if targets.get(name) != report.target:
+                report.target = targets.get(name)
+                report.target_since_s = self._now_s
+        self._store_reasons()
+
+    def _demands(self) -> Iterator[Demand]:
+        for entry in self._entries.values():
+            start = self._starts.get(entry.id)
+            if entry.is_cancelled or (start and start.is_ending and not entry.is_stopping):
+                continue
+            submission = entry.submission
+            yield Demand(
+                id=entry.id,
+                name=entry.name,
+                priority=entry.priority,
+                is_server=submission.is_server,
+                is_script=submission.is_script,
+                min_devices=submission.min_devices,
+                max_devices=submission.max_devices,
+                memory_bytes=submission.memory_bytes,
+                waited_s=0.0 if start else max(0.0, time.time() - entry.waiting_since_s),
+                refused_by=tuple(self._avoided(entry)),
+                measured=self._jobs.measured(entry),
+            )
+
+    def _avoided(self, entry: Entry) -> dict[str, str]:
+        exits = self._exits.get(entry.id, {}).items()
+        return {name: each.error for name, each in exits if self._now_s < each.avoided_until_s}
+
+    def _device(self, report: Report) -> Device:
+        if not report.is_decided and (current := self._working_for(report)):
+            report.target = current.job
+        state = report.state
+        return Device(
+            name=state.name,
+            memory_bytes=state.memory_bytes,
+            flops=state.flops,
+            kind=state.kind,
+            is_own=report.is_own,
+            held=state.held,
+            job=report.target if report.target in self._entries else None,
+            assigned_s=self._now_s - report.target_since_s,
+        )
+
+    def _stop_jobs(self, running: Sequence[Entry]) -> None:
+        for entry in running:
+            if self._starts[entry.id].is_ending or entry.submission.is_server:
+                continue
+            num_devices = len(self._decision.devices.get(entry.id, ()))
+            lacks_agents = num_devices < entry.num_awaited and not self._jobs.has_progressed(entry)
+            working = [each for each in self._reports.values() if each.state.run_id == entry.run_id]
+            if (lacks_agents or not num_devices) and all(map(self._can_leave, working)):
+                job_process.stop(self._queue, entry)
+
+    def _can_leave(self, report: Report) -> bool:
+        if not self._is_present(report):
+            return self._now_s - report.heard_s > RETURN_S
+        return is_ready(report.target, self._starts)
+
+    def _start_jobs(self, running: Sequence[Entry]) -> None:
+        starting = [
+            (entry, len(names) if entry.submission.has_ranks else entry.submission.min_devices)
+            for entry in self._entries.values()
+            if entry.state == "queued" and (names := self._decision.devices.get(entry.id))
+        ]
+        self._jobs.start(starting, {entry.port for entry in running})
+
+    def _announce_ends(self, entries: Sequence[Entry]) -> None:
+        for job in sorted(self._entries.keys() - {entry.id for entry in entries}):
+            ended = self._queue.get(job)
+            self._exits.pop(job, None)
+            self._tell(f"{ended.name} {ENDINGS[ended.state]}. {ended.reason}".strip())
+
+    def _store_reasons(self) -> None:
+        with self._queue.connect() as connection:
+            for job, reason in self._decision.reasons.items():
+                entry = self._entries[job]
+                measured = self._jobs.measured(entry)
+                errors = [f"On {name}: {error}" for name, error in self._avoided(entry).items()]
+                changes = {
+                    "reason": " ".join([reason, *errors[:1]]),
+                    "fraction": measured.fraction,
+                    "eta_s": measured.eta_s,
+                }
+                if any(getattr(entry, name) != value for name, value in changes.items()):
+                    update_job(connection, job, {"ended_s": None, "is_cancelled": False}, changes)
+
+    def _store_devices(self) -> None:
+        working = {
+            name: start.job
+            for name, report in self._reports.items()
+            if self._is_present(report) and (start := self._working_for(report))
+        }
+        rows = [
+            report.state.model_dump(exclude={"last_exit"})
+            | {"pairing_id": report.pairing_id, "is_own": report.is_own, "job": working.get(name)}
+            | {"is_present": self._is_present(report)}
+            for name, report in self._reports.items()
+        ]
+        essentials = [row | {"memory_bytes": row["memory_bytes"] >> 30} for row in rows]
+        if essentials != self._stored:
+            self._queue.record_turns(working)
+            self._queue.set_fact("devices", rows)
+            self._stored = essentials

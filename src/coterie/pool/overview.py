@@ -1,0 +1,106 @@
+"""Describes the queue and the pool's devices, for `coterie queue` and the dashboard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from coterie.errors import format_size
+from coterie.pool.queue import PRIORITIES, Entry, Queue
+from coterie.runs.log.event_text import aligned, format_duration, printable
+
+Row = Mapping[str, Any]
+PRIORITY_NAMES = {number: name for name, number in PRIORITIES.items()}
+NO_POOL = "No pool is running, so no job starts or moves. Start one with: coterie pool"
+
+
+def overview(queue: Queue, num_ended: int | None = None) -> dict[str, Any]:
+    """Return the pool's state as JSON values, with the jobs that have ended last."""
+    entries = queue.entries()
+    ended = sorted(
+        (each for each in entries if each.ended_s), key=lambda each: -(each.ended_s or 0)
+    )
+    hidden = {each.id for each in ended[num_ended:]} if num_ended is not None else set()
+    devices = queue.fact("devices") or []
+    is_running = queue.has_pool()
+    names = {each.id: each.name for each in entries if each.state == "running"}
+    shown_keys = ("name", "kind", "label", "memory_bytes", "held", "is_present")
+    return {
+        "is_running": is_running,
+        "endpoint": queue.fact("endpoint") if is_running else None,
+        "join": (is_running and queue.fact("join")) or None,
+        "jobs": [job_row(each, devices) for each in entries if each.id not in hidden],
+        "num_hidden": len(hidden),
+        "devices": [
+            {key: each[key] for key in shown_keys} | {"job": names.get(each["job"])}
+            for each in devices
+        ],
+    }
+
+
+def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
+    """Return a job as JSON values."""
+    is_running = entry.state == "running"
+    return {
+        "id": entry.id,
+        "name": entry.name,
+        "state": entry.state,
+        "priority": PRIORITY_NAMES[entry.priority],
+        "command": entry.submission.words,
+        "folder": str(entry.submission.run_path),
+        "sweep": entry.submission.sweep or None,
+        "devices": [each["name"] for each in devices if is_running and each["job"] == entry.id],
+        "fraction": 1.0 if entry.state == "done" else entry.fraction,
+        "eta_s": entry.eta_s if is_running else None,
+        "reason": entry.reason,
+        "submitted_s": entry.submitted_s,
+        "ended_s": entry.ended_s,
+    }
+
+
+def overview_lines(state: Row) -> list[str]:
+    """Return the screen of `coterie queue`."""
+    lines = list(job_lines(state["jobs"])) or ["The queue is empty. Add a job with: coterie submit"]
+    if state["num_hidden"]:
+        lines.append(f"To show {state['num_hidden']} more jobs that have ended, add --all.")
+    if not state["is_running"]:
+        return [*lines, "", NO_POOL]
+    devices = [
+        (each["name"], each["label"], format_size(each["memory_bytes"], "GB"), _activity(each))
+        for each in state["devices"]
+    ]
+    lines += ["", *_table(("DEVICE", "TYPE", "MEMORY", "WORK"), devices)]
+    return lines + ["", f"To add a machine, run this there: {state['join']}"] * bool(state["join"])
+
+
+def job_lines(jobs: Sequence[Row]) -> Iterator[str]:
+    """Yield a table of jobs, in which each reason follows its job."""
+    order = {"running": 0, "queued": 1}
+    jobs = sorted(jobs, key=lambda job: order.get(job["state"], len(order)))
+    rows = [
+        (str(j["id"]), j["name"], j["priority"], j["state"], _progress(j), ", ".join(j["devices"]))
+        for j in jobs
+    ]
+    heading, *lines = _table(("ID", "JOB", "PRIORITY", "STATE", "PROGRESS", "DEVICES"), rows)
+    yield from [heading] * bool(jobs)
+    for job, line in zip(jobs, lines, strict=True):
+        yield line
+        if job["reason"]:
+            yield " " * heading.index("JOB") + printable(job["reason"].partition("\n")[0])
+
+
+def _progress(job: Row) -> str:
+    if job["ended_s"]:
+        return f"after {format_duration(job['ended_s'] - job['submitted_s'])}"
+    done = "" if job["fraction"] is None else f"{job['fraction']:.0%}"
+    left = "" if job["eta_s"] is None else f"{format_duration(job['eta_s'])} left"
+    return ", ".join(filter(None, (done, left)))
+
+
+def _activity(device: Row) -> str:
+    return str(device["held"] or device["job"] or "idle") if device["is_present"] else "absent"
+
+
+def _table(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    columns = [aligned([*map(printable, column)]) for column in zip(heading, *rows, strict=True)]
+    return ["  ".join(cells).rstrip() for cells in zip(*columns, strict=True)]

@@ -1,0 +1,93 @@
+"""The pool's process, which connects its loop to the network, the clock and signals."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+
+from filelock import FileLock, Timeout
+
+from coterie.errors import CoterieError, JobError
+from coterie.pool.loop import PoolLoop
+from coterie.pool.port import Machine, PoolPort
+from coterie.pool.queue import Queue
+from coterie.pool.running_jobs import RunningJobs
+from coterie.runs.folder.liveness import mark_alive
+from coterie.transport.pairing.assignments import Assignment
+
+TICK_S = 0.25
+MAX_TICK_S = 2.0  # After a longer one, the pool was asleep or busy, and its machines not silent.
+MAINTAIN_S = 3.0
+
+
+def run_pool(
+    queue: Queue,
+    listen: str,
+    tell: Callable[[str], object],
+    on_ready: Callable[[str], object],
+    is_stopped: threading.Event,
+) -> None:
+    """Run the pool until the event is set. `on_ready` receives its address."""
+    loop: PoolLoop | None = None
+    num_codes = 0
+
+    def assign(machine: Machine) -> list[Assignment] | None:
+        return loop.assign(machine) if loop else None
+
+    def show_code(command: str) -> None:
+        nonlocal num_codes
+        with suppress(CoterieError):
+            queue.set_fact("join", command)
+        if command and (num_codes := num_codes + 1) == 1:
+            tell(f"To add a machine, run this there:\n  {command}")
+            tell("A code works once, within 10 minutes. `coterie queue` shows the current one.")
+
+    with (
+        _as_only_pool(queue),
+        closing(PoolPort(listen, queue.folder, assign, tell, show_code)) as port,
+    ):
+        queue.set_fact("endpoint", port.endpoint)
+        loop = PoolLoop(queue, RunningJobs(queue, port.endpoint), tell)
+        on_ready(port.endpoint)
+        _repeat(loop, port, tell, is_stopped)
+
+
+def _repeat(
+    loop: PoolLoop, port: PoolPort, tell: Callable[[str], object], is_stopped: threading.Event
+) -> None:
+    now_s = maintain_s = 0.0
+    problem = ""
+    while not is_stopped.is_set():
+        began_s = time.monotonic()
+        try:
+            if now_s >= maintain_s:
+                maintain_s = now_s + MAINTAIN_S
+                mark_alive()
+                port.keep_own_machine()
+                loop.forget_revoked(port.paired_ids)
+            loop.tick(now_s)
+            problem = ""
+        except (CoterieError, OSError) as error:  # A full disk may pass, and the jobs continue.
+            if str(error) != problem:
+                tell(f"warning: {(problem := str(error))}")
+        is_stopped.wait(max(TICK_S, time.monotonic() - began_s))
+        now_s += min(time.monotonic() - began_s, MAX_TICK_S)
+
+
+@contextmanager
+def _as_only_pool(queue: Queue) -> Iterator[None]:
+    queue.fact("python")  # This creates the folder, or says why it cannot.
+    lock = FileLock(queue.lock_path, timeout=1.0)  # Commands hold it to look for a pool.
+    try:
+        lock.acquire()
+    except Timeout:
+        raise JobError("A pool is already running here. Show it with: coterie queue") from None
+    try:
+        queue.set_fact("join", "")
+        queue.set_fact("python", sys.prefix)
+        yield
+    finally:
+        lock.release()

@@ -1,0 +1,261 @@
+"""The queue of jobs, in a SQLite database that commands, the pool and its jobs all write to.
+
+Each change of a job's state names the state that it expects, so two processes cannot both start
+or end a job.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sqlite3
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Literal
+
+from filelock import FileLock, Timeout
+from pydantic import BaseModel, ConfigDict, Field
+
+from coterie.errors import CoterieError, JobError
+from coterie.machine.identity import config_folder
+
+FOLDER_VARIABLE = "COTERIE_POOL"
+PRIORITIES = {"low": -1, "normal": 0, "high": 1}
+BUSY_TIMEOUT_S = 60.0
+VERSION = 1
+SCHEMA = f"""
+BEGIN IMMEDIATE;
+CREATE TABLE IF NOT EXISTS jobs (
+    id INTEGER PRIMARY KEY AUTOINCREMENT, submission TEXT NOT NULL, priority INTEGER NOT NULL,
+    state TEXT DEFAULT 'queued', submitted_s REAL, started_s REAL, waiting_since_s REAL,
+    ended_s REAL, is_cancelled INTEGER DEFAULT 0, is_stopping INTEGER DEFAULT 0,
+    run_id TEXT DEFAULT '', port INTEGER DEFAULT 0, num_awaited INTEGER DEFAULT 0,
+    pid INTEGER DEFAULT 0, num_crashes INTEGER DEFAULT 0, reason TEXT DEFAULT '',
+    fraction REAL, eta_s REAL);
+CREATE INDEX IF NOT EXISTS active_jobs ON jobs (ended_s);
+CREATE TABLE IF NOT EXISTS turns (device TEXT, job INTEGER, from_s REAL, to_s REAL);
+CREATE INDEX IF NOT EXISTS open_turns ON turns (to_s);
+CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value TEXT);
+PRAGMA user_version = {VERSION};
+COMMIT;
+"""
+State = Literal["queued", "running", "done", "failed", "cancelled"]
+
+
+class Submission(BaseModel):
+    """What a job runs, and what it needs. It does not change after `coterie submit`."""
+
+    model_config = ConfigDict(frozen=True)
+    words: list[str]  # the command line, without `coterie submit` and its options
+    folder: str  # the working folder
+    run_folder: str  # relative to the working folder
+    claim: str = ""  # the token with which it has marked that folder
+    job: str = ""  # the text of the job file, which a server lacks
+    root: str = ""  # the folder of the code
+    is_script: bool = False
+    has_ranks: bool = False  # whether it has several real ranks, which must start together
+    min_devices: int = 1
+    max_devices: int | None = None
+    memory_bytes: int = 0  # that each agent is predicted to need
+    sweep: str = ""  # the name of the sweep of which it is a trial
+    settings: dict[str, Any] = Field(default_factory=dict)  # of that trial
+
+    @property
+    def is_server(self) -> bool:
+        return self.words[0] == "serve"
+
+    @property
+    def run_path(self) -> Path:
+        return Path(self.folder, self.run_folder)
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A row of the queue. Its times are Unix times."""
+
+    id: int
+    submission: Submission
+    priority: int
+    state: State
+    submitted_s: float
+    started_s: float | None  # its newest start
+    waiting_since_s: float
+    ended_s: float | None
+    is_cancelled: bool
+    is_stopping: bool
+    run_id: str  # of its newest start
+    port: int
+    num_awaited: int  # the agents with which that start begins
+    pid: int
+    num_crashes: int  # since it last made progress
+    reason: str  # why it has its devices, waits or has failed
+    fraction: float | None
+    eta_s: float | None
+
+    @property
+    def name(self) -> str:
+        return Path(self.submission.run_folder).name
+
+
+class Queue:
+    """The database in a pool's folder. Each call connects anew, so threads may share it."""
+
+    def __init__(self, folder: Path | None = None) -> None:
+        default = os.environ.get(FOLDER_VARIABLE) or config_folder() / "pool"
+        self.folder = Path(folder or default).absolute()
+        self.path = self.folder / "queue.sqlite"
+        self.lock_path = self.folder / "pool.lock"  # The pool's process holds it.
+
+    def has_pool(self) -> bool:
+        """Return whether a pool's process works on this queue."""
+        with suppress(Timeout), FileLock(self.lock_path, timeout=0.1):
+            return False
+        return True
+
+    @contextmanager
+    def connect(self) -> Iterator[sqlite3.Connection]:
+        """Yield a connection, whose changes are committed together when the block ends."""
+        try:
+            self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if not self.path.exists():
+                self.path.touch(mode=0o600)  # It holds the invitation code.
+            with closing(sqlite3.connect(self.path, BUSY_TIMEOUT_S)) as connection, connection:
+                connection.row_factory = sqlite3.Row
+                (version,) = connection.execute("PRAGMA user_version").fetchone()
+                if version > VERSION:
+                    raise CoterieError(
+                        f"A newer version of Coterie has written {self.path}. Upgrade Coterie."
+                    )
+                if version < VERSION:
+                    connection.executescript(SCHEMA)
+                yield connection
+        except (OSError, sqlite3.Error) as error:
+            raise CoterieError(
+                f"Cannot use the queue in {self.path}: {error}. Check that its disk has space, or "
+                f"set {FOLDER_VARIABLE} to a writable folder on a local disk."
+            ) from error
+
+    def job_folder(self, job_id: int) -> Path:
+        """Return the folder for a job's keys, lock and output."""
+        return self.folder / "jobs" / str(job_id)
+
+    def add(self, submissions: Sequence[Submission], priority: int) -> list[Entry]:
+        """Add all of these jobs, or none."""
+        statement = (
+            "INSERT INTO jobs (submission, priority, submitted_s, waiting_since_s) "
+            "VALUES (:text, :priority, :now_s, :now_s)"
+        )
+        values = {"priority": priority, "now_s": time.time()}
+        with self.connect() as connection:
+            ids = [
+                connection.execute(statement, values | {"text": each.model_dump_json()}).lastrowid
+                for each in submissions
+            ]
+        return self._select("id BETWEEN ? AND ?", ids[0], ids[-1]) if ids else []
+
+    def entries(self) -> list[Entry]:
+        """Return all jobs in the order of their submission."""
+        return self._select("1")
+
+    def active(self) -> list[Entry]:
+        """Return the jobs that have not ended."""
+        return self._select("ended_s IS NULL")
+
+    def get(self, job_id: int) -> Entry:
+        (entry,) = self._select("id = ?", job_id)
+        return entry
+
+    def find(self, text: str) -> list[Entry]:
+        """Return the job with this ID or name, or the trials of the sweep with this name.
+
+        Projects may use the same name, so jobs of the working folder take precedence.
+        """
+        entries = self.entries()
+        if found := [each for each in entries if str(each.id) == text]:
+            return found
+        named = [each for each in entries if text and text in (each.name, each.submission.sweep)]
+        named = [each for each in named if each.submission.folder == os.getcwd()] or named
+        if not named:
+            raise JobError(
+                f"The queue has no job {text!r}. List the jobs with: coterie queue --all"
+            )
+        if len({each.submission.folder for each in named}) > 1:
+            ids = ", ".join(str(each.id) for each in named)
+            raise JobError(f"Several projects have a job named {text}. Use one of the IDs {ids}.")
+        return [each for each in named if each.submission.sweep == text] or named[-1:]
+
+    def update(self, job_id: int, expected: Mapping[str, object], **changes: object) -> bool:
+        """Change a job if its columns have the expected values, and return whether they had."""
+        with self.connect() as connection:
+            return update_job(connection, job_id, expected, changes)
+
+    def fact(self, name: str) -> Any:
+        """Return a value that the pool has stored about itself, or None."""
+        with self.connect() as connection:
+            row = connection.execute("SELECT value FROM facts WHERE name = ?", [name]).fetchone()
+        return row and json.loads(row[0])
+
+    def set_fact(self, name: str, value: object) -> None:
+        with self.connect() as connection:
+            connection.execute("REPLACE INTO facts VALUES (?, ?)", [name, json.dumps(value)])
+
+    def turns(self, since_s: float) -> list[dict[str, Any]]:
+        """Return which job each device has worked for. A current turn has no `to_s`."""
+        statement = "SELECT * FROM turns WHERE to_s IS NULL OR to_s > ? ORDER BY from_s"
+        with self.connect() as connection:
+            return [dict(row) for row in connection.execute(statement, [since_s])]
+
+    def record_turns(self, working: Mapping[str, int]) -> None:
+        """Record the job for which each device works now, and end all other turns."""
+        now_s = time.time()
+        with self.connect() as connection:
+            rows = connection.execute("SELECT device, job FROM turns WHERE to_s IS NULL")
+            earlier = {(device, job) for device, job in rows}
+            connection.executemany(
+                "UPDATE turns SET to_s = coalesce((SELECT ended_s FROM jobs WHERE id = job), ?) "
+                "WHERE device = ? AND job = ? AND to_s IS NULL",
+                [(now_s, *turn) for turn in earlier - working.items()],
+            )
+            connection.executemany(
+                "INSERT INTO turns VALUES (?, ?, ?, NULL)",
+                [(*turn, now_s) for turn in working.items() - earlier],
+            )
+
+    def _select(self, condition: str, *values: object) -> list[Entry]:
+        with self.connect() as connection:
+            rows = connection.execute(f"SELECT * FROM jobs WHERE {condition} ORDER BY id", values)
+            return [Entry(**{**row, "submission": _parse(row["submission"])}) for row in rows]
+
+
+def update_job(
+    connection: sqlite3.Connection,
+    job_id: int,
+    expected: Mapping[str, object],
+    changes: Mapping[str, object],
+) -> bool:
+    """Change a job within a transaction, if its columns have the expected values."""
+    assignments = ", ".join(f"{name} = ?" for name in changes)
+    conditions = "".join(f" AND {name} IS ?" for name in expected)
+    statement = f"UPDATE jobs SET {assignments} WHERE id = ?{conditions}"
+    values = [*changes.values(), job_id, *expected.values()]
+    return connection.execute(statement, values).rowcount > 0
+
+
+@lru_cache(maxsize=4096)
+def _parse(text: str) -> Submission:
+    return Submission.model_validate_json(text)
+
+
+def priority_of(name: str) -> int:
+    """Return the number of a priority.
+
+    >>> priority_of("high") > priority_of("normal") > priority_of("low")
+    True
+    """
+    if name not in PRIORITIES:
+        raise JobError(f"There is no priority {name!r}. Use low, normal or high.")
+    return PRIORITIES[name]

@@ -1,0 +1,62 @@
+"""Starts or resumes the run of a queued job, within the job's process."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.config.hidden_secrets import hide_secrets
+from coterie.config.job import Job, dump_job, load_job, parse_job
+from coterie.config.yaml_io import read_yaml
+from coterie.errors import JobError
+from coterie.launch.start.choose_trainer import launch
+from coterie.pool.queue import Entry
+from coterie.pool.run_claim import renew_claim
+from coterie.pool.submission import in_pool
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.overview import delete_run
+from coterie.runs.folder.run_folder import (
+    finished_summary,
+    is_resumable,
+    prepare_folder,
+    write_job_file,
+)
+from coterie.runs.log.event_log import StoredEvents
+
+POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
+
+
+def train(entry: Entry, listen: str, keys: Path) -> tuple[int, str]:
+    """Train until the run ends or is stopped, and return its exit code and its error."""
+    submitted = parse_job(read_yaml(entry.submission.job, entry.name))
+    folder = Path(entry.submission.run_folder)
+    if finished_summary(folder, submitted) is not None:  # Its process died just after the end.
+        return 0, ""
+    job = in_pool(submitted, entry.num_awaited)
+    job = job.model_copy(update={"listen": listen, "keys_folder": str(keys)})
+    try:
+        result = launch(job, folder.parent, _prepare(entry), lambda event: None, reserved=folder)
+    finally:
+        _restore_keys(folder, submitted)
+    return result.exit_code, hide_secrets(str(result.summary.get("error", "")))
+
+
+def _prepare(entry: Entry) -> Path | None:
+    """Return the folder if it can be resumed, and otherwise make it ready for a new run."""
+    folder = Path(entry.submission.run_folder)
+    if is_resumable(folder):
+        return folder
+    if (folder / EVENTS_FILE).exists():
+        kinds = (event["kind"] for event in StoredEvents(folder / EVENTS_FILE))
+        has_results = any(kind in ("progress", "said", "best") for kind in kinds)
+        (prepare_folder if has_results else delete_run)(folder)
+    renew_claim(entry.submission)
+    return None
+
+
+def _restore_keys(folder: Path, submitted: Job) -> None:
+    """Give the run's job file the submitted agents back, so that it also resumes without a pool."""
+    with suppress(JobError, OSError):
+        stored = load_job(folder / "job.yaml")
+        restored = stored.model_copy(update={key: getattr(submitted, key) for key in POOL_KEYS})
+        write_job_file(folder, dump_job(restored))

@@ -1,0 +1,132 @@
+"""Checks a job for the queue, finds out what it needs, and reserves the folder of its run."""
+
+from __future__ import annotations
+
+import glob
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie.agents.whole_model import least_whole_bytes
+from coterie.config.data_names import is_on_hub, split_part
+from coterie.config.data_paths import data_paths
+from coterie.config.job import Job, dump_job, parse_job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.named_code import check_named_code
+from coterie.errors import JobError
+from coterie.launch.jobs.open_job import can_ship
+from coterie.launch.start.choose_trainer import check_launch
+from coterie.pool.code_copy import copy_code
+from coterie.pool.queue import Submission
+from coterie.pool.run_claim import reserve_run
+from coterie.runs.folder.backup_job import portable_job
+from coterie.runs.folder.find_run import EVENTS_FILE
+
+
+@dataclass(frozen=True)
+class Request:
+    """The options of `coterie submit` that apply to any job."""
+
+    words: Sequence[str]
+    runs: Path
+    min_devices: int | None = None
+    max_devices: int | None = None
+
+    def device_range(self, least: int, most: int | None) -> dict[str, int | None]:
+        """Combine the options with the numbers of devices that the job itself allows."""
+        least = max(least, self.min_devices or 1)
+        most = self.max_devices or (most and max(most, least))
+        if most is not None and most < least:
+            raise JobError(f"This job needs {least} devices. Raise --max-devices, which is {most}.")
+        return {"min_devices": least, "max_devices": most}
+
+
+def submit_training(job: Job, request: Request, resumed: Path | None = None) -> Submission:
+    """Check a job as far as that is possible without running it, and copy its code."""
+    job, needs = check_training(job, request, resumed)
+    run_folder, claim = reserve_run(request.runs, job.name, resumed)
+    root = str(copy_code(job, request.runs, run_folder.name))
+    text = dump_job(job.model_copy(update={"root": root}))
+    values = {"run_folder": str(run_folder), "claim": claim, "job": text, "root": root}
+    return needs.model_copy(update=values)
+
+
+def submit_server(name: str, job: Job | None, num_devices: int, request: Request) -> Submission:
+    """Reserve the folder for a server's log, and copy the code of the job that it serves."""
+    from coterie.serving.serving_log import FOLDER_PREFIX
+
+    devices = request.device_range(num_devices, None)
+    run_folder, claim = reserve_run(request.runs, FOLDER_PREFIX + name)
+    has_code = job is not None and can_ship(job)
+    root = str(copy_code(job, request.runs, run_folder.name)) if job and has_code else ""
+    values = {"words": request.words, "folder": os.getcwd(), "run_folder": str(run_folder)}
+    return Submission.model_validate({**values, **devices, "root": root, "claim": claim})
+
+
+def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Job, Submission]:
+    """Return the job as it is queued, and a submission that still lacks its run and its code."""
+    _check_keys(job)
+    _check_data(job)
+    check_named_code(job)
+    if resumed is not None and not (resumed / EVENTS_FILE).is_file():
+        raise JobError(
+            f"A queued job resumes a whole run, and {resumed} is no run folder. Name one."
+        )
+    num_agents = job.agents.num_requested
+    if job.script is not None and num_agents:  # The world size decides the global batch size.
+        job = job.model_copy(update={"ranks": job.ranks or num_agents})
+    most = 1 if job.deterministic else num_agents or job.ranks
+    devices = request.device_range(_least_devices(job), most)
+    checked, _, is_split = check_launch(in_pool(job, devices["min_devices"] or 1), resumed)
+    is_whole_model = isinstance(job.task, LanguageModelSpec) and not is_split
+    values = {
+        "words": request.words,
+        "folder": os.getcwd(),
+        "run_folder": "",
+        "is_script": job.script is not None,
+        "has_ranks": (checked.ranks or 1) > 1,
+        "memory_bytes": least_whole_bytes(checked) if is_whole_model else 0,
+    }
+    pinned = job.model_copy(update={"task": checked.task, "ranks": checked.ranks})
+    return pinned, Submission.model_validate(values | devices)
+
+
+def in_pool(job: Job, num_awaited: int) -> Job:
+    """Return the job without agents of its own, and with what other machines need from it."""
+    values = job.model_dump(by_alias=True)
+    values["agents"] |= {"local": 0, "remote": num_awaited, "in_pool": True, "ship": can_ship(job)}
+    return parse_job(values | {"share_data": job.share_data is not False}, "The queued job")
+
+
+def _least_devices(job: Job) -> int:
+    num_agents = portable_job(job, job.root, {}).agents.num_requested or 1
+    teaching = getattr(job.task, "distillation", None)
+    return max(num_agents, (teaching and teaching.teacher_stages) or 1)
+
+
+def _check_keys(job: Job) -> None:
+    if job.federation is not None:
+        raise JobError("A federation cannot be queued. Start it with coterie federate.")
+    chosen_by_pool = {
+        "agents.speeds": job.agents.speeds,
+        "agents.spares": job.agents.spares,
+        "agents.key_minutes": job.agents.key_minutes,
+        "backup_on": job.backup_on,
+        "drill": job.drill,
+        "engine": job.engine.kind != "local",
+        "keys_folder": job.keys_folder,
+    }
+    for key in (key for key, value in chosen_by_pool.items() if value):
+        raise JobError(
+            f"Queued jobs do not support `{key}`, because the pool provides their agents. Remove "
+            "it from the job."
+        )
+
+
+def _check_data(job: Job) -> None:
+    for name in (name for names in data_paths(job).values() for name in names):
+        paths = (Path(job.root, name), Path(job.root, split_part(name)[0]))
+        is_found = any(path.exists() for path in paths) or glob.glob(name, root_dir=job.root)
+        if not (is_on_hub(name) or is_found):
+            raise JobError(f"The job's data {name} is not in {job.root}. Correct the path.")
