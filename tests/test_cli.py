@@ -157,6 +157,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "finetune": [
             *("model", "data", *LEARN, "--reward", "--teacher", "--teacher-bits", "--tool"),
+            *("--reward-weight", "--call-timeout", "--call-threads"),
             *(
                 "--group-size",
                 "--max-new-tokens",

@@ -156,7 +156,7 @@ def test_the_calculator_rewards_only_the_right_call() -> None:
         results = [result for result, _ in code.call("call_tools", calls)]
         common = {"place": "", "prompt": [], "text": "", "tokens": [], "columns": {"answer": "42"}}
         responses = [common | {"completion": [{"role": "tool", "content": r}]} for r in results]
-        assert code.call("rewards", responses, 0) == [0.5, 0, 0]
+        assert code.call("rewards", responses, {}) == [[[0.5, 0, 0]], {}]
     assert "There is no operator ^" in results[2]
 
 

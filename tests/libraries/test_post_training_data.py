@@ -185,7 +185,16 @@ def test_a_dry_run_loads_the_rewards_and_tools(dry_run, tmp_path):
         result = dry_run({"prompt": "Q"}, "--reward=regex:a", option)
         assert (result.exit_code, problem in result.output) == (2, True)
     assert not [*tmp_path.glob("*.yaml")]
-    assert dry_run({"prompt": "Q"}, "--reward=own.py:score").exit_code == 0
+
+
+def test_a_dry_run_calls_each_reward_once(dry_run, tmp_path):
+    source = "def size(completions, level):\n    return [level[0], len(completions[1])]"
+    (tmp_path / "own.py").write_text(source)
+    options = "--reward=own.py:size", "--reward=number"
+    result = dry_run({"prompt": "Q", "answer": 7, "level": 3}, *options)
+    assert "  size: 3 and 14\n  number: 1 and 0" in result.output
+    result = dry_run({"prompt": "Q", "answer": 7}, *options)
+    assert (result.exit_code, "'level'" in result.output) == (2, True)
 
 
 def test_a_dry_run_shows_both_responses_of_a_pair(dry_run):

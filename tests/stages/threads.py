@@ -67,7 +67,7 @@ class Threads:
         self.pool.remove(name)
 
 
-def coordinate_here(folder, resume, show, is_split):
+def coordinate_here(folder, resume, show, is_split, requests=None):
     return RunResult(folder, *split_coordinator.train_split(folder, resume, show=show))
 
 

@@ -24,6 +24,7 @@ from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.options import checked_options
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import launch
+from coterie.llm.post_training.caller_functions import offering
 from coterie.llm.training_data.chat_files import file_names, saved_records
 from coterie.machine.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
@@ -53,7 +54,10 @@ class Options(TypedDict, total=False):
     template_options: Mapping[str, JsonValue]
     system_prompt: str
     reward: Any
+    reward_weights: Sequence[float]
     tools: Any
+    call_timeout_s: PositiveFloat
+    call_threads: PositiveInt
     teacher: Any
     teacher_bits: Literal[32, 16, 8, 4]
     group_size: PositiveInt
@@ -107,8 +111,12 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         ignore: The fields that have no meaning for training.
         template_options: The options of the chat template, such as `{"enable_thinking": False}`.
         system_prompt: The system prompt of every conversation that has none, also after training.
-        reward: A reward for GRPO, such as `"number"` or a function of a module, or a list of them.
+        reward: A reward for GRPO, such as `"number"` or any callable, or a list of them. If a
+            reward or a tool cannot be imported from a file, all of them run in this process.
+        reward_weights: The factor of each reward in their sum.
         tools: The functions that the model may call while it responds.
+        call_timeout_s: The time limit of one call of a reward or a tool.
+        call_threads: The number of threads that call rewards and tools.
         teacher: The model to distil, in any form of `model`.
         overrides: Other keys of the job, such as `{"task.lora.alpha": 32}`.
         resume: The run folder or checkpoint to resume from, or True for the newest run of `name`.
@@ -122,6 +130,11 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         JobError: If the model, a record or an option is invalid.
     """
     given = checked_options("coterie.finetune", options, Options)
+    with offering(given.pop("reward", None), given.pop("tools", None)) as (rewards, tools):
+        return _finetune(model, data, {**given, "rewards": rewards or None, "tools": tools or None})
+
+
+def _finetune(model: str | Path | RunResult, data: Any, given: dict[str, Any]) -> RunResult:
     runs = Path(given.pop("runs", DEFAULT_RUNS_FOLDER))
     show = given.pop("show", None)
     model = _model_name(model, "model")
@@ -156,33 +169,10 @@ def _model_name(model: object, argument: str) -> str:
     return str(os.fspath(model))
 
 
-def _reference(function: object) -> str:
-    """Name a reward or a tool, so that another process can load it."""
-    if isinstance(function, str):
-        return function
-    module = sys.modules.get(getattr(function, "__module__", ""))
-    name = getattr(function, "__name__", "")
-    file = getattr(module, "__file__", None)
-    if (
-        not module
-        or not file
-        or module.__name__ == "__main__"
-        or vars(module).get(name) is not function
-    ):
-        raise JobError(
-            f"{function!r:.80} cannot be loaded by the process that runs rewards and tools. Define "
-            "it at the top level of another file, and import it from there."
-        )
-    return f"{module.__name__ if module.__package__ else file}:{name}"
-
-
 def _settings(given: dict[str, Any]) -> FinetuneSettings:
     """Turn single values into lists, and Python objects into their names."""
     for key in given.keys() & {"keep", "ignore"}:
         given[key] = [given[key]] if isinstance(given[key], str) else [*given[key]]
-    for key, name in (("reward", "rewards"), ("tools", "tools")):
-        if (value := given.pop(key, None)) is not None:
-            given[name] = [*map(_reference, value if isinstance(value, list | tuple) else [value])]
     if (teacher := given.get("teacher")) is not None:
         given["teacher"] = _model_name(teacher, "teacher")
     if not isinstance(given.get("resume", False), bool):

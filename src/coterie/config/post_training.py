@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from coterie.config.fields import CallableRef, Flag, JobSection, Positive
+from coterie.errors import JobError
 
 REWARD, CUT_OFF = "reward", "cut_off"  # the metrics of held-out responses
+SKIPPED = "skipped"
 
 Count = Annotated[int, Field(strict=True, ge=1)]
 Name = Annotated[str, Field(min_length=1)]
@@ -45,6 +47,17 @@ class OnlineSpec(ObjectiveSpec):
     """The Python functions that the model may call, such as `tools.py:search`."""
     max_turns: Count = 4
     """The maximum number of turns that the model takes in one response with tools."""
+    call_timeout_s: Positive | None = None
+    """The time limit of one call of a reward or a tool. The responses of a late reward are skipped,
+    and a late tool gives the model an error."""
+    call_threads: Count = 1
+    """The number of threads that call rewards and tools. With 1, they run in the main thread, which
+    signals need. A call in another thread cannot be stopped, so a late one is only abandoned."""
+
+    @property
+    def functions(self) -> list[str]:
+        """The names of all rewards and tools."""
+        return [*getattr(self, "rewards", ()), *self.tools]
 
 
 class GrpoSpec(OnlineSpec):
@@ -53,6 +66,8 @@ class GrpoSpec(OnlineSpec):
     rewards: Annotated[list[Name], Field(min_length=1)]
     """The rewards that are summed: `exact`, `number`, `regex:PATTERN`, `schema:FILE`, or functions
     such as `rewards.py:score`."""
+    reward_weights: list[Annotated[float, Field(strict=True, allow_inf_nan=False)]] | None = None
+    """The factor of each reward in their sum. The default is 1 for each."""
     group_size: Annotated[int, Field(strict=True, ge=2)] = 8
     """The number of responses that are sampled for each prompt, and compared with each other."""
     clip_low: Annotated[float, Field(strict=True, gt=0, le=1)] = 0.2
@@ -72,6 +87,15 @@ class GrpoSpec(OnlineSpec):
     skip_cut_off: Flag = False
     """Whether responses that a limit has cut off are left out of the loss. Their rewards still
     count towards the mean of their group."""
+
+    @model_validator(mode="after")
+    def _check_weights(self) -> GrpoSpec:
+        if self.reward_weights is not None and len(self.reward_weights) != len(self.rewards):
+            raise JobError(
+                f"The number of reward weights is {len(self.reward_weights)}, but that of the "
+                f"rewards is {len(self.rewards)}. Give one weight for each reward, in their order."
+            )
+        return self
 
 
 class DistillationSpec(OnlineSpec):

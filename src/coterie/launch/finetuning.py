@@ -58,11 +58,11 @@ def write_job(
         task["validation"] = names_in_job(held_out)
     name = job_name(Path(f"{source.stem}.yaml"))
     prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
-    if is_dry_run:  # A run loads them as it starts, and they may be slow to import.
-        check_functions(prepared.spec, Path.cwd())
+    # A run loads the functions as it starts, and they may be slow to import.
+    trial = check_functions(prepared.spec, Path.cwd()) if is_dry_run else []
     path = write_numbered_job(prepared.values, overrides)
     advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
-    write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
+    write_output(None, [*prepared.description, *trial, f"The job is in {path}. {advice}"])
     return path, prepared
 
 

@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from typing import TypeVar
 
 import psutil
 
@@ -22,6 +23,9 @@ from coterie.machine import windows
 SIGKILL, SIGSEGV, SIGABRT = 9, 11, 6  # Exit codes use these numbers on every system.
 # Whether a checkpoint can be saved is not yet known when this is printed.
 STOPPING_TEXT = "Stopping the run. Press Ctrl-C again to stop without saving."
+INTERRUPT_INTERVAL_S = 0.05
+
+Result = TypeVar("Result")
 
 
 @functools.cache
@@ -98,6 +102,43 @@ def signal_main_thread(number: signal.Signals) -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, number)
     else:
         signal.raise_signal(number)
+
+
+class Overdue(BaseException):
+    """A call was ended early. Code that catches `Exception` does not stop this."""
+
+
+def call_until(function: Callable[[], Result], is_due: Callable[[], bool]) -> Result:
+    """Call a function, and raise `Overdue` in it once `is_due()`, if this is the main thread.
+
+    The function may still use SIGALRM itself. The signal repeats, because it may catch everything.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return function()
+    number = getattr(signal, "SIGURG", None) or signal.Signals["SIGBREAK"]
+    ended = threading.Event()
+    is_running = False
+
+    def handle(number: int, frame: object) -> None:
+        if is_running and is_due():
+            raise Overdue
+
+    def watch() -> None:
+        while not ended.wait(INTERRUPT_INTERVAL_S):
+            if is_due():
+                signal_main_thread(number)
+
+    previous = signal.signal(number, handle)
+    watcher = threading.Thread(target=watch, daemon=True)
+    watcher.start()
+    try:
+        is_running = True
+        return function()
+    finally:
+        is_running = False
+        ended.set()
+        watcher.join()
+        signal.signal(number, previous or signal.SIG_DFL)
 
 
 @contextmanager

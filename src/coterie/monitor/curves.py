@@ -6,7 +6,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from coterie.runs.log.event_text import Event, mapping_of, metrics_of, number_of, printable, text_of
+from coterie.runs.log.event_text import (
+    Event,
+    mapping_of,
+    metrics_of,
+    number_of,
+    numbers_of,
+    printable,
+    text_of,
+)
 from coterie.runs.log.shown_metrics import BASELINES
 
 FIELDS: Mapping[str, Mapping[str, str]] = {  # The curve of each field, by event kind.
@@ -20,6 +28,7 @@ FIELDS: Mapping[str, Mapping[str, str]] = {  # The curve of each field, by event
     "round": {"loss": "train/round_loss"},
     "responses": {
         "reward": "train/reward",
+        "skipped": "train/skipped_responses",
         "useful": "train/useful_responses",
         "cut_off": "train/cut_off",
         "tokens": "train/response_tokens",
@@ -61,6 +70,8 @@ def scalars(event: Event) -> dict[str, float]:
             for task in (tasks := mapping_of(event, "pupils")):
                 values = _renamed(mapping_of(tasks, task), {name: name for name in TASK_FIELDS})
                 found |= _under(f"train/{printable(task)}", values)
+        case "responses":
+            found = _under("train", numbers_of(event, "rewards")) | found
         case "scores":
             found |= _under(
                 "eval", {k: v for k, v in metrics_of(event).items() if k not in BASELINES}

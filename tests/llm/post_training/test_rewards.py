@@ -17,6 +17,7 @@ from coterie.llm.post_training.built_in_rewards import (
     final_number,
 )
 from coterie.llm.post_training.user_code import UserCode
+from coterie.llm.post_training.user_functions import Scores
 from coterie.llm.post_training.user_process import RewardError, UserProcess
 
 RESPONSES = [
@@ -134,7 +135,9 @@ def rewards_of(tmp_path, monkeypatch):
 
     def rewards(body, others=(), head="def f(**kwargs)"):
         (tmp_path / "own_rewards.py").write_text(f"import numpy, sys, torch\n{head}: {body}")
-        return UserCode(str(tmp_path), ["own_rewards.py:f", *others], []).rewards(RESPONSES, 5)
+        code = UserCode(str(tmp_path), ["own_rewards.py:f", *others], [])
+        values, _ = code.rewards(RESPONSES, {"global_step": 5})
+        return Scores.of(dict(enumerate(values)), [1.0] * len(values)).totals
 
     yield rewards
     sys.modules.pop("own_rewards", None)
@@ -145,6 +148,7 @@ def rewards_of(tmp_path, monkeypatch):
     [
         "[1, 0.0]",
         "(True, False)",
+        "(n for n in (1, 0))",
         "numpy.array([1, 0])",
         "torch.tensor([1.0, 0.0])",
         "[torch.ones(()), numpy.float32(0)]",
@@ -163,13 +167,13 @@ def test_an_asynchronous_function_gets_the_arguments_that_it_names(rewards_of):
 
 def test_rewards_are_summed_without_those_that_are_none(rewards_of):
     assert rewards_of("return [None, 0.5]", ["number", "regex:.*"]) == [2, 1.5]
+    assert rewards_of("return [None, numpy.nan]") == [None, None]
 
 
 @pytest.mark.parametrize(
     ("body", "problem"),
     [
-        ("return [1, None]", "Every reward is None for a response to line 2"),
-        ("return [1, float('nan')]", "nan, which is not a finite number.*'three' to line 2"),
+        ("return [1, float('inf')]", "inf, which is not a finite number.*'three' to line 2"),
         ("return torch.ones(2) / 0", "inf, which is not a finite number"),
         ("return ['1', '0']", "'1', which is not a finite number"),
         ("return torch.ones(2, 1)", r"\[1.0\], which is not a finite number"),
@@ -222,7 +226,7 @@ def test_a_function_may_print_crash_and_be_named_like_a_standard_module(tmp_path
     (tmp_path / "colorsys.py").write_text(NOISY)
     (tmp_path / "neighbour.py").write_text("import time")
     with closing(UserProcess(str(tmp_path), ["colorsys.py:f"], [])) as process:
-        assert process.call("rewards", RESPONSES, 0) == [0, 1]
+        assert process.call("rewards", RESPONSES, {"global_step": 0}) == [[[0, 1]], {}]
         assert "Scoring" in capfd.readouterr().err
         with pytest.raises(RewardError, match=r"3.*resume the run"):
-            process.call("rewards", RESPONSES, 1)
+            process.call("rewards", RESPONSES, {"global_step": 1})

@@ -21,6 +21,14 @@ class ObjectiveOptions:
             "or a function such as `rewards.py:score`. Repeat it to sum several.",
         ),
     ] = None
+    reward_weights: Annotated[
+        list[float] | None,
+        typer.Option(
+            "--reward-weight",
+            metavar="FACTOR",
+            help="The factor of a reward in the sum. Repeat it for each reward, in their order.",
+        ),
+    ] = None
     teacher: Annotated[
         str | None,
         typer.Option(
@@ -39,6 +47,18 @@ class ObjectiveOptions:
             metavar="FILE.py:NAME",
             help="A Python function that the model may call while it responds. It can be repeated.",
         ),
+    ] = None
+    call_timeout_s: Annotated[
+        float | None,
+        typer.Option(
+            "--call-timeout",
+            metavar="SECONDS",
+            help="The time limit of one call of a reward or a tool.",
+        ),
+    ] = None
+    call_threads: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, help="Call rewards and tools in N threads."),
     ] = None
     group_size: Annotated[
         int | None,

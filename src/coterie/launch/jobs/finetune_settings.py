@@ -36,6 +36,9 @@ class FinetuneSettings(RunSettings):
     bits: int | None = None
     trust_remote_code: bool = False
     rewards: list[str] | None = None
+    reward_weights: Sequence[float] | None = None
+    call_timeout_s: float | None = None
+    call_threads: int | None = None
     teacher: str | None = None
     teacher_bits: int | None = None
     tools: list[str] | None = None
@@ -101,7 +104,24 @@ class FinetuneSettings(RunSettings):
                     option = f"--{name.replace('_', '-')}"
                     raise JobError(f"{option} applies only to GRPO. Add --reward, or remove it.")
                 given[name] = value
+        given |= self._function_keys()
         return {"grpo" if self.rewards else "distillation": given} if given else {}
+
+    def _function_keys(self) -> dict[str, Any]:
+        if self.reward_weights is not None and not self.rewards:
+            raise JobError("--reward-weight needs rewards. Add --reward, or remove the weights.")
+        keys: dict[str, Any] = {
+            "reward_weights": None if self.reward_weights is None else [*self.reward_weights],
+            "call_timeout_s": self.call_timeout_s,
+            "call_threads": self.call_threads,
+        }
+        given = {key: value for key, value in keys.items() if value is not None}
+        if given and not (self.rewards or self.tools):
+            raise JobError(
+                "--call-timeout and --call-threads concern rewards and tools. Add --reward or "
+                "--tool, or remove them."
+            )
+        return given
 
     def overrides(self) -> list[str]:
         """Return the settings outside the `task` section as `key=value` overrides.

@@ -9,15 +9,19 @@ from typing import NamedTuple
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
+from coterie.llm.chat.escaped_text import encode
 from coterie.llm.chat.template_options import Options
 from coterie.llm.post_training.built_in_rewards import built_in, is_built_in
-from coterie.llm.post_training.episodes import Episode
+from coterie.llm.post_training.episodes import Dialogue, Episode
 from coterie.llm.post_training.prompts import Prompt
-from coterie.llm.post_training.user_code import split_reference
-from coterie.llm.post_training.user_process import RewardError, UserProcess
+from coterie.llm.post_training.user_code import RESUME, split_reference
+from coterie.llm.post_training.user_functions import UserFunctions
+from coterie.llm.post_training.user_process import RewardError
 from coterie.llm.training_data.example_text import Part, example_parts
 from coterie.llm.training_data.record_parser import note_places
 from coterie.tasks.post_training import PostTrainingData
+
+TRIAL_RESPONSE = "I do not know."
 
 
 class CheckedData(NamedTuple):
@@ -64,17 +68,38 @@ def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
     return CheckedData(len(train), lines, notes, parts, rejected, records.template_options)
 
 
-def check_functions(spec: LanguageModelSpec, root: Path) -> None:
-    """Load the user's rewards and tools as a run does, or raise JobError. None is called."""
-    rewards = [name for name in (spec.grpo.rewards if spec.grpo else ()) if not is_built_in(name)]
-    tools = spec.online.tools if spec.online else ()
-    if not rewards and not tools:
-        return
+def check_functions(spec: LanguageModelSpec, root: Path) -> list[str]:
+    """Load the rewards and tools, call each reward once, and describe the values that it returns.
+
+    The rewards judge two responses to the first prompt. Tools may have effects, so none is called.
+    """
+    if spec.online is None or not spec.online.functions:
+        return []
     try:
-        with closing(UserProcess(str(root), rewards, tools)) as process:
-            process.call("tool_schemas")
+        with closing(UserFunctions(spec.online, root)) as functions:
+            tools = functions.tool_schemas()
+            if spec.grpo is None:
+                return []
+            data = PostTrainingData.load(spec, root, tools)
+            dialogue = Dialogue(data.tokenizer, data.end_tokens, spec.grpo, data.max_length, tools)
+            prompt = data.records.train[0]
+            texts = ["42" if prompt.answer is None else str(prompt.answer), TRIAL_RESPONSE]
+            episodes = [Episode(prompt, None) for _ in texts]
+            for episode, text in zip(episodes, texts, strict=True):
+                tokens = [*encode(data.tokenizer, text), *sorted(data.end_tokens)[:1]]
+                dialogue.add_turn(episode, tokens, [0.0] * len(tokens))
+            scores = functions.score(episodes)
     except RewardError as error:
-        raise JobError(str(error)) from None
+        raise JobError(str(error).replace(RESUME, "Correct the function.")) from None
+    if scores.late:
+        raise JobError(
+            f"The reward {scores.late[0]} exceeded the time limit for two responses. Raise "
+            "--call-timeout, or correct the function."
+        )
+    lines = [f"Rewards of the responses {texts[0]!r:.40} and {texts[1]!r} to {prompt.place}:"]
+    for name, values in scores.parts.items():
+        lines.append(f"  {name}: {' and '.join('None' if v is None else f'{v:g}' for v in values)}")
+    return lines
 
 
 def _note_solutions(prompts: Sequence[Prompt]) -> list[str]:

@@ -19,11 +19,21 @@ from coterie.runs.folder.run_folder import RunRefused
 from coterie.runs.folder.run_lock import share_lock
 
 
-def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:
+def main(
+    run_folder: str,
+    launcher_pid: str,
+    resume: str = "",
+    restart_mode: str = "",
+    has_caller: str = "",
+) -> int:
     """Coordinate a run, and return its exit code."""
     share_lock(Path(run_folder))
     die_with_parent(int(launcher_pid), signal.SIGTERM)  # This signal saves the state first.
     signal.signal(signal.SIGINT, _abort)
+    if has_caller:
+        from coterie.llm.post_training.user_process import connect_to_caller
+
+        connect_to_caller()
     os.dup2(2, 1)  # What the user's code prints goes to the coordinator's log.
     clear_mark()  # After a crash, loading the data again must not count as silence.
     try:

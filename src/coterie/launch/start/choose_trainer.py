@@ -26,6 +26,7 @@ from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.result import RunResult
 from coterie.launch.split.split_choice import is_split
+from coterie.launch.start.caller_requests import CallerRequests, callers_functions, check_offered
 from coterie.launch.start.coordinator_supervisor import supervise_run
 from coterie.launch.start.early_imports import fork_server_for, stop_fork_server
 from coterie.launch.start.script_mode import pin_script_mode
@@ -77,6 +78,7 @@ def launch(
     an existing folder for a new run. Bad input raises a CoterieError and leaves no folder behind.
     """
     job, resume_point, has_shards = check_launch(job, resume)
+    requests = CallerRequests() if callers_functions(job) else None
     setups = setups and with_space_versions(setups, job)
     with (
         open_run_folder(job, runs, resume, reserved) as run_folder,
@@ -85,7 +87,8 @@ def launch(
     ):
         if has_shards:
             stop_fork_server()
-            return supervise_run(run_folder, resume, trackers.watching(show), is_split=True)
+            show = trackers.watching(show)
+            return supervise_run(run_folder, resume, show, is_split=True, requests=requests)
         if not is_in_process(job):
             with fork_server_for(job) as server:
                 return supervise_run(run_folder, resume, trackers.watching(show), server)
@@ -104,6 +107,7 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     job = _resolve_auto_values(job)
     _check_backup(job)
     check_named_code(job)
+    check_offered(job)
     check_installed(job)
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None

@@ -14,6 +14,7 @@ from typing import IO, Any
 
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
+from coterie.launch.start.caller_requests import CallerRequests
 from coterie.launch.start.run_keys import remove_keys
 from coterie.machine.child_process import (
     EXIT_DONE,
@@ -51,18 +52,20 @@ def supervise_run(
     show: EventCallback,
     fork_server: ForkServer | None = None,
     is_split: bool = False,
+    requests: CallerRequests | None = None,
 ) -> RunResult:
-    """Start the coordinator of a run and show the run's events until it ends."""
+    """Start the coordinator of a run, and show its events and serve its requests until it ends."""
     events_file = run_folder / EVENTS_FILE
     num_seen = count_events(events_file)
     ending = dict[str, dict[str, Any]]()
     latest: dict[str, dict[str, Any]] = {}  # by kind
     has_decided = False  # before a first decision, agents hold nothing that could be lost
-    coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server, is_split)
+    coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server, is_split, requests)
+    wait = requests.serve if requests else time.sleep
     with call_on_interrupt(coordinator.interrupt), closing(coordinator):
         while True:
             for event in follow(
-                events_file, lambda: coordinator.popen.poll() is not None, first_seq=num_seen
+                events_file, lambda: coordinator.popen.poll() is not None, wait, num_seen
             ):
                 num_seen = event["seq"] + 1
                 show(event)
@@ -121,7 +124,9 @@ class _CoordinatorSupervisor:
         resume: Path | None,
         fork_server: ForkServer | None = None,
         is_split: bool = False,
+        requests: CallerRequests | None = None,
     ) -> None:
+        self._requests = requests
         self._fork_server = fork_server
         self._is_split = is_split
         self._earlier_checkpoints = checkpoint.run_checkpoints(run_folder)
@@ -141,14 +146,19 @@ class _CoordinatorSupervisor:
         if self._fork_server is not None:
             command.append(self._fork_server.argument)
             descriptors += (self._fork_server.requests.fileno(),)
+        if self._requests:
+            command.append("has caller")
         remember_interfaces()
         popen = start_process(
             command,
             is_detached=True,
             inherited=descriptors,
-            stdin=subprocess.DEVNULL,
+            stdin=subprocess.PIPE if self._requests else subprocess.DEVNULL,
+            stdout=subprocess.PIPE if self._requests else None,
             stderr=subprocess.PIPE,
         )
+        if self._requests:
+            self._requests.connect(popen)
         self._has_announced_exit = False
         assert popen.stderr is not None
         self._output_lines: list[str] = []
@@ -224,3 +234,5 @@ class _CoordinatorSupervisor:
         if self.popen.poll() is None:
             self.popen.kill()
             self.popen.wait()
+        if self._requests:
+            self._requests.close()

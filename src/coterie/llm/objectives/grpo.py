@@ -13,15 +13,18 @@ from coterie.config.post_training import GrpoSpec
 EPSILON = 1e-4
 
 
-def advantages(rewards: Sequence[float], settings: GrpoSpec) -> list[float]:
-    """Compare each reward with the mean of its group.
+def advantages(rewards: Sequence[float | None], settings: GrpoSpec) -> list[float]:
+    """Compare each reward with the mean of its group. A response without a reward is left out.
 
-    >>> advantages([1.0, 0.0, 0.0, 0.0], GrpoSpec(rewards=["exact"]))
-    [0.75, -0.25, -0.25, -0.25]
+    >>> advantages([1.0, 0.0, 0.0, 0.0, None], GrpoSpec(rewards=["exact"]))
+    [0.75, -0.25, -0.25, -0.25, 0.0]
     """
-    mean = statistics.mean(rewards)  # It is exact, so equal rewards give zeros.
-    scale = statistics.stdev(rewards) + EPSILON if settings.scale_rewards else 1.0
-    return [(reward - mean) / scale for reward in rewards]
+    known = [reward for reward in rewards if reward is not None]
+    if len(known) < 2:
+        return [0.0] * len(rewards)
+    mean = statistics.mean(known)  # It is exact, so equal rewards give zeros.
+    scale = statistics.stdev(known) + EPSILON if settings.scale_rewards else 1.0
+    return [0.0 if reward is None else (reward - mean) / scale for reward in rewards]
 
 
 def loss(

@@ -16,7 +16,8 @@ from coterie.data.features.text_tokens import UNSPACED
 from coterie.data.tables.cell_amounts import in_unit, join_compounds
 from coterie.errors import JobError, quoted
 
-Check = Callable[[str, Any], bool]  # gets the response's text and the record's answer
+# It gets the response's text and the record's answer, and returns None if it cannot judge them.
+Check = Callable[[str, Any], bool | None]
 
 WITH_ANSWER = ("exact", "number")
 WITH_ARGUMENT = ("regex", "schema")
@@ -81,8 +82,10 @@ def built_in(name: str, root: Path) -> Check:
     return lambda text, answer: text.strip() == expected_text(answer)
 
 
-def _has_number(text: str, answer: Any) -> bool:
+def _has_number(text: str, answer: Any) -> bool | None:
     """Compare numbers. 3万 is 30000, or 3 if the other side leaves the 万 to the question."""
+    if is_symbolic(answer):
+        return None
     expected = expected_text(answer)
     full_text, full_answer = _multiplied(text), _multiplied(expected)
     in_full = final_number(full_text), expected_number(full_answer)
@@ -112,7 +115,18 @@ def check_answer(name: str, answer: Any) -> None:
             "`answer`, or name your own with --columns response=NAME."
         )
     if name in WITH_ANSWER:
-        (expected_number if name == "number" else expected_text)(answer)
+        expected_text(answer)
+
+
+def is_symbolic(answer: Any) -> bool:
+    """Return whether a record's answer is a text that the reward `number` cannot judge."""
+    if answer is None or isinstance(answer, list | dict):
+        return False  # `check_answer` refuses these.
+    try:
+        expected_number(answer)
+    except JobError:
+        return True
+    return False
 
 
 def check_separators(answers: Mapping[str, Any]) -> None:

@@ -24,7 +24,7 @@ from coterie.llm.chat.chat_template import (
 from coterie.llm.chat.escaped_text import encode
 from coterie.llm.chat.markers import Markers
 from coterie.llm.chat.template_options import bind_options, check_options, describe
-from coterie.llm.post_training.built_in_rewards import WITH_ANSWER, is_built_in
+from coterie.llm.post_training.built_in_rewards import WITH_ANSWER, is_built_in, is_symbolic
 from coterie.llm.post_training.prompt_forms import Question, parse_questions, prompt_headers
 from coterie.llm.post_training.records import UNUSED, Files, RecordReader
 from coterie.llm.responses.chat_format import ChatFormat
@@ -99,6 +99,7 @@ def load_prompts(
         for file, records in files:
             _check_document(file, records)
             prompts = _fitting(reader, file, [p for each in records for p in each], max_length)
+            prompts = _judged(reader, file, prompts)
             rows.extend(each.columns for each in prompts if file.suffix in TABLE_SUFFIXES)
             yield from prompts
 
@@ -188,6 +189,28 @@ def _fitting(
     reader.note(file, note_places(text, long))
     fitting = (each for each in prompts if len(each.tokens) < max_length)
     return [replace(each, place=f"{each.place} of {file}") for each in fitting]
+
+
+def _judged(reader: RecordReader[Any], file: DataFile, prompts: list[Prompt]) -> list[Prompt]:
+    """Report the answers that `number` cannot judge, and skip them if it is the only reward."""
+    rewards = {*reader.spec.grpo.rewards} if reader.spec.grpo else set()
+    if "number" not in rewards:
+        return prompts
+    places = [
+        each.place.removesuffix(f" of {file}") for each in prompts if is_symbolic(each.answer)
+    ]
+    is_alone = rewards == {"number"}
+    if places and len(places) == len(prompts) and is_alone:
+        raise JobError(
+            f"The reward `number` needs answers that are single numbers, but {file} has only "
+            f"answers such as {str(prompts[0].answer)[-60:]!r}. Use your own reward function."
+        )
+    verb = "Skipped" if is_alone else "The reward `number` does not judge"
+    text = (
+        f"{verb} {len(places):,} of {len(prompts):,} prompts, whose answer is not a single number"
+    )
+    reader.note(file, note_places(text, places))
+    return [each for each in prompts if not (is_alone and is_symbolic(each.answer))]
 
 
 class _Parser:

@@ -1,7 +1,7 @@
-"""Runs the user's rewards and tools in a child process on the owner's machine.
+"""Runs the user's rewards and tools in a child process, or in the program that has passed them.
 
-There they have a main thread, which libraries with signal-based time-outs need, and neither a long
-call nor a crash stops the coordinator. Requests and responses are lines of JSON.
+There they have a main thread, which libraries with signal-based time-outs need, and a long call
+does not stop the coordinator. Requests and responses are lines of JSON.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import IO, Any
 
 from coterie.errors import JobError, UserCodeError
+from coterie.llm.post_training.user_calls import CallRunner
 from coterie.llm.post_training.user_code import UserCode
 from coterie.machine.child_process import describe_exit, kill_group, start_process
 from coterie.machine.fork_safety import call_in_forked_children
@@ -33,45 +34,132 @@ class RewardError(UserCodeError):
     """A reward or a tool has failed. No weights have changed since the last complete step."""
 
 
-class UserProcess:
-    """Calls the methods of a `UserCode`, one at a time. Raises RewardError if it cannot load."""
+class Responder:
+    """Loads a `UserCode`, and calls its methods on request. `abandoned` ends a call early."""
 
-    def __init__(self, root: str, rewards: Sequence[str], tools: Sequence[str]) -> None:
+    def __init__(self) -> None:
+        self.abandoned = threading.Event()
+        self._code: UserCode | None = None
+        self._limit_s = FIRST_REPORT_S
+
+    def __call__(self, request: bytes) -> bytes:
+        method, arguments = json.loads(request)
+        error = ""
+        result = None
+        try:
+            if method == "load":
+                root, rewards, tools, timeout_s, num_threads = arguments
+                runner = CallRunner(timeout_s, num_threads, self.abandoned)
+                self._code = UserCode(root, rewards, tools, runner)
+            else:
+                with self._reporting_delays():
+                    result = getattr(self._code, method)(*arguments)
+        except JobError as failure:
+            error = str(failure)
+        return json.dumps([error, result]).encode() + b"\n"
+
+    @contextmanager
+    def _reporting_delays(self) -> Iterator[None]:
+        """Warn of a call that takes far longer than all earlier ones, and say where it stands."""
+        began_s = time.monotonic()
+        thread_id = threading.get_ident()
+        ended = threading.Event()
+
+        def watch() -> None:
+            while not ended.wait(began_s + self._limit_s - time.monotonic()):
+                seconds = time.monotonic() - began_s
+                self._limit_s = 2 * seconds
+                place = where_thread_stands(thread_id)
+                text = f"Waiting for the rewards and tools at {place}, for {seconds:.0f} s so far."
+                print(f"{WARNING_PREFIX}{text}", file=sys.stderr, flush=True)
+
+        threading.Thread(target=watch, daemon=True).start()
+        try:
+            yield
+        finally:
+            ended.set()
+
+
+class UserChannel:
+    """Sends requests to a `Responder`, one at a time. `exchange` returns nothing if it is gone."""
+
+    def __init__(self, exchange: Callable[[bytes], bytes]) -> None:
+        self._exchange = exchange
         self._lock = threading.Lock()
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        """Call a method and wait for its result, or raise RewardError."""
+        with self._lock:
+            line = self._exchange(json.dumps([method, arguments], default=str).encode() + b"\n")
+        if not line:
+            raise RewardError(self._describe_end())
+        error, result = json.loads(line)
+        if error:
+            raise RewardError(error)
+        return result
+
+    def close(self) -> None:
+        """Release what the channel has started."""
+
+    def _describe_end(self) -> str:
+        return "The program with the rewards and tools has ended. Resume the run from Python."
+
+
+_to_caller: UserChannel | None = None
+
+
+def connect_to_caller() -> None:
+    """Send requests for the caller's functions through this process's standard output and input."""
+    global _to_caller
+    pipes = os.fdopen(take_output(), "wb"), os.fdopen(take_input(), "rb")
+    _to_caller = UserChannel(partial(_exchange, *pipes))
+
+
+def channel_to_caller() -> UserChannel:
+    """Return the channel to the program that has passed the functions, which may be this one."""
+    return _to_caller or UserChannel(Responder())
+
+
+def _exchange(requests: IO[bytes], responses: IO[bytes], request: bytes) -> bytes:
+    with suppress(OSError, ValueError):
+        requests.write(request)
+        requests.flush()
+        return responses.readline()
+    return b""
+
+
+class UserProcess(UserChannel):
+    """The channel to a new child process. Raises RewardError if that cannot load the functions."""
+
+    def __init__(
+        self,
+        root: str,
+        rewards: Sequence[str],
+        tools: Sequence[str],
+        timeout_s: float | None = None,
+        num_threads: int = 1,
+    ) -> None:
         self._process = start_process(
             [sys.executable, "-P", "-m", __name__, str(os.getpid())],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             is_detached=True,  # Ctrl-C lets the run finish its step.
         )
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        super().__init__(partial(_exchange, self._process.stdin, self._process.stdout))
         try:
-            self.call("load", root, rewards, tools)
+            self.call("load", root, rewards, tools, timeout_s, num_threads)
         except BaseException:
             self.close()
             raise
 
-    def call(self, method: str, *arguments: Any) -> Any:
-        """Call a method and wait for its result."""
-        requests = self._process.stdin
-        responses = self._process.stdout
-        assert requests is not None
-        assert responses is not None
-        with self._lock:
-            line = b""
-            with suppress(OSError, ValueError):
-                requests.write(json.dumps([method, arguments], default=str).encode() + b"\n")
-                requests.flush()
-                line = responses.readline()
-        if not line:
-            self.close()
-            raise RewardError(
-                f"The process of the rewards and tools {describe_exit(self._process.wait())}. See "
-                "`coterie logs` for its output, correct the functions, and resume the run."
-            )
-        error, result = json.loads(line)
-        if error:
-            raise RewardError(error)
-        return result
+    def _describe_end(self) -> str:
+        self.close()
+        return (
+            f"The process of the rewards and tools {describe_exit(self._process.wait())}. See "
+            "`coterie logs` for its output, correct the functions, and resume the run."
+        )
 
     def close(self) -> None:
         """End the process and its children, even during a call."""
@@ -83,53 +171,17 @@ class UserProcess:
                 pipe.close()
 
 
-class _SlowCalls:
-    """Warns of a call that takes far longer than all earlier ones, and says where it stands."""
-
-    def __init__(self) -> None:
-        self._began_s: float | None = None
-        self._limit_s = FIRST_REPORT_S
-        self._thread_id = threading.get_ident()
-        threading.Thread(target=self._watch, daemon=True).start()
-
-    def __enter__(self) -> None:
-        self._began_s = time.monotonic()
-
-    def __exit__(self, *error: object) -> None:
-        self._began_s = None
-
-    def _watch(self) -> None:
-        while True:
-            time.sleep(1.0)
-            began_s = self._began_s
-            if began_s is not None and (seconds := time.monotonic() - began_s) > self._limit_s:
-                self._limit_s, place = 2 * seconds, where_thread_stands(self._thread_id)
-                text = f"Waiting for the rewards and tools at {place}, for {seconds:.0f} s so far."
-                print(f"{WARNING_PREFIX}{text}", file=sys.stderr, flush=True)
-
-
 def main(parent_pid: int) -> None:
     """Respond to requests until the parent closes the pipe."""
     die_with_parent(parent_pid)
     requests = os.fdopen(take_input(), "rb")
-    responses = os.fdopen(take_output(), "w")
+    responses = os.fdopen(take_output(), "wb")
     # A forked worker that kept the pipe open would hide a crash of this process.
     call_in_forked_children(partial(os.dup2, 2, responses.fileno(), inheritable=False))
-    code: UserCode | None = None
-    watching = _SlowCalls()
-    for method, arguments in map(json.loads, requests):
-        error = ""
-        result = None
-        try:
-            if code is None:
-                code = UserCode(*arguments)
-            else:
-                with watching:
-                    result = getattr(code, method)(*arguments)
-        except JobError as failure:
-            error = str(failure)
+    for response in map(Responder(), requests):
         sys.stdout.flush()
-        print(json.dumps([error, result]), file=responses, flush=True)
+        responses.write(response)
+        responses.flush()
 
 
 if __name__ == "__main__":

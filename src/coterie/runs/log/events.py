@@ -310,7 +310,7 @@ class Responses(Record, kind="responses"):
     steps: int
     """The number of that step."""
     reward: float | None
-    """Their mean reward, or null in distillation."""
+    """Their mean reward, or null if none of them has a reward."""
     useful: float
     """The fraction of them that has a gradient. In GRPO, a group with equal rewards has none."""
     cut_off: float
@@ -325,6 +325,10 @@ class Responses(Record, kind="responses"):
     """The time for which the learner has waited for them."""
     kl: float = OPTIONAL
     """Their mean KL divergence per token from the reference, if the job has a KL penalty."""
+    rewards: Mapping[str, float] = OPTIONAL
+    """The mean of each of several rewards before weighting, and the metrics that they log."""
+    skipped: int = OPTIONAL
+    """The number of responses that no reward has judged."""
 
 
 class SampleResponse(Record, kind="sample"):
@@ -337,7 +341,7 @@ class SampleResponse(Record, kind="sample"):
     response: str
     """The response, with its tool calls and their results."""
     reward: float | None
-    """Its reward, or null in distillation."""
+    """Its reward, or null if it has none."""
 
 
 class Checkpoint(Record, kind="checkpoint"):

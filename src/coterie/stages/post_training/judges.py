@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -10,12 +9,14 @@ from functools import partial
 import numpy as np
 import torch
 
-from coterie.config.post_training import REWARD, DistillationSpec, GrpoSpec
+from coterie.config.post_training import DistillationSpec, GrpoSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import TrainingError
 from coterie.llm.objectives.grpo import advantages, kl_estimates
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.samples import Sample
+from coterie.llm.post_training.user_functions import Scores
+from coterie.llm.post_training.user_process import RewardError
 from coterie.llm.training.packing import count_labels
 from coterie.llm.training_data.chat_examples import Example
 from coterie.runs.log import events
@@ -28,6 +29,8 @@ from coterie.stages.training.learner import SplitLearner
 from coterie.stages.transfer import in_background
 
 MAX_MEAN_DIFFERENCE = 0.5  # between log-probabilities, far above the rounding of 16 bits
+MAX_SKIPPED_PROMPTS = 100  # before the first one that a reward judges
+MAX_LATE_STEPS = 3  # in a row
 
 
 class JudgedTask(OnlineTask):
@@ -46,23 +49,33 @@ class GrpoFeed(OnlineFeed):
     def __init__(self, task: OnlineTask, context: FeedContext) -> None:
         super().__init__(task, context)
         self._has_learned = self._is_checked = False
+        self._num_prompts = 0  # in the steps of this process
+        self._num_skipped = 0  # of those prompts
+        self._num_late = 0  # of the latest steps
 
-    async def judge(self, groups: Groups) -> Judged:
+    async def judge(self, groups: Groups, num_steps: int) -> Judged:
         settings = self.task.settings
         episodes = [each for group in groups for each in group]
         assert isinstance(settings, GrpoSpec)
-        rewards = await self._rewards(episodes)
+        scores = await self._score(episodes, num_steps)
+        rewards = scores.totals
         size = settings.group_size
         parts = (rewards[start : start + size] for start in range(0, len(rewards), size))
         found = [each for part in parts for each in advantages(part, settings)]
         sample = partial(grpo_sample, settings=settings)
-        return Judged([*map(sample, episodes, found)], rewards)
+        return Judged([*map(sample, episodes, found)], scores)
 
     async def measure(
         self, learner: SplitLearner, episodes: Sequence[Episode]
-    ) -> tuple[dict[str, float], Sequence[float]]:
-        rewards = await self._rewards(episodes)
-        return {REWARD: statistics.fmean(rewards)}, rewards
+    ) -> tuple[dict[str, float], Sequence[float | None]]:
+        scores = await self._score(episodes, self.num_steps)
+        if scores.mean is None:
+            self.warn_once(
+                "no held-out reward",
+                "No held-out response got a reward, so this evaluation cannot choose the best "
+                "weights. Check the rewards, or pass other prompts with --validation.",
+            )
+        return scores.metrics, scores.totals
 
     async def add_reference(
         self, learner: SplitLearner, samples: Sequence[Sample], event: events.Responses
@@ -91,12 +104,14 @@ class GrpoFeed(OnlineFeed):
         if self._has_learned and not self._is_checked:
             fresh = [n for n, each in enumerate(episodes) if each.version == self.num_steps]
             await self._check_agreement(learner, [judged.samples[n] for n in fresh[:2]])
+        assert judged.scores is not None
+        self._count_skipped(groups, judged.scores)
         is_useful = any(each.inputs["advantages_L"].any() for each in judged.samples)
-        if not (is_useful or self._has_learned):
+        if not (is_useful or self._has_learned) and judged.scores.mean is not None:
             self.warn_once(
                 "equal",
                 f"In step {self.num_steps + 1}, all responses to each prompt had the same reward "
-                f"({statistics.fmean(judged.rewards):.3g} on average), so they teach nothing. If "
+                f"({judged.scores.mean:.3g} on average), so they teach nothing. If "
                 "that continues, check the reward, and use prompts that the model can solve.",
             )
         trained = (each for each in judged.samples if each.has_gradient)
@@ -118,20 +133,56 @@ class GrpoFeed(OnlineFeed):
                 "another model."
             )
 
-    async def _rewards(self, episodes: Sequence[Episode]) -> list[float]:
-        responses = [
-            {
-                **{key: getattr(each.prompt, key) for key in ("place", "columns", "answer")},
-                "prompt": each.prompt.written,
-                "completion": each.completion,
-                "text": each.answer,
-                "tokens": each.tokens,
-            }
-            for each in episodes
+    async def _score(self, episodes: Sequence[Episode], num_steps: int) -> Scores:
+        task = self.task
+        scores = await in_background(
+            partial(task.functions.score, episodes, task.progress(num_steps))
+        )
+        for name in scores.late:
+            self.warn_once(
+                f"late {name}",
+                f"The reward {name} exceeded the time limit, so the responses of that call are "
+                "skipped. If that happens often, raise --call-timeout.",
+            )
+        return scores
+
+    def _count_skipped(self, groups: Groups, scores: Scores) -> None:
+        """Report the prompts without any reward, and stop a run that cannot learn."""
+        size = len(groups[0])
+        places = [
+            group[0].prompt.place
+            for number, group in enumerate(groups)
+            if {*scores.totals[number * size : (number + 1) * size]} == {None}
         ]
-        call = partial(self.task.user_code.call, "rewards", responses, self.num_steps)
-        rewards: list[float] = await in_background(call)
-        return rewards
+        self._num_prompts += len(groups)
+        self._num_skipped += len(places)
+        self._num_late = self._num_late + 1 if scores.late else 0
+        if self._num_late >= MAX_LATE_STEPS:
+            raise RewardError(
+                f"The reward {scores.late[0]} exceeded the time limit in {MAX_LATE_STEPS} steps in "
+                "a row. Raise --call-timeout or correct the function, and resume the run."
+            )
+        if scores.late or not places:
+            return
+        if self._num_skipped == self._num_prompts >= self._max_skipped:
+            raise RewardError(
+                f"Every reward is None for all {self._num_prompts} prompts so far, so the model "
+                "cannot learn. Correct the rewards or the data, and resume the run."
+            )
+        self.warn_once("skipped", f"Every reward is None for {places[0]}, so it is skipped.")
+
+    @property
+    def _max_skipped(self) -> int:
+        return min(MAX_SKIPPED_PROMPTS, self.task.data.num_train)
+
+    async def close(self) -> None:
+        if self._num_skipped:
+            self.warn_once(
+                "all skipped",
+                f"The run has skipped {self._num_skipped:,} of {self._num_prompts:,} prompts, "
+                "because none of their responses got a reward.",
+            )
+        await super().close()
 
 
 def grpo_sample(episode: Episode, advantage: float, settings: GrpoSpec) -> Sample:
@@ -159,7 +210,7 @@ class DistillationFeed(OnlineFeed):
         await super().prepare()
         self.keep_running(self._teacher.score([]))
 
-    async def judge(self, groups: Groups) -> Judged:
+    async def judge(self, groups: Groups, num_steps: int) -> Judged:
         settings = self.task.settings
         assert isinstance(settings, DistillationSpec)
         examples = [self._readable(each.example()) for group in groups for each in group]
@@ -176,8 +227,10 @@ class DistillationFeed(OnlineFeed):
 
     async def measure(
         self, learner: SplitLearner, episodes: Sequence[Episode]
-    ) -> tuple[dict[str, float], Sequence[float]]:
-        batches = partial(self.task.micro_batches, (await self.judge([episodes])).samples)
+    ) -> tuple[dict[str, float], Sequence[float | None]]:
+        batches = partial(
+            self.task.micro_batches, (await self.judge([episodes], self.num_steps)).samples
+        )
         loss = await learner.run(lambda pipelines, size: pipelines.evaluate(batches(size)))
         return {TEST_LOSS: loss}, ()
 

@@ -21,6 +21,7 @@ from coterie.llm.models.seeds import named_seed
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.post_training.samples import Sample
+from coterie.llm.post_training.user_functions import Scores
 from coterie.runs.log import events
 from coterie.stages.concurrency import Result, cancel
 from coterie.stages.pool import RemoteAgent
@@ -40,10 +41,10 @@ Groups = Sequence[Sequence[Episode]]
 
 @dataclass(frozen=True)
 class Judged:
-    """The samples that some responses give, with the reward of each if the objective has any."""
+    """The samples that some responses give, with their rewards if the objective has any."""
 
     samples: Sequence[Sample]
-    rewards: Sequence[float] = ()
+    scores: Scores | None = None
 
 
 @dataclass
@@ -71,13 +72,13 @@ class OnlineFeed(Feed):
         self._warned: set[str] = set()
 
     @abstractmethod
-    async def judge(self, groups: Groups) -> Judged:
-        """Return the samples of a step, given the responses to each of its prompts."""
+    async def judge(self, groups: Groups, num_steps: int) -> Judged:
+        """Return the samples of the step after `num_steps`, given the responses to its prompts."""
 
     @abstractmethod
     async def measure(
         self, learner: SplitLearner, episodes: Sequence[Episode]
-    ) -> tuple[dict[str, float], Sequence[float]]:
+    ) -> tuple[dict[str, float], Sequence[float | None]]:
         """Return the metrics of the responses to the held-out prompts, and any rewards."""
 
     async def check(self, learner: SplitLearner, groups: Groups, judged: Judged) -> None:
@@ -158,7 +159,7 @@ class OnlineFeed(Feed):
 
     async def close(self) -> None:
         await cancel([*self._running, *(each.judged for each in self._upcoming)])
-        self.task.user_code.close()
+        self.task.functions.close()
 
     async def _publish(self, learner: SplitLearner) -> None:
         """Offer the learner's adapter, and open the prompts of the steps that it may serve."""
@@ -181,7 +182,7 @@ class OnlineFeed(Feed):
         return [Episode(prompt, named_seed(self.task.job.seed, (due, index, n))) for n in members]
 
     async def _judge_when_complete(self, leases: Sequence[Lease]) -> Judged:
-        return await self.judge(await _results(leases))
+        return await self.judge(await _results(leases), leases[0].due)
 
     async def _wait(self, work: Awaitable[Result], leases: Sequence[Lease]) -> Result:
         """Wait for work that needs these leases, unless the user or an error stops the run."""
@@ -213,22 +214,26 @@ class OnlineFeed(Feed):
         dialogue = self.task.dialogue
         while unfinished := [each for each in episodes if not each.is_finished]:
             await generator.add_turn(unfinished, dialogue)
-            for episode in (each for each in unfinished if each.calls):
-                call = partial(self.task.user_code.call, "call_tools", episode.calls)
-                results, errors = zip(*await in_background(call), strict=True)
-                for error in filter(None, errors):
-                    self.warn_once(
-                        "tool", f"{error.rstrip('.')}. The model gets errors as results."
-                    )
-                dialogue.add_results(episode, results)
+            if calling := [each for each in unfinished if each.calls]:
+                await self._call_tools(calling)
+
+    async def _call_tools(self, episodes: Sequence[Episode]) -> None:
+        results, errors = await in_background(partial(self.task.functions.call_tools, episodes))
+        for error in errors:
+            self.warn_once("tool", f"{error.rstrip('.')}. The model gets errors as results.")
+        for episode, own in zip(episodes, results, strict=True):
+            self.task.dialogue.add_results(episode, own)
 
     def _describe(self, step: _Upcoming, judged: Judged, wait_s: float) -> events.Responses:
         episodes = [each for lease in step.leases for each in lease.result.result()]
         lags = [self.num_steps - (each.version or 0) for each in episodes]
         assert max(lags) <= self.task.max_lag
+        scores = judged.scores
         return events.Responses(
             steps=self.num_steps + 1,
-            reward=statistics.fmean(judged.rewards) if judged.rewards else None,
+            reward=scores.mean if scores else None,
+            rewards=scores.details if scores else events.OPTIONAL,
+            skipped=scores.num_skipped if scores else events.OPTIONAL,
             useful=statistics.fmean(each.has_gradient for each in judged.samples),
             cut_off=statistics.fmean(each.is_cut_off for each in episodes),
             tokens=statistics.fmean(len(each.logprobs) for each in episodes),

@@ -10,7 +10,7 @@ from dataclasses import replace
 from coterie.config.job import Job
 from coterie.llm.models.size import model_size
 from coterie.llm.post_training.episodes import Dialogue
-from coterie.llm.post_training.user_process import UserProcess
+from coterie.llm.post_training.user_functions import Progress, UserFunctions
 from coterie.model_split import Training
 from coterie.planner.split.roles import OnlineWork
 from coterie.stages.post_training.task import ObjectiveTask
@@ -28,17 +28,22 @@ class OnlineTask(ObjectiveTask):
         spec = spec_of(job)
         assert spec.online is not None
         self.settings = settings = spec.online
-        self.user_code = UserProcess(
-            job.root, spec.grpo.rewards if spec.grpo else (), settings.tools
-        )
-        weakref.finalize(self, self.user_code.close)
-        tools = self.user_code.call("tool_schemas")
+        self.functions = UserFunctions(settings, job.root)
+        weakref.finalize(self, self.functions.close)
+        tools = self.functions.tool_schemas()
         super().__init__(job, data := PostTrainingData.load(spec, job.root, tools))
         self.dialogue = Dialogue(data.tokenizer, data.end_tokens, settings, data.max_length, tools)
         self.teacher = TeacherModel.of(spec, job.root) if spec.distillation else None
         self.max_lag = 0 if job.exact else settings.max_lag
         self.online_work = self._online_work()
         self.work = self.online_work.training
+
+    def progress(self, num_steps: int) -> Progress:
+        """Describe how far training is after some steps, for the rewards."""
+        steps_per_epoch = math.ceil(self.data.num_train / self.job.batch)
+        until = self.job.until
+        limit = min(until.get("steps", math.inf), until.get("epochs", math.inf) * steps_per_epoch)
+        return Progress(num_steps, math.ceil(limit) if limit < math.inf else -1, steps_per_epoch)
 
     def _online_work(self) -> OnlineWork:
         job = self.job
