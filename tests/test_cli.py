@@ -243,7 +243,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "join": [
             *("endpoint", "words", "--key", "--name", "--root", "--threads", "--allow", "--data"),
             *("--yes", "--wait", "--edge", "--runs", "--accept-code", "--memory"),
-            *("--all-gpus", "--at", "--stay", "--only"),
+            *("--all-gpus", "--at", "--stay", "--yield-above", "--pause-when", "--only"),
         ],
         "pairings": ["--revoke", "--json"],
         "cache": ["--json"],

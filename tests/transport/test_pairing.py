@@ -6,7 +6,6 @@ import queue
 import socket
 import ssl
 import string
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -17,7 +16,6 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.cli.machines import join_code
 from coterie.errors import JoinError
-from coterie.launch.processes import stay
 from coterie.machine.addresses import split_host_port
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.port_forwarder import (
@@ -236,35 +234,6 @@ def test_pairing_again_replaces_the_permissions_and_secrets_stay_private(start_r
     assert PairingStore().pairings() == []
 
 
-def test_a_staying_machine_joins_only_its_owner_and_backs_off(start_run, monkeypatch, capfd):
-    program = "import sys; print(input(), *sys.argv[1:]); sys.exit(1)"
-    monkeypatch.setattr(stay, "JOIN_COMMAND", (sys.executable, "-Sc", program))
-    run, store = start_run(), PairingStore()
-    join_code.pair(str(run.code), run.endpoint, "laptop", False, ["--threads=1"])
-    store.add(store.pairings()[0].model_copy(update={"endpoint": ""}))
-    machine = stay.StayingMachine(store, REQUEST, len, lambda: run.now_s)
-
-    def agent_output(found, now_s=30):
-        capfd.readouterr()
-        run.now_s = now_s
-        machine.poll([found.endpoint])
-        return capfd.readouterr().out.split()
-
-    assert [t for t in (0, 9, 10, 29, 30) if agent_output(run, t)] == [0, 10, 30]
-    later, stranger = start_run(), start_run("stranger")
-    expected = [later.inviter.key.text(), later.endpoint, "--key=-", "--threads=1"]
-    assert agent_output(later) == expected
-    stranger.store.add(
-        run.store.pairings()[0].model_copy(
-            update={"keys": PinnedKeys.derive(bytes(32), is_run=True)}
-        )
-    )
-    assert agent_output(stranger) == []
-    assert agent_output(start_run(key=None, guest_keys={"ann": new_key()})) == []
-    run.store.revoke("laptop")
-    assert agent_output(start_run()) == []
-
-
 def store_as_0_8(store, role, name, **fields):
     pairing = {"id": "0a0b", "secret": "ab" * 32, "peer": {"name": name, "machine_id": "cd" * 32}}
     store.folder.mkdir(parents=True, exist_ok=True)
@@ -322,24 +291,3 @@ def test_another_version_uses_no_attempt_and_is_reported(start_run):
         assert session.receive(Challenge).refusal == "version"
     assert "another version" in run.told.get(timeout=60)
     assert run.told.empty()
-
-
-def test_a_staying_machine_leaves_a_run_that_was_replaced(start_run):
-    run, store = start_run(), PairingStore()
-    join_code.pair(str(run.code), run.endpoint, "laptop", False, [])
-    (owner,), machine = store.pairings(), stay.StayingMachine(store, REQUEST, len)
-    run_id = request_grant(run.endpoint, (owner.id, owner.keys), REQUEST).run_id
-    endpoints = (run.endpoint, start_run("stranger").endpoint, start_run().endpoint)
-    assert [machine._is_replaced(owner, at, run_id) for at in endpoints] == [False, False, True]
-
-
-def test_an_agent_whose_run_was_replaced_has_not_failed(start_run, monkeypatch):
-    program = "import time; time.sleep(600)"
-    monkeypatch.setattr(stay, "JOIN_COMMAND", (sys.executable, "-Sc", program))
-    monkeypatch.setattr(stay, "POLL_S", 0.01)
-    monkeypatch.setattr(stay, "CHECK_S", 0)
-    monkeypatch.setattr(stay.StayingMachine, "_is_replaced", lambda *_: True)
-    run, told = start_run(), []
-    join_code.pair(str(run.code), run.endpoint, "laptop", False, [])
-    stay.StayingMachine(PairingStore(), REQUEST, told.append).poll([])
-    assert told[-1] == "Waiting for the next run."

@@ -17,7 +17,7 @@ from coterie.cli.deployment import containers, deploy
 from coterie.cli.help_screen import Command, Group
 from coterie.cli.help_sections import COMMANDS_BY_SECTION as COMMANDS_BY_SECTION
 from coterie.cli.inspection import dashboard, inspect_run, runs
-from coterie.cli.machines import cache, doctor, join, pairings
+from coterie.cli.machines import cache, doctor, join, pairings, pause
 from coterie.cli.models import chat, evaluate, predict, serve
 from coterie.cli.planning import plan
 from coterie.cli.pool import jobs, pool, submit
@@ -88,7 +88,7 @@ for command in (
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
     *(inspect_run.graph, doctor.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
-    *(finetune.finetune, chat.chat, pairings.pairings),
+    *(finetune.finetune, chat.chat, pairings.pairings, pause.pause),
     *(pool.pool, jobs.queue, jobs.wait, jobs.cancel, jobs.priority),
 ):
     app.command(cls=Command)(command)

@@ -19,7 +19,7 @@ COMMANDS_BY_SECTION = {
         "audit",
         "graph",
     ),
-    "Train on several machines": ("up", "join", "pairings", "federate", "doctor", "cache"),
+    "Train on several machines": ("up", "join", "pause", "pairings", "federate", "doctor", "cache"),
     "Queue jobs": ("pool", "submit", "queue", "wait", "cancel", "priority"),
     "Plan a cluster": ("plan", "simulate", "place"),
     "Deploy and configure": ("deploy", "keys", "health", "schema"),
@@ -63,7 +63,7 @@ OPTION_SECTIONS = {
     "federate": {EVERYDAY: "simulate invite resume set", **_TRAINING},
     "join": {
         EVERYDAY: "at key accept-code name stay wait",
-        "This machine": "all-gpus memory threads root allow only",
+        "This machine": "all-gpus memory threads yield-above pause-when root allow only",
         "Federated learning": "data yes edge",
     },
     "init": {

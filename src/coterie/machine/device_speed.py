@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 
 import torch
@@ -43,3 +44,8 @@ def _calls_per_s(call: Callable[[], object], duration_s: float) -> float:
             call()
             num_calls += 1
     return num_calls / (device_time_s() - began_s)
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(int(sys.argv[2]))
+    print(f"\n{measure_flops(sys.argv[1], MEASURE_S)}")

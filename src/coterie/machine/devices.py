@@ -16,7 +16,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from importlib import metadata
 from itertools import takewhile
 
@@ -43,6 +43,7 @@ class Devices:
     gpus: tuple[Gpu, ...] = ()
     build: str = ""  # such as "CUDA 12.8" or "ROCm 7.1"; empty for the CPU build
     problem: str = ""  # what PyTorch has said about a GPU that it cannot use
+    uuids: Sequence[str] = field(default=(), compare=False)  # of the GPUs, where PyTorch has them
 
     @property
     def is_rocm(self) -> bool:

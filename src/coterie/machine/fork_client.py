@@ -58,10 +58,11 @@ class ForkServer:
 
     @classmethod
     @contextmanager
-    def start(cls, module: str, *arguments: str) -> Iterator[ForkServer]:
+    def start(cls, module: str, *arguments: str, flags: Sequence[str] = ()) -> Iterator[ForkServer]:
         """Run a module that calls `fork_server.serve`, until the block ends."""
         requests, theirs = _socket_pair()
-        words = [sys.executable, "-m", module, str(theirs.fileno()), str(os.getpid()), *arguments]
+        words = [sys.executable, *flags, "-m", module]
+        words += [str(theirs.fileno()), str(os.getpid()), *arguments]
         with theirs:
             popen = start_process(
                 [*words, " " * COMMAND_LINE_BYTES],

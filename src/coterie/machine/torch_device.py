@@ -72,7 +72,7 @@ def query_devices() -> Devices:
     if build.startswith("CUDA") and (compiled := torch.cuda.get_arch_list()):
         lacking = [c for c in cards if not has_kernels((c.major, c.minor), compiled)]
         problem = f"Its build for {build} has no kernels for {lacking[0].name}" if lacking else ""
-    return Devices(kind, gpus, build, problem)
+    return Devices(kind, gpus, build, problem, [str(getattr(card, "uuid", "")) for card in cards])
 
 
 def has_float64(device: str | torch.device) -> bool:

@@ -22,7 +22,9 @@ from coterie.errors import JobError, JoinError
 from coterie.machine.addresses import address_towards, parse_join_address
 from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
 from coterie.machine.devices import announce_device, visible_gpus
+from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.machine.keep_awake import keep_awake
+from coterie.machine.lent_agents import follow_lender
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import granted_cores
 from coterie.machine.terminal import outliving_terminal
@@ -126,10 +128,26 @@ class LendOptions(GuestOptions):
         bool,
         typer.Option(
             "--stay",
-            help="Also join the owner's later runs that invite, with the same options. Without a "
-            "code, use the stored pairings.",
+            help="Work for the owner's pool and later runs that invite, with the same options. "
+            "Without a code, use the stored pairings.",
         ),
     ] = False
+    yield_above: Annotated[
+        float,
+        typer.Option(
+            metavar="SHARE",
+            help="With `--stay`, leave an NVIDIA GPU alone while other programs use more than this "
+            "share of its memory. 1 turns the check off.",
+        ),
+    ] = YIELD_ABOVE
+    pause_when: Annotated[
+        str,
+        typer.Option(
+            metavar="COMMAND",
+            help="With `--stay`, run this shell command every few seconds, and pause while it "
+            "succeeds.",
+        ),
+    ] = ""
     only: Annotated[
         list[str] | None,
         typer.Option(
@@ -142,6 +160,10 @@ class LendOptions(GuestOptions):
     @property
     def is_guest(self) -> bool:
         return self.data is not None or self.edge is not None
+
+    @property
+    def has_stay_options(self) -> bool:
+        return bool(self.pause_when) or self.yield_above != YIELD_ABOVE
 
     def agent_arguments(self) -> list[str]:
         """Return the options of an agent as command-line arguments.
@@ -192,6 +214,7 @@ def join(
         coterie join 192.0.2.7:7000 --key join.key --root path/to/code
     """
     with command_output(as_json=False):
+        follow_lender()
         target = " ".join([endpoint, *(words or ())])
         key = os.environ.pop(RELAUNCH_KEY_VARIABLE, key)
         is_address = ":" in target or key is not None
@@ -222,6 +245,10 @@ def _check_options(target: str, is_address: bool, name: str | None, options: Len
     if is_address or options.at:
         parse_join_address(options.at or target)
     limit_environment(options.memory)
+    if options.has_stay_options and not options.stay:
+        raise JobError("--yield-above and --pause-when need --stay. Add it, or remove them.")
+    if not 0 < options.yield_above <= 1:
+        raise JobError("--yield-above must be above 0 and at most 1. Write 25% as 0.25.")
     if options.is_guest and (options.accept_code or name):
         raise JobError(_NOT_FOR_GUESTS)
     if options.only and (options.is_guest or options.accept_code or "*" in (options.allow or ())):
@@ -252,15 +279,15 @@ def _stay(code: str, name: str | None, options: LendOptions) -> None:
     agent_name = _choose_name(name)
     arguments = options.agent_arguments()
     if code:
-        pair(
-            code, options.at, agent_name, options.wait, [f"--name={name}"] * bool(name) + arguments
-        )
-    elif name or arguments or options.at:
+        arguments = [f"--name={name}"] * bool(name) + arguments
+        rules = {"yield_above": options.yield_above, "pause_when": options.pause_when}
+        pair(code, options.at, agent_name, options.wait, arguments, **rules)
+    elif name or arguments or options.at or options.has_stay_options:
         raise JobError(
             "Without a code, --stay uses the options that are stored with each pairing. Remove "
             "the other options, or change them by passing the owner's code as well."
         )
-    stay(agent_name)
+    stay()
 
 
 def _join_with_gpus(

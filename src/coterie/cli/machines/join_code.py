@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 
 from coterie.cli.deployment.containers import is_listening, wait_until
@@ -16,10 +17,19 @@ from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.transport.connection.multicast import find_run
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.pairing.codes import Code
-from coterie.transport.pairing.exchange import Grant, Identity, Request
+from coterie.transport.pairing.exchange import Grant, Identity, Refused, Request
 from coterie.transport.pairing.redeem import SEARCH_S, discover_and_redeem, redeem
 from coterie.transport.pairing.store import PairingStore, RedeemedCode, StoredPairing
 from coterie.transport.pairing.tls import OwnKey, PinnedKeys
+
+ACCEPTS_CODE = (
+    "With --accept-code, everyone who can start runs or submit jobs there can run any code on this "
+    "machine, as your user. To take the machine back for a while, run: coterie pause"
+)
+REFUSES_CODE = (
+    "Without --accept-code, this machine runs only built-in tasks and code of which it has a copy. "
+    "To take it back for a while, run: coterie pause"
+)
 
 
 def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
@@ -27,6 +37,8 @@ def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
     code = Code.parse(text)
     store = PairingStore()
     if known := store.redeemed(code):
+        if not known.key:
+            raise Refused("stay")
         endpoint = at or _find_again(known)
         # A guest reports an unreachable federation itself, and an edge guest works without it.
         if not (known.is_guest or waits or is_listening(endpoint)):
@@ -54,11 +66,17 @@ def _find_again(known: RedeemedCode) -> str:
     return next(filter(is_listening, found), known.endpoint)
 
 
-def pair(text: str, at: str, name: str, waits: bool, arguments: list[str]) -> None:
+def pair(text: str, at: str, name: str, waits: bool, arguments: list[str], **rules: object) -> None:
     """Pair this machine with a run's owner. Repeating the code replaces the stored options."""
     code = Code.parse(text)
     store = PairingStore()
-    settings = {"role": "owner", "endpoint": at, "folder": str(Path.cwd()), "arguments": arguments}
+    settings: dict[str, object] = {
+        "role": "owner",
+        "endpoint": at,
+        "folder": str(Path.cwd()),
+        "arguments": arguments,
+    }
+    settings |= rules
     known = store.redeemed(code)
     if known and (stored := store.find("owner", known.pairing_id)):
         store.add(stored.model_copy(update=settings))
@@ -76,6 +94,7 @@ def pair(text: str, at: str, name: str, waits: bool, arguments: list[str]) -> No
         code, RedeemedCode(endpoint=endpoint, key=grant.key, pairing_id=grant.pairing.id)
     )
     print(f"Paired with {grant.pairing.peer.name}. After a reboot, run: coterie join --stay")
+    print(ACCEPTS_CODE if "--accept-code" in arguments else REFUSES_CODE)
 
 
 def _redeem(code: Code, at: str, request: Request, waits: bool) -> tuple[str, Grant]:
@@ -86,23 +105,22 @@ def _redeem(code: Code, at: str, request: Request, waits: bool) -> tuple[str, Gr
     return redeem(code, [at], request)
 
 
-def stay(name: str) -> None:
-    """Take part in the runs of all paired owners until this process is stopped."""
+def stay() -> None:
+    """Work for the pools and runs of all paired owners until this process is stopped."""
     from filelock import FileLock, Timeout
 
     store = PairingStore()
     if not (owners := store.pairings("owner")):
         raise JoinError(
-            "This machine is not paired with an owner. Start a run with --invite, and pass its "
-            "code: coterie join CODE --stay"
+            "This machine is not paired with an owner. Start a pool or a run with --invite, and "
+            "pass its code: coterie join CODE --stay"
         )
     print(*map(describe_pairing, owners), sep="\n")
-    machine = StayingMachine(store, Request(machine=store.identity(name)), print)
     try:
         with FileLock(store.folder / f"stay-{machine_id()}.lock", timeout=0, mode=0o600):
             signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(0))
-            print("Waiting for runs that are started with --invite. Press Ctrl-C to stop.")
-            machine.run()
+            print("Waiting for jobs of a pool and runs with --invite. Press Ctrl-C to stop.")
+            StayingMachine(store, partial(print, flush=True)).run()
             print("All pairings have been revoked.")
     except Timeout:
         print("Another process on this machine already joins these runs.")

@@ -1,26 +1,47 @@
-"""Keeps this machine available to the owners that it is paired with, for one run at a time."""
+"""Lends this machine's devices to the pools and the inviting runs of its paired owners."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
+import secrets
+import socket
+import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
 
-from coterie.machine.child_process import start_process
-from coterie.transport.pairing.discovery import Browser
-from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
+from coterie.launch.lending.asker import Asker, Discovery
+from coterie.launch.lending.lent_devices import (
+    UNCHECKED,
+    LentDevice,
+    OwnerWatch,
+    environment_for,
+    list_devices,
+)
+from coterie.launch.lending.lent_process import ForkServers, LentProcess
+from coterie.launch.processes.gpu_agents import agent_names
+from coterie.machine.addresses import format_host_port, split_host_port
+from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE, describe_exit
+from coterie.machine.lent_agents import OWNER_DEADLINE_S
+from coterie.machine.memory_limit import own_limit_bytes, parse_size, share_bytes
+from coterie.machine.pause import describe_pause, lending_folder
+from coterie.machine.resources import granted_cores
+from coterie.runs.log.event_text import printable
+from coterie.transport.control.admission import to_agent_name
+from coterie.transport.pairing.assignments import AgentExit, Assignment, DeviceState
+from coterie.transport.pairing.exchange import Request
 from coterie.transport.pairing.store import PairingStore, StoredPairing
 
-POLL_S = 2.0
-BROWSE_S = 30.0  # A new browser also uses the interfaces that have come up in the meantime.
-CHECK_S = 30.0  # between two checks whether a new run has replaced the agent's
+TICK_S = 0.25
+LEAVING_TICK_S = 0.05
+READ_S = 1.0  # between two readings of the pairings and of the free memory
+REPLACED_AFTER_S = 30.0  # of silence from a run, while its owner responds elsewhere
+OFFER_LIFETIME_S = 60.0  # A move is completed even if the pool dies in the middle of it.
+POOL_GONE_S = 3.0
 MIN_RETRY_S, MAX_RETRY_S = 10.0, 600.0
-LEAVE_TIMEOUT_S = 60.0
-# With -P, files in the working folder cannot shadow installed modules.
-JOIN_COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "join")
+MAX_ERROR_LENGTH = 800
+JOIN_ARGUMENTS = ("coterie.cli", "join")
 
 
 def retry_delay_s(previous_delay_s: float, worked_s: float) -> float:
@@ -34,108 +55,364 @@ def retry_delay_s(previous_delay_s: float, worked_s: float) -> float:
     return min(max(MIN_RETRY_S, 2 * previous_delay_s), MAX_RETRY_S)
 
 
-@dataclass
-class StayingMachine:
-    """Looks for the runs of paired owners, and starts a new agent process for each."""
+@dataclass(eq=False)
+class Work:
+    """A `coterie join` process. It has one device in a pool, and all lent ones in other runs."""
 
-    store: PairingStore
-    request: Request
-    tell: Callable[[str], object]
-    clock: Callable[[], float] = time.monotonic
-    _delays_s: dict[str, float] = field(default_factory=dict)  # by run ID
-    _retry_at_s: dict[str, float] = field(default_factory=dict)
-    _reported: set[tuple[str, str]] = field(default_factory=set)
+    owner: StoredPairing
+    endpoint: str  # of the pool or run that has offered it
+    pool_id: str
+    run_id: str
+    devices: Sequence[LentDevice]
+    title: str
+    process: LentProcess
+
+    def obeys(self, asker: Asker) -> bool:
+        """Check whether a pool decides about this work. It may have moved to another address."""
+        is_same = asker.pool_id in ("", self.pool_id) or asker.endpoint == self.endpoint
+        return bool(self.pool_id) and asker.owner.id == self.owner.id and is_same
+
+
+class StayingMachine:
+    """Starts and stops agents as pools and runs request, unless the machine's owner objects.
+
+    With `own_folder`, it lends the machine of the pool that has this folder. It then follows the
+    paths in assignments, and ends once that pool is gone and no agent is left.
+    """
+
+    def __init__(
+        self, store: PairingStore, tell: Callable[[str], object], own_folder: Path | None = None
+    ) -> None:
+        self._store = store
+        self._tell = lambda text: tell(printable(text))
+        self._is_own = own_folder is not None
+        self._folder = own_folder or lending_folder()
+        for folder in (lending_folder(), self._folder):
+            with suppress(OSError):  # Runs outside a pool need neither.
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._identity = store.identity(to_agent_name(socket.gethostname()))
+        self._devices = list_devices()
+        self._watch = OwnerWatch(self._devices, self._own_pids)
+        self._servers = ForkServers()
+        self._discovery: Discovery | None = None
+        self._wake = threading.Event()
+        self._owners: list[StoredPairing] = []
+        self._askers: dict[tuple[str, str], Asker] = {}  # by the pairing's ID and the endpoint
+        self._works: tuple[Work, ...] = ()  # Other threads read it, so it is only ever replaced.
+        self._exits: dict[tuple[str, LentDevice], AgentExit] = {}
+        self._retries: dict[tuple[str, LentDevice], tuple[float, float]] = {}  # delay and time
+        self._reported: set[tuple[str, str]] = set()
+        self._held: dict[LentDevice, str] = dict.fromkeys(self._devices, UNCHECKED)
+        self._is_closing = False
+        self._read_at_s = 0.0
+        self._heard_s = time.monotonic()
 
     def run(self) -> None:
-        """Take part in runs until all pairings have been revoked."""
-        while owners := self.store.pairings("owner"):
-            with ExitStack() as stack:
-                needs_discovery = not all(owner.endpoint for owner in owners)
-                browser = stack.enter_context(closing(Browser())) if needs_discovery else None
-                until_s = self.clock() + BROWSE_S
-                while self.clock() < until_s and self.store.pairings("owner") == owners:
-                    self.poll(browser.endpoints() if browser else ())
-                    time.sleep(POLL_S)
-
-    def poll(self, discovered: Sequence[str]) -> None:
-        """Take part in the first run that proves to belong to a paired owner, if there is one."""
-        for owner in self.store.pairings("owner"):
-            for endpoint in [owner.endpoint] if owner.endpoint else discovered:
-                grant = self._request_grant(owner, endpoint)
-                if grant and self.clock() >= self._retry_at_s.get(grant.run_id, 0.0):
-                    self._take_part(owner, endpoint, grant)
-                    return
-
-    def _request_grant(self, owner: StoredPairing, endpoint: str) -> Grant | None:
+        """Lend the devices until all pairings have been revoked."""
         try:
-            return request_grant(endpoint, (owner.id, owner.keys), self.request)
-        except Refused as refusal:
-            is_rejected = refusal.reason in ("unknown", "wrong", "version")
-            if is_rejected and (owner.id, endpoint) not in self._reported:
-                self._reported.add((owner.id, endpoint))
-                self.tell(
+            while self.tick():
+                self._sleep()
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Let the agents leave in order. An interruption kills them."""
+        self._is_closing = True
+        try:
+            while self._processes():
+                self.tick()
+                self._sleep()
+        finally:
+            for process in self._processes():
+                process.kill()
+            for each in (*self._askers.values(), self._discovery, self._servers):
+                if each is not None:
+                    each.close()
+
+    def tick(self) -> bool:
+        """Act once without waiting for anything, and return whether there is a reason to go on."""
+        self._wake.clear()
+        if (now_s := time.monotonic()) >= self._read_at_s:
+            self._read_at_s = now_s + READ_S
+            self._read_pairings()
+            for device in self._devices:
+                if not self._work_on(device):
+                    device.read_idle_memory()
+        askers = [*self._askers.values()]
+        self._watch.update(self._owners, bool(self._works) or any(a.responds for a in askers))
+        self._update_holds()
+        self._update_askers()
+        for work in self._works:
+            self._supervise(work)
+        self._prepare_devices()
+        # Pools come first, so that a run gets only a machine that they leave idle.
+        for asker in sorted(self._askers.values(), key=lambda each: not each.pool_id):
+            self._accept_offers(asker)
+        if self._works or not self._askers or any(not a.refusal for a in self._askers.values()):
+            self._heard_s = now_s
+        return bool(self._owners) and not (self._is_own and now_s > self._heard_s + POOL_GONE_S)
+
+    def describe(self, asker: Asker) -> Request:
+        """Return this machine's request to a pool or run. The asker's thread calls this."""
+        owner = asker.owner
+        size = owner.option("memory")
+        limit = parse_size(size) if size else own_limit_bytes()
+        states = []
+        for name, device in self._lent_to(owner).items():
+            work = self._work_on(device)
+            is_elsewhere = work is not None and not work.obeys(asker)
+            elsewhere = "working for a run outside this pool" if is_elsewhere else ""
+            state = DeviceState(
+                name=name,
+                kind=device.kind,
+                label=device.label,
+                memory_bytes=share_bytes(limit, device.idle_bytes, 1),
+                flops=device.flops or 0.0,
+                held=self._held[device] or elsewhere,
+                run_id="" if work is None or is_elsewhere else work.run_id,
+                last_exit=self._exits.get((owner.id, device)),
+            )
+            states.append(state)
+        machine = self._identity.model_copy(update={"name": states[0].name})
+        return Request(machine=machine, devices=states)
+
+    def _sleep(self) -> None:
+        is_leaving = any(each.is_leaving for each in self._processes())
+        self._wake.wait(LEAVING_TICK_S if is_leaving else TICK_S)
+
+    def _processes(self) -> list[LentProcess]:
+        measuring = [each.measuring for each in self._devices if each.measuring]
+        return [*measuring, *(work.process for work in self._works)]
+
+    def _work_on(self, device: LentDevice) -> Work | None:
+        return next((work for work in self._works if device in work.devices), None)
+
+    def _own_pids(self, device: LentDevice) -> list[int]:
+        process = work.process if (work := self._work_on(device)) else device.measuring
+        return process.pids() if process else []
+
+    def _lent_to(self, owner: StoredPairing) -> dict[str, LentDevice]:
+        devices = self._devices if "--all-gpus" in owner.arguments else self._devices[:1]
+        names = agent_names(owner.option("name") or self._identity.name, len(devices))
+        return dict(zip(names, devices, strict=True))
+
+    def _num_threads(self, owner: StoredPairing) -> int:
+        share = max(1, int(granted_cores()) // len(self._lent_to(owner)))
+        return int(owner.option("threads") or share)
+
+    def _ask_now(self) -> None:
+        for asker in self._askers.values():
+            asker.ask_now()
+
+    def _read_pairings(self) -> None:
+        if (owners := self._store.pairings("owner")) != self._owners:
+            self._owners = owners
+            if not self._is_own:
+                self._retries.clear()  # New options may solve the problem.
+        if self._discovery is None and not all(owner.endpoint for owner in owners):
+            self._discovery = Discovery()
+
+    def _update_holds(self) -> None:
+        paused = "shutting down" if self._is_closing else describe_pause()
+        held = {device: paused or self._watch.reason(device) for device in self._devices}
+        for number, (device, reason) in enumerate(held.items()):
+            earlier = self._held[device]
+            is_news = reason not in (earlier, UNCHECKED) and (reason or earlier != UNCHECKED)
+            if is_news and not self._is_closing:
+                name = f"GPU {number}" if device.gpu else "This machine"
+                self._tell(f"{name} is not lent: {reason}." if reason else f"{name} is lent again.")
+        if held != self._held:
+            self._held = held
+            self._ask_now()
+
+    def _update_askers(self) -> None:
+        discovered = self._discovery.endpoints if self._discovery else []
+        wanted = {}
+        for owner in self._owners:
+            known = [each for each in self._askers.values() if each.owner == owner]
+            endpoints = [owner.endpoint] if owner.endpoint else [*discovered]
+            if not owner.endpoint:  # Multicast is less reliable than an address that has worked.
+                endpoints += [each.endpoint for each in known if each.responds]
+                endpoints += [work.endpoint for work in self._works if work.owner == owner]
+            else:
+                endpoints += [
+                    _beside(each.endpoint, port)
+                    for each in known
+                    if each.grant and each.responds
+                    for port in each.grant.inviting_ports
+                ]
+            wanted |= {(owner.id, endpoint): owner for endpoint in endpoints}
+        for key, asker in [*self._askers.items()]:
+            if wanted.get(key) != asker.owner:
+                self._askers.pop(key).close()
+            else:
+                self._report_refusal(asker)
+        for key in wanted.keys() - self._askers.keys():
+            self._askers[key] = Asker(wanted[key], key[1])
+            self._askers[key].start(self.describe, self._wake.set)
+
+    def _report_refusal(self, asker: Asker) -> None:
+        refusal = asker.refusal
+        key = (asker.owner.id, asker.endpoint)
+        if refusal and refusal.reason in ("unknown", "wrong", "version"):
+            if key not in self._reported:
+                self._tell(
                     str(refusal)
                     if refusal.reason == "version"
-                    else f"The run at {endpoint} does not belong to {owner.peer.name}, or the "
-                    "pairing has been revoked there."
+                    else f"The run at {asker.endpoint} does not belong to {asker.owner.peer.name}, "
+                    "or the pairing has been revoked there."
                 )
-            return None
+            self._reported.add(key)
 
-    def _take_part(self, owner: StoredPairing, endpoint: str, grant: Grant) -> None:
-        self.tell(f"Joining the run of {owner.peer.name} at {endpoint}.")
-        began_s = self.clock()
-        try:
-            exit_code = self._run_agent(owner, endpoint, grant)
-            problem = f"The agent has ended with exit code {exit_code}." if exit_code else ""
-        except OSError as error:
-            problem = f"Cannot start an agent in {owner.folder}: {error.strerror}."
-        delay_s = retry_delay_s(self._delays_s.get(grant.run_id, 0.0), self.clock() - began_s)
-        self._delays_s[grant.run_id] = delay_s
-        self._retry_at_s[grant.run_id] = self.clock() + delay_s
-        if self.store.find("owner", owner.id) != owner:  # New options may solve the problem.
-            del self._retry_at_s[grant.run_id]
-        elif problem:
-            self.tell(f"{problem} If the run continues, it is tried again in {delay_s:.0f} s.")
+    def _supervise(self, work: Work) -> None:
+        process = work.process
+        if self._is_closing and not describe_pause():
+            process.stop()
+        elif any(self._held[device] not in ("", UNCHECKED) for device in work.devices):
+            process.stop(OWNER_DEADLINE_S)
+        elif not process.is_leaving and (reason := self._reason_to_leave(work)):
+            self._tell(f"Leaving {work.title}, because {reason}.")
+            process.stop()
+        if (exit_code := process.poll()) is None:
+            return
+        if not (process.is_leaving or describe_pause()):
+            worked_s = time.monotonic() - process.began_s
+            error = process.last_words() if exit_code else ""
+            self._record_exit(work.owner, work.run_id, work.devices, exit_code, error, worked_s)
+        self._works = tuple(each for each in self._works if each is not work)
+        self._ask_now()
+
+    def _reason_to_leave(self, work: Work) -> str:
+        owner = work.owner
+        # The pairing of a pool's own machine changes with the pool's address.
+        if not (self._owners if self._is_own else owner in self._owners):
+            return "the pairing has been changed or revoked"
+        askers = [each for each in self._askers.values() if each.owner.id == owner.id]
+        source = self._askers.get((owner.id, work.endpoint))
+        if source and source.refusal and source.refusal.reason == "unknown" and not self._is_own:
+            return f"{owner.peer.name} has revoked the pairing"
+        if work.pool_id:
+            pools = [each for each in askers if each.pool_id and work.obeys(each)]
+            grant = max(pools, key=lambda each: each.granted_s).grant if pools else None
+            if grant is None or grant.assignments is None:
+                return ""
+            lent = self._lent_to(owner)
+            wanted = [(lent.get(each.device), each.run_id) for each in grant.assignments]
+            is_kept = (work.devices[0], work.run_id) in wanted
+            return "" if is_kept else "the pool has taken the device from it"
+        heard_s = [a.granted_s for a in askers if a.grant and a.grant.run_id == work.run_id]
+        replaced_s = max([work.process.began_s, *heard_s]) + REPLACED_AFTER_S
+        is_replaced = any(each.granted_s > replaced_s for each in askers)
+        return f"{owner.peer.name} has started other work instead" if is_replaced else ""
+
+    def _record_exit(
+        self,
+        owner: StoredPairing,
+        run_id: str,
+        devices: Sequence[LentDevice],
+        exit_code: int,
+        error: str,
+        worked_s: float,
+    ) -> None:
+        if exit_code < 0:  # The last line of a process that was killed is not its error.
+            error = f"The agent was {describe_exit(exit_code)}."
+        delay_s = retry_delay_s(self._retries.get((run_id, devices[0]), (0.0, 0.0))[0], worked_s)
+        report = AgentExit(
+            id=secrets.token_hex(8),
+            run_id=run_id,
+            exit_code=exit_code,
+            error=printable(error)[:MAX_ERROR_LENGTH],
+        )
+        for device in devices:
+            self._retries[run_id, device] = (delay_s, time.monotonic() + delay_s)
+            self._exits[owner.id, device] = report
+        if exit_code:
+            problem = report.error or f"The agent has ended with exit code {exit_code}."
+            problem = problem.removesuffix(".")
+            self._tell(f"{problem}. If the run continues, it is tried again in {delay_s:.0f} s.")
         else:
-            self.tell("Waiting for the next run.")
+            self._tell("Waiting for the next run.")
 
-    def _run_agent(self, owner: StoredPairing, endpoint: str, grant: Grant) -> int:
-        """Run an agent until it ends, its pairing changes, or another run replaces its run."""
-        command = [*JOIN_COMMAND, endpoint, "--key=-", *owner.arguments]
-        agent = start_process(command, cwd=owner.folder, stdin=subprocess.PIPE, text=True)
+    def _prepare_devices(self) -> None:
+        """Import libraries and measure speeds for pools, and free that memory during a pause."""
+        for device in self._devices:
+            if device.measuring and self._held[device]:
+                device.measuring.stop(0.0)
+            device.collect_speed()
+        if not self._processes() and all(
+            each not in ("", UNCHECKED) for each in self._held.values()
+        ):
+            self._servers.close()
+        for asker in self._askers.values():
+            for device in self._lent_to(asker.owner).values() if asker.pool_id else ():
+                if asker.responds and self._is_free(device):
+                    self._servers.get()
+                    if device.flops is None:
+                        device.measure(self._folder, self._servers, self._num_threads(asker.owner))
+
+    def _is_free(self, device: LentDevice) -> bool:
+        return not (self._held[device] or device.measuring or self._work_on(device))
+
+    def _may_join(self, device: LentDevice, run_id: str, asker: Asker) -> bool:
+        now_s = time.monotonic()
+        if (retry := self._retries.get((run_id, device))) is not None:
+            is_due = asker.responds and asker.granted_s >= retry[1]
+        else:
+            is_due = now_s < asker.granted_s + OFFER_LIFETIME_S
+        return is_due and self._is_free(device)
+
+    def _accept_offers(self, asker: Asker) -> None:
+        if (grant := asker.grant) is None:
+            return
+        lent = self._lent_to(asker.owner)
+        for assignment in grant.assignments or ():
+            if (device := lent.get(assignment.device)) and not self._held[device]:
+                self._servers.get(assignment.is_language_model)  # It imports while an agent leaves.
+                if self._may_join(device, assignment.run_id, asker):
+                    self._join_job(asker, assignment, device)
+        if not (grant.is_pool or self._is_own or self._processes()) and asker.responds:
+            devices = [each for each in lent.values() if self._may_join(each, grant.run_id, asker)]
+            if devices:
+                title = f"the run of {asker.owner.peer.name} at {asker.endpoint}"
+                arguments = [*JOIN_ARGUMENTS, asker.endpoint, *asker.owner.arguments]
+                variables = {**environment_for(devices), RELAUNCH_KEY_VARIABLE: grant.key}
+                folder = asker.owner.folder or "."
+                start = lambda: LentProcess(arguments, variables, folder, title)  # noqa: E731
+                self._start(asker, grant.run_id, devices, title, start)
+
+    def _join_job(self, asker: Asker, assignment: Assignment, device: LentDevice) -> None:
+        owner = asker.owner
+        name = assignment.agent or assignment.device
+        arguments = [*JOIN_ARGUMENTS, _beside(asker.endpoint, assignment.port)]
+        arguments += [each for each in owner.arguments if each != "--all-gpus"]
+        arguments += [f"--name={name}", f"--threads={self._num_threads(owner)}"]
+        folder = owner.folder
+        if self._is_own:
+            folder = assignment.folder or folder
+            arguments += [f"--root={assignment.root or folder}", "--allow=*"]
+        variables = {**environment_for([device]), RELAUNCH_KEY_VARIABLE: assignment.key}
+        title = f"the job {assignment.job} as {name}"
+        log = self._folder / f"agent-{self._devices.index(device)}.log"
+        server = self._servers.get(assignment.is_language_model)
+        start = lambda: LentProcess(arguments, variables, folder, title, log, server)  # noqa: E731
+        self._start(asker, assignment.run_id, [device], title, start)
+
+    def _start(
+        self,
+        asker: Asker,
+        run_id: str,
+        devices: Sequence[LentDevice],
+        title: str,
+        start: Callable[[], LentProcess],
+    ) -> None:
+        self._tell(f"Joining {title}.")
         try:
-            assert agent.stdin is not None
-            with suppress(OSError), agent.stdin:  # Other users could read a command line.
-                print(grant.key, file=agent.stdin)
-            check_s = self.clock() + CHECK_S
-            while agent.poll() is None and self.store.find("owner", owner.id) == owner:
-                with suppress(subprocess.TimeoutExpired):
-                    agent.wait(POLL_S)
-                if self.clock() >= check_s and agent.poll() is None:
-                    if self._is_replaced(owner, endpoint, grant.run_id):
-                        self.tell(f"{owner.peer.name} has started another run instead of this one.")
-                        return 0
-                    check_s = self.clock() + CHECK_S
-        finally:
-            _stop(agent)
-        return agent.returncode
-
-    def _is_replaced(self, owner: StoredPairing, endpoint: str, run_id: str) -> bool:
-        """Check whether only other runs of the owner respond. An agent would wait for its own."""
-        grants = [self._request_grant(owner, endpoint)]
-        if not (owner.endpoint or (grants[0] and grants[0].run_id == run_id)):
-            with closing(Browser()) as browser:
-                time.sleep(POLL_S)
-                grants += [self._request_grant(owner, each) for each in browser.endpoints()]
-        run_ids = {grant.run_id for grant in grants if grant}
-        return bool(run_ids) and run_id not in run_ids
+            work = Work(asker.owner, asker.endpoint, asker.pool_id, run_id, devices, title, start())
+            self._works = (*self._works, work)
+        except (OSError, ValueError) as error:
+            self._record_exit(asker.owner, run_id, devices, 1, f"Cannot start an agent: {error}", 0)
+        self._ask_now()
 
 
-def _stop(agent: subprocess.Popen[str]) -> None:
-    try:
-        agent.terminate()
-        with suppress(subprocess.TimeoutExpired):
-            agent.wait(LEAVE_TIMEOUT_S)
-    finally:
-        agent.kill()
-        agent.wait()
+def _beside(endpoint: str, port: int) -> str:
+    return format_host_port(split_host_port(endpoint)[0], port)

@@ -41,6 +41,8 @@ class Assignment(BaseModel):
     job: Text  # the name of the job
     port: int = Field(gt=0, lt=1 << 16)  # on the host at which the machine has reached the pool
     key: str = Field(repr=False)
+    is_language_model: bool = False  # whether its agents import transformers
+    agent: Name | None = None  # the device's name in the pool, which the pool's port fills in
     # Only the pool's own machine receives and follows these paths.
     folder: str = ""  # the working folder
     root: str = ""  # the folder of the job's code

@@ -15,9 +15,13 @@ from typing import Annotated, TypeVar
 
 from pydantic import BaseModel, Field
 
+import coterie
 from coterie.errors import JoinError
 from coterie.machine.addresses import doctor_advice, split_host_port
 from coterie.transport.control.port_forwarder import PAIRING_SIGNATURE
+from coterie.transport.pairing.assignments import Assignment, DeviceState
+from coterie.transport.pairing.assignments import Hex as Hex
+from coterie.transport.pairing.assignments import Name as Name
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.tls import Certificate, PinnedKeys
 
@@ -39,6 +43,8 @@ REFUSALS = {
     "has printed.",
     "guests": "This code invites a guest of a federation, who has to agree to each run. Replace "
     "--stay with --data FILE.",
+    "stay": "This code belongs to a pool, which takes only machines that stay. Use it again with "
+    "--stay.",
     "storage": "The run's machine cannot store the pairing. See its screen, or remove --stay.",
     "version": "The run at {endpoint} has another version of Coterie. Install the same version on "
     "both machines.",
@@ -46,8 +52,6 @@ REFUSALS = {
     "closed": "The program at {endpoint} does not accept codes. Check the address, and start the "
     "run with --invite.",
 }
-Hex = Annotated[str, Field(pattern=r"^([0-9a-f]{2}){0,64}$")]
-Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
 Message = TypeVar("Message", bound=BaseModel)
 
 
@@ -93,6 +97,8 @@ class Identity(BaseModel):
 class Request(BaseModel):
     machine: Identity
     certificate: Certificate | None = None  # of a machine that wants to stay
+    version: str = Field(default="", max_length=40)  # empty before the first release with pools
+    devices: list[DeviceState] = []
 
 
 class Pairing(BaseModel):
@@ -109,6 +115,10 @@ class Grant(BaseModel):
     run_id: Hex = ""
     is_guest: bool = False
     pairing: Pairing | None = None
+    is_pool: bool = False  # A pool sends no key, and its `run_id` survives restarts.
+    assignments: list[Assignment] | None = None  # With None, a machine keeps its work.
+    # The ports of the owner's runs that invite, which cannot have the usual port beside a pool.
+    inviting_ports: list[Annotated[int, Field(gt=0, lt=1 << 16)]] = []
 
 
 class Session:
@@ -198,5 +208,5 @@ def _exchange(session: Session, proof: Code | tuple[str, PinnedKeys], request: R
     if challenge.refusal or challenge.protocol != PROTOCOL:
         return Grant(refusal=challenge.refusal or "version")
     session.secure(session.finish(challenge.element) if isinstance(proof, Code) else proof[1])
-    session.send(request)
+    session.send(request.model_copy(update={"version": coterie.__version__}))
     return session.receive(Grant)

@@ -60,7 +60,7 @@ class Inviter:
         self._book = CodeBook()
         self._lock = threading.RLock()
         self._run_id = secrets.token_hex(8)
-        self._has_told_version = False
+        self._told_version: set[str] = set()
 
     def refresh(self) -> InvitationState:
         """Replace a code that has expired or was used, and return the state."""
@@ -69,8 +69,8 @@ class Inviter:
             now_s = self.clock()
             if book.current and now_s >= book.expires_s:
                 book.retire("expired")
-                self.tell("The code has expired.")
-            has_key = (self.key or self.guest_keys) and now_s < self.until_s
+                self._tell_expired()
+            has_key = (self._admits_agents or self.guest_keys) and now_s < self.until_s
             if has_key and not (book.current or book.is_locked):
                 book.issue(min(now_s + codes.LIFETIME_S, self.until_s))
             numbers = tuple(book.by_number)
@@ -91,31 +91,48 @@ class Inviter:
         with closing(Session(connection, is_run=True)) as session:
             opening = session.receive(Opening)
             if opening.protocol != PROTOCOL:
-                self._refuse_version(session)
+                self._tell_version("A machine")
+                session.send(Challenge(refusal="version"))
             elif opening.pairing_id:
                 self._respond_to_pairing(session, opening)
             else:
                 self._respond_to_code(session, opening)
 
-    def _refuse_version(self, session: Session) -> None:
-        if not self._has_told_version:
-            self._has_told_version = True
-            self.tell(
-                "A machine with another version of Coterie has tried to join. Install this version "
-                "there."
-            )
-        session.send(Challenge(refusal="version"))
+    def _tell_version(self, who: str) -> None:
+        if who not in self._told_version:
+            self._told_version.add(who)
+            self.tell(f"{who} has another version of Coterie. Install this version there.")
+
+    def _tell_expired(self) -> None:
+        self.tell("The code has expired.")
+
+    @property
+    def _admits_agents(self) -> bool:
+        return self.key is not None
 
     @property
     def _guest(self) -> str:
         return next(iter(self.guest_keys), "")
 
     def _respond_to_pairing(self, session: Session, opening: Opening) -> None:
-        pairing = self.store.find("agent", opening.pairing_id)
-        if self.key is None or pairing is None:
-            session.send(Challenge(refusal="unknown" if self.key else "guests"))
-        elif _confirmed_request(session, Challenge(), pairing.keys):
-            session.send(Grant(key=self.key.text(), run_id=self._run_id))
+        pairing = self._find(opening.pairing_id)
+        if not self._admits_agents or pairing is None:
+            session.send(Challenge(refusal="unknown" if self._admits_agents else "guests"))
+        elif request := _confirmed_request(session, Challenge(), pairing.keys):
+            if refusal := self._refusal(request, has_code=False):
+                session.send(Grant(refusal=refusal))
+            else:
+                session.send(self._grant_to_paired(pairing, request))
+
+    def _find(self, pairing_id: str) -> StoredPairing | None:
+        return self.store.find("agent", pairing_id)
+
+    def _refusal(self, request: Request, has_code: bool) -> str:
+        return "guests" if request.certificate and self.key is None else ""
+
+    def _grant_to_paired(self, pairing: StoredPairing, request: Request) -> Grant:
+        assert self.key is not None
+        return Grant(key=self.key.text(), run_id=self._run_id)
 
     def _respond_to_code(self, session: Session, opening: Opening) -> None:
         with self._lock:
@@ -148,23 +165,26 @@ class Inviter:
         with self._lock:
             if refusal := self._book.refusal(code, self.clock()):
                 return Grant(refusal=refusal)
-            if request.certificate and self.key is None:
-                return Grant(refusal="guests")
+            if refusal := self._refusal(request, has_code=True):
+                return Grant(refusal=refusal)
             try:
                 pairing = self._pair(request)
             except JoinError as error:
                 self.tell(str(error))
                 return Grant(refusal="storage")
-            key, name = self.key or self.guest_keys[self._guest], request.machine.name
             self._book.retire("used")
-            self.skip_guest(self._guest)
-            self.tell(f"{name} has used the code.")
-            if pairing:
-                self.tell(
-                    f"{name} will also join your later runs with --invite. To prevent that, run: "
-                    f"coterie pairings --revoke {name}"
-                )
-            return Grant(key=key.text(), is_guest=self.key is None, pairing=pairing)
+            return self._grant_for_code(request.machine.name, pairing)
+
+    def _grant_for_code(self, name: str, pairing: Pairing | None) -> Grant:
+        key = self.key or self.guest_keys[self._guest]
+        self.skip_guest(self._guest)
+        self.tell(f"{name} has used the code.")
+        if pairing:
+            self.tell(
+                f"{name} will also join your pool and your later runs with --invite. To prevent "
+                f"that, run: coterie pairings --revoke {name}"
+            )
+        return Grant(key=key.text(), is_guest=self.key is None, pairing=pairing)
 
     def _pair(self, request: Request) -> Pairing | None:
         if request.certificate is None:

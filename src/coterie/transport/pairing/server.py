@@ -12,7 +12,7 @@ import secrets
 import socket
 import threading
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 
 from coterie.machine.addresses import split_host_port
 from coterie.transport.connection.listen_addresses import ListenAddresses
@@ -54,7 +54,10 @@ class PairingServer:
         shown: InvitationState | None = None
         host, port = split_host_port(endpoint)
         addresses = ListenAddresses(host)
-        with closing(Advertisement(SERVICE, secrets.token_hex(8), port)) as advertisement:
+        with (
+            closing(Advertisement(SERVICE, secrets.token_hex(8), port)) as advertisement,
+            inviter.store.inviting_at(port) if inviter.key else nullcontext(),
+        ):
             while not self._closing.is_set():
                 state = inviter.refresh()
                 numbers = ",".join(map(str, sorted(state.numbers)))

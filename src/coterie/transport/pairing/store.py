@@ -7,7 +7,7 @@ import json
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -15,6 +15,8 @@ from typing import Literal
 from pydantic import BaseModel, Field
 
 from coterie.errors import JoinError
+from coterie.machine.file_locks import lock
+from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.machine.identity import config_folder, machine_id
 from coterie.transport.control.keys import write_secret
 from coterie.transport.pairing.codes import Code
@@ -36,6 +38,13 @@ class StoredPairing(BaseModel):
     endpoint: str = ""  # Without one, runs are discovered.
     folder: str = ""
     arguments: list[str] = Field(default_factory=list)  # of `coterie join`
+    yield_above: float = YIELD_ABOVE
+    pause_when: str = ""
+
+    def option(self, name: str) -> str:
+        """Return the value of an option in `arguments`, or "" if it was not given."""
+        pairs = (each.partition("=") for each in self.arguments)
+        return next((value for option, _, value in pairs if option == f"--{name}"), "")
 
 
 class RedeemedCode(BaseModel):
@@ -99,6 +108,26 @@ class PairingStore:
             write_secret(self.folder / f"{code}.code", redeemed.model_dump_json())
             for path in sorted(self.folder.glob("*.code"), key=os.path.getmtime)[:-MAX_REDEEMED]:
                 path.unlink(missing_ok=True)
+
+    @contextmanager
+    def inviting_at(self, port: int) -> Iterator[None]:
+        """Record the port of a run that invites, for as long as the block and the process last."""
+        path = self.folder / f"{machine_id()}-{port}.inviting"
+        with ExitStack() as stack:
+            with suppress(OSError, JoinError), self._changing():
+                path.touch(mode=0o600)
+                stack.callback(path.unlink, missing_ok=True)
+                lock(stack.enter_context(path.open("ab")).fileno(), waits=True)
+            yield
+
+    def inviting_ports(self) -> list[int]:
+        """Return the ports at which this user's runs invite on this machine."""
+        ports = []
+        for path in sorted(self.folder.glob(f"{machine_id()}-*.inviting")):
+            with suppress(OSError, ValueError), path.open("rb") as file:
+                if not lock(file.fileno(), is_shared=True):
+                    ports.append(int(path.stem.rpartition("-")[2]))
+        return ports
 
     def _by_path(self) -> dict[Path, StoredPairing]:
         found = {}

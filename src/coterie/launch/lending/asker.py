@@ -1,0 +1,85 @@
+"""Asks pools and runs for work. Each address has a thread, so that a slow one delays nothing."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass, field
+
+from coterie.transport.pairing.discovery import Browser
+from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
+from coterie.transport.pairing.store import StoredPairing
+
+POOL_POLL_S = 1.0
+POLL_S = 2.0
+BROWSE_S = 30.0  # A new browser also uses the interfaces that have come up in the meantime.
+
+
+@dataclass(eq=False)
+class Asker:
+    """Holds the newest response from an address at which a paired owner may have work."""
+
+    owner: StoredPairing
+    endpoint: str
+    grant: Grant | None = None  # It is kept while the address is silent.
+    granted_s: float = -math.inf
+    refusal: Refused | None = None  # of the newest exchange
+    _is_due: threading.Event = field(default_factory=threading.Event)
+    _is_closed: bool = False
+
+    @property
+    def responds(self) -> bool:
+        return self.grant is not None and self.refusal is None
+
+    @property
+    def pool_id(self) -> str:
+        return self.grant.run_id if self.grant and self.grant.is_pool else ""
+
+    def start(self, describe: Callable[[Asker], Request], wake: Callable[[], object]) -> None:
+        threading.Thread(target=self._keep_asking, args=(describe, wake), daemon=True).start()
+
+    def ask_now(self) -> None:
+        self._is_due.set()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._is_due.set()
+
+    def _keep_asking(
+        self, describe: Callable[[Asker], Request], wake: Callable[[], object]
+    ) -> None:
+        proof = (self.owner.id, self.owner.keys)
+        while not self._is_closed:
+            self._is_due.clear()
+            try:
+                self.grant = request_grant(self.endpoint, proof, describe(self))
+                self.granted_s = time.monotonic()
+                self.refusal = None
+            except Refused as refusal:
+                self.refusal = refusal
+                if refusal.reason == "unknown":
+                    self.grant = None
+            wake()
+            self._is_due.wait(POOL_POLL_S if self.pool_id else POLL_S)
+
+
+class Discovery:
+    """Keeps a list of the pools and runs that are advertised on the local network."""
+
+    def __init__(self) -> None:
+        self.endpoints: list[str] = []
+        self._closing = threading.Event()
+        threading.Thread(target=self._browse, daemon=True).start()
+
+    def close(self) -> None:
+        self._closing.set()
+
+    def _browse(self) -> None:
+        while not self._closing.is_set():
+            until_s = time.monotonic() + BROWSE_S
+            with closing(Browser()) as browser:
+                while time.monotonic() < until_s and not self._closing.wait(POOL_POLL_S):
+                    self.endpoints = browser.endpoints()

@@ -1,0 +1,154 @@
+"""Starts and ends a process on a lent device, without ever waiting for it."""
+
+from __future__ import annotations
+
+import math
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import psutil
+
+from coterie.engines.processes.activity import cpu_seconds
+from coterie.launch.start.early_imports import Workload, can_fork
+from coterie.machine.child_process import last_log_line, start_process
+from coterie.machine.devices import may_use_gpu
+from coterie.machine.fork_client import ForkServer, ModuleCommand, agent_environment
+from coterie.machine.lent_agents import LOAN_VARIABLE, Family, Loan, forget
+from coterie.machine.signals import send_signal
+
+MAX_SILENCE_S = 60.0  # in which an agent that leaves must have used `MIN_CPU_S`
+MIN_CPU_S = 1.0  # Heartbeats alone use less.
+MAX_LEAVE_S = 1800.0  # An endless loop is never silent.
+ERROR_PREFIX = "coterie: "
+ERROR_TAIL_BYTES = 1 << 16
+
+
+class ForkServers(ExitStack):
+    """Starts a fork server for each kind of work on first use, and ends them all in `close`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._running: dict[Workload, ForkServer | None] = {}
+
+    def get(self, is_language_model: bool = False) -> ForkServer | None:
+        # Beside a GPU, the server imports no further libraries.
+        workload: Workload = "language_model" if is_language_model and not may_use_gpu() else "task"
+        if workload not in self._running and can_fork():
+            self._running[workload] = None
+            self.callback(self._running.pop, workload)
+            with suppress(OSError):  # A sandbox may forbid the server's kind of socket.
+                module = "coterie.launch.processes.preload"
+                server = ForkServer.start(module, workload, "", flags=["-P"])
+                self._running[workload] = self.enter_context(server)
+        return self._running.get(workload)
+
+
+class _Command(ModuleCommand):
+    def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
+        with self.log.open("ab") as log:
+            return _spawn(self.arguments, self.environment, stdout=log, stderr=log)
+
+
+def _spawn(
+    arguments: Sequence[str], environment: Mapping[str, str], **outputs: object
+) -> subprocess.Popen[bytes]:
+    # With -P, files in the working folder cannot shadow installed modules.
+    command = [sys.executable, "-P", "-m", *arguments]
+    options = {"env": environment, "stdin": subprocess.DEVNULL, **outputs}
+    return start_process(command, True, (), False, **options)
+
+
+class LentProcess:
+    """Runs `python -m ARGUMENTS`. Without a log, it is not forked, and prints to this terminal."""
+
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        variables: Mapping[str, str],
+        folder: str,
+        title: str,
+        log: Path | None = None,
+        server: ForkServer | None = None,
+    ) -> None:
+        self.began_s = time.monotonic()
+        self.is_leaving = False
+        self._loan = Loan(secrets.token_hex(8), os.getpid(), folder, title)
+        self._log = log
+        self._family: Family | None = None
+        self._kill_at_s = math.inf
+        self._check_at_s = math.inf
+        self._cpu_s = 0.0
+        variables = {**variables, LOAN_VARIABLE: self._loan.mark}
+        if log is not None:
+            log.write_bytes(b"")
+        self._process = (
+            _Command(arguments, {**agent_environment(), **variables}, log).start(server)
+            if log
+            else _spawn(arguments, {**os.environ, **variables})
+        )
+        self.pid = self._process.pid
+
+    def pids(self) -> list[int]:
+        """Return the IDs of the process and its descendants. Any thread may call this."""
+        with suppress(psutil.Error):
+            children = psutil.Process(self.pid).children(recursive=True) if self.pid else []
+            return [self.pid, *(each.pid for each in children)]
+        return [self.pid]
+
+    def stop(self, deadline_s: float = MAX_LEAVE_S) -> None:
+        """Ask the process to leave, and have `poll` kill it after a time or once it is silent."""
+        self._kill_at_s = min(self._kill_at_s, time.monotonic() + deadline_s)
+        if self.is_leaving:
+            return
+        self.is_leaving = True
+        self._has_computed()
+        if not self._process.pid:
+            self._process.kill()  # This withdraws the request from the fork server.
+        elif self._process.poll() is None:
+            send_signal(self._process.pid, signal.SIGTERM)
+
+    def kill(self) -> None:
+        self._find_family().kill()
+        self._process.kill()
+
+    def poll(self) -> int | None:
+        """Return the exit code once the process and all its descendants have ended."""
+        self.pid = self._process.pid
+        if (exit_code := self._process.poll()) is not None:
+            if not self._find_family().clean_up():
+                return None
+            forget(self._loan)
+            return exit_code
+        now_s = time.monotonic()
+        if now_s >= self._kill_at_s or (now_s >= self._check_at_s and not self._has_computed()):
+            self.kill()
+        return None
+
+    def last_words(self) -> str:
+        """Return the error that the process has printed, or else its last line."""
+        if self._log is None:
+            return ""
+        with suppress(OSError), self._log.open("rb") as log:
+            log.seek(max(0, log.seek(0, os.SEEK_END) - ERROR_TAIL_BYTES))
+            for line in reversed(log.read().decode(errors="replace").splitlines()):
+                if line.startswith(ERROR_PREFIX):
+                    return line.removeprefix(ERROR_PREFIX)
+        return last_log_line(self._log)
+
+    def _find_family(self) -> Family:
+        if self._family is None or self._family.pid != self._process.pid:
+            self._family = Family(self._process.pid, self._loan)
+        return self._family
+
+    def _has_computed(self) -> bool:
+        earlier_s = self._cpu_s
+        self._cpu_s = sum(cpu_seconds(each.pid) for each in self._find_family().members())
+        self._check_at_s = time.monotonic() + MAX_SILENCE_S
+        return abs(self._cpu_s - earlier_s) >= MIN_CPU_S
