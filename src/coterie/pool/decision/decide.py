@@ -1,20 +1,364 @@
-"""The function that divides the devices among the jobs."""
+"""The function that divides the devices among the jobs.
+
+Jobs are ranked by priority and then by their remaining work, and get the devices that they need in
+that order. Devices then move to where they add the most speed, if that pays for the move. A job's
+speed counts once for itself and once for each job behind it, which waits for it to finish.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
+from coterie.pool.decision.forecast import Forecast, Hardware
 from coterie.pool.decision.inputs import Decision, Demand, Device
+from coterie.pool.decision.reasons import why_it_runs, why_it_waits
+
+PATIENCE_S = 3600.0  # after which the oldest job gets a turn; later jobs wait longer
+TURN_S = 300.0
+PRIORITY_WEIGHT = 10.0  # by which a job's speed counts more than that of the next lower priority
+MIN_SPEEDUP = 0.02  # for which a job gets another device
+MARGIN = 1.25  # by which an advantage must exceed a loss, since both are estimates
+MAX_HORIZON_S = 3600.0  # within which a move must pay
+MAX_MOVES = 8  # that are compared in full for a device that is in use
+MAX_PASSES = 20
 
 
 def decide(jobs: Sequence[Demand], devices: Sequence[Device]) -> Decision:
-    """Give each job the fewest devices that it needs, in the order of priority and submission."""
-    free = [device for device in devices if not device.held]
-    given = {}
-    for job in sorted(jobs, key=lambda job: (-job.priority, job.id)):
-        usable = [device for device in free if device.name not in job.refused_by]
-        usable.sort(key=lambda device: (device.job != job.id, device.job is not None))
-        chosen = usable[: job.min_devices] if len(usable) >= job.min_devices else []
-        given[job.id] = tuple(device.name for device in chosen)
-        free = [device for device in free if device not in chosen]
-    return Decision(given, {job.id: "" if given[job.id] else "No device is free." for job in jobs})
+    """Return the devices of each job. Deciding again on that result changes nothing."""
+    division = _Division(jobs, devices)
+    for _ in range(MAX_PASSES):
+        if not division.revise():
+            break
+    given = {job.job.id: tuple(sorted(division.given[job])) for job in division.order}
+    return Decision(given, division.reasons())
+
+
+class _Division:
+    """The assignment of devices to jobs while it is being decided."""
+
+    def __init__(self, jobs: Sequence[Demand], devices: Sequence[Device]) -> None:
+        hardware = Hardware(jobs, devices)
+        self.devices = hardware.devices
+        self.names = sorted(
+            (device.name for device in devices if not device.held),
+            key=lambda name: (-hardware.speeds[name], name),
+        )
+        by_id = {job.id: Forecast(job, hardware) for job in sorted(jobs, key=lambda job: job.id)}
+        self.jobs = self.order = list(by_id.values())
+        self.given: dict[Forecast, list[str]] = {job: [] for job in self.jobs}
+        self.holders: dict[str, Forecast] = {}
+        self.assigned_s = {device.name: device.assigned_s for device in devices}
+        for name in self.names:
+            job = by_id.get(self.devices[name].job)  # type: ignore[arg-type]
+            # A working agent has proven that it fits, whatever memory is reported now.
+            if job is not None and name not in job.job.refused_by:
+                self._give(name, job)
+        self.turns: list[Forecast] = []
+        self.reserved_for: dict[Forecast, Forecast] = {}
+
+    def revise(self) -> bool:
+        """Improve the assignment once, and return whether it has changed."""
+        self.before = {job: tuple(names) for job, names in self.given.items()}
+        holders = dict(self.holders)
+        self._rank()
+        for job in self.order:
+            self._release_spare(job)
+        self._admit_all()
+        self._move_all()
+        changed = [name for name in self.names if self.holders.get(name) is not holders.get(name)]
+        self.assigned_s |= dict.fromkeys(changed, 0.0)
+        return bool(changed)
+
+    def _give(self, name: str, job: Forecast | None) -> None:
+        if (holder := self.holders.pop(name, None)) is not None:
+            self.given[holder].remove(name)
+        if job is not None:
+            self.holders[name] = job
+            self.given[job].append(name)
+
+    def _is_fixed(self, job: Forecast) -> bool:
+        return job.is_rigid or not job.can_resume
+
+    # -- The order of jobs -------------------------------------------------------------------------
+
+    def _rank(self) -> None:
+        self.running = {job for job in self.jobs if job.is_enough(self.given[job])}
+        self.turns = self._find_turns()
+        self.order = sorted(self.jobs, key=self._urgency)
+        self.places = {job: place for place, job in enumerate(self.order)}
+        self.weights = {
+            job: (len(self.order) - place) * PRIORITY_WEIGHT**job.job.priority
+            for job, place in self.places.items()
+        }
+
+    def _is_pinned(self, job: Forecast) -> bool:
+        return job in self.running and (job.job.is_server or not job.can_resume)
+
+    def _urgency(self, job: Forecast) -> tuple[float, ...]:
+        if self._is_pinned(job):
+            return (0, job.job.id)
+        if job in self.turns:
+            return (1, self.turns.index(job))
+        left_s = job.left_s
+        if job in self.running:
+            left_s = left_s / MARGIN - 2 * job.start_s if job.is_measured else -MAX_HORIZON_S
+        return (2, -job.job.priority, not job.job.is_server, left_s, job.job.id)
+
+    def _find_turns(self) -> list[Forecast]:
+        """Return the jobs that go first for a while, because they have waited for too long."""
+        servers = [job for job in self.running if job.job.is_server]
+        reserved = {name for job in servers for name in self._needed(job, self.given[job])}
+        free = [self.devices[name] for name in self.names if name not in reserved]
+        due = []
+        for num_older, job in enumerate(self.jobs):
+            # Turns would take up all the time of a long queue if every job were equally patient.
+            patience_s = PATIENCE_S * (1 + num_older / max(1, len(self.names)))
+            patience_s *= 2 if job.job.priority < 0 else 1
+            turn_s = TURN_S + 10 * job.start_s if job.is_measured else PATIENCE_S
+            is_due = job.job.waited_s >= patience_s and job.job.running_s < turn_s
+            if is_due and not self._is_pinned(job):
+                due.append(job)
+        turns: list[Forecast] = []
+        for job in sorted(due, key=lambda job: job not in self.running):
+            if len(turns) <= len(self.names) // 4 and (
+                job in self.running or job.is_enough([d.name for d in free if job.can_use(d)])
+            ):
+                turns.append(job)
+        return turns
+
+    # -- The devices that jobs need ----------------------------------------------------------------
+
+    def _needed(self, job: Forecast, names: Sequence[str]) -> list[str]:
+        """Return those of a job's devices that it cannot give up without stopping."""
+        if self._is_fixed(job):
+            return list(names)
+        declined = job.job.measured.declined
+        ordered = sorted(names, key=lambda n: (declined.get(n) in names, -job.speeds[n], n))
+        return _fewest(job, ordered) or ordered
+
+    def _release_spare(self, job: Forecast) -> None:
+        """Take back the devices that a run leaves idle, and those beyond a job's maximum."""
+        names = self.given[job]
+        if len(names) < 2 or self._is_fixed(job):
+            return
+        limit = job.max_devices if job.job.is_server else job.job.max_devices or len(names)
+        for name in sorted(
+            {*names} - {*self._needed(job, names)}, key=lambda n: (job.speeds[n], n)
+        ):
+            if len(names) > limit or job.job.measured.declined.get(name) in names:
+                self._give(name, None)
+
+    def _admit_all(self) -> None:
+        self.needed = {name for job in self.running for name in self._needed(job, self.given[job])}
+        self.open = dict.fromkeys(self.names)  # the devices that no job so far needs
+        self.reserved_for = {}
+        blocked: Forecast | None = None
+        for job in self.order:
+            if not job.is_enough(self.given[job]) or (
+                job.is_rigid and len(self.given[job]) < len(self.before[job])
+            ):
+                # A job that will not yield must not take what an earlier one is collecting.
+                is_lasting = job.job.is_server or not job.can_resume
+                if blocked and is_lasting and self._outranks(blocked, job):
+                    self.reserved_for[job] = blocked
+                self._admit(job)
+            if names := self.given[job]:
+                needed = self._needed(job, names)
+                self.needed = self.needed.difference(names).union(needed)
+                for name in needed:
+                    self.open.pop(name, None)
+            elif blocked is None and job.min_devices > 1 and self._could_start(job):
+                blocked = job
+        for job in self.order:
+            if job.job.is_server and not job.is_rigid:
+                self._add_replicas(job)
+
+    def _outranks(self, job: Forecast, other: Forecast) -> bool:
+        return job in self.turns or job.job.priority > other.job.priority
+
+    def _could_start(self, job: Forecast) -> bool:
+        """Return whether a job could start once all jobs but the servers have ended."""
+        served = {n for n, holder in self.holders.items() if holder.job.is_server} & self.needed
+        usable = [n for n in self.names if n not in served and job.can_use(self.devices[n])]
+        return job.is_enough(usable)
+
+    def _admit(self, job: Forecast) -> None:
+        """Give a job the devices that it needs, where that hurts least, or else none."""
+        own = list(self.given[job])
+        for name in own:
+            self._give(name, None)
+            self.needed.discard(name)
+        if job in self.reserved_for:
+            return
+        costs = {
+            name: cost
+            for name in self.open
+            if name not in own
+            and job.can_use(self.devices[name])
+            and (cost := self._cost_of_taking(name, job)) is not None
+        }
+        others = sorted(costs, key=lambda name: (costs[name], -job.speeds[name]))
+        for name in _fewest(job, own + others):
+            self._give(name, job)
+
+    def _cost_of_taking(self, name: str, job: Forecast) -> tuple[float, float] | None:
+        """Return how much it hurts to give a device to a waiting job, or None if it may not."""
+        holder = self.holders.get(name)
+        if holder is None or not holder.is_enough(self.given[holder]):
+            return (0, 0)
+        outranks = self._outranks(job, holder)
+        is_peer = job.job.priority == holder.job.priority
+        if name in self.needed:
+            # A job that may never yield does not interrupt its peers on the chance of being short.
+            return (3, -self.places[holder]) if outranks or job.can_resume else None
+        if holder.job.is_server:
+            return (2, 0) if outranks or (is_peer and job.job.is_server) else None
+        rate = holder.rate(self.given[holder])
+        loss = rate - holder.rate([each for each in self.given[holder] if each != name])
+        if outranks or is_peer or loss < rate * MIN_SPEEDUP / 2:
+            return (2 if holder.job.measured.num_stages else 1, self.weights[holder] * loss)
+        return None
+
+    def _add_replicas(self, server: Forecast) -> None:
+        while 0 < len(self.given[server]) < server.max_devices:
+            costs = {
+                name: cost
+                for name in self.names
+                if (
+                    (holder := self.holders.get(name)) is None or self._yields(holder, server, name)
+                )
+                and server.can_use(self.devices[name])
+                and (cost := self._cost_of_taking(name, server)) is not None
+            }
+            if not costs:
+                return
+            self._give(min(costs, key=lambda name: (costs[name], -server.speeds[name])), server)
+
+    def _yields(self, holder: Forecast, job: Forecast, name: str) -> bool:
+        """Return whether a job gives up a device only so that another one gets faster."""
+        if holder.job.priority >= job.job.priority or not holder.can_resume:
+            return False
+        return name not in self.needed or not (holder.job.is_server or holder in self.turns)
+
+    # -- The devices that make jobs faster ---------------------------------------------------------
+
+    def _is_movable(self, name: str) -> bool:
+        """Return whether a device is idle, is only now being assigned, or has settled in."""
+        job = self.holders.get(name)
+        if job is None or not self.before[job]:
+            return job is None or not job.job.is_server
+        if job.job.is_server or not job.is_measured or self._is_fixed(job):
+            return False
+        return name not in self.before[job] or self.assigned_s[name] > 2 * job.join_s(name)
+
+    def _move_all(self) -> None:
+        movable = {name for name in self.names if self._is_movable(name)}
+        takers = [
+            job
+            for job in self.order
+            if job.is_enough(self.given[job])
+            and not job.job.is_server
+            and (not self.before[job] or (job.is_measured and not self._is_fixed(job)))
+        ]
+        for name in self.names:
+            if name not in movable:
+                continue
+            holder = self.holders.get(name)
+            moves = self._promising_moves(name, takers, movable)
+            values = [self._value_of_move(name, *move) for move in moves]
+            if max(values, default=0.0) > 0:
+                job, returned = moves[values.index(max(values))]
+                self._give(name, job)
+                movable.discard(name)
+                if returned:
+                    self._give(returned, holder)
+
+    def _promising_moves(
+        self, name: str, takers: Sequence[Forecast], movable: Collection[str]
+    ) -> list[tuple[Forecast, str]]:
+        """Return the jobs that could gain most from a device, and what they would return for it."""
+        holder = self.holders.get(name)
+        price = 0.0  # the holder's weighted loss for each unit of speed
+        can_spare = True
+        if holder is not None:
+            left = [each for each in self.given[holder] if each != name]
+            loss = holder.rate(self.given[holder]) - holder.rate(left)
+            price = MARGIN * self.weights[holder] * loss / holder.speeds[name]
+            can_spare = holder.is_enough(left)
+        moves = []
+        for job in takers:
+            names = self.given[job]
+            if self.weights[job] <= price or job is holder or not names:
+                continue
+            speed = job.speeds[name]
+            surplus = self.weights[job] - price
+            may_add = len(names) < job.max_devices
+            if may_add and (can_spare or (holder and self._yields(holder, job, name))):
+                moves.append((surplus * speed * job.gain(name), job, ""))
+            slowest = min(names, key=job.speeds.__getitem__)
+            is_upgrade = slowest in movable and speed > MARGIN * job.speeds[slowest]
+            if is_upgrade and (holder or not may_add):
+                moves.append((surplus * (speed - job.speeds[slowest]), job, slowest))
+        moves = [move for move in moves if move[1].can_use(self.devices[name])]
+        if holder is not None:
+            moves = sorted(moves, key=lambda move: -move[0])[:MAX_MOVES]
+        return [move[1:] for move in moves]
+
+    def _value_of_move(self, name: str, job: Forecast, returned: str) -> float:
+        """Return the weighted work that is gained if a job takes a device, and may return one."""
+        names = self.given[job]
+        after = [each for each in names if each != returned] + [name]
+        rate = job.rate(after)
+        if rate < job.rate(names) * (1 + MIN_SPEEDUP) or not job.is_enough(after):
+            return 0.0
+        horizon_s = min(MAX_HORIZON_S, job.left_s / job.rate(names))
+        if not self.before[job]:
+            horizon_s += job.join_s(name)
+        loss = 0.0
+        if (holder := self.holders.get(name)) is not None:
+            held = self.given[holder]
+            left = [each for each in held if each != name] + ([returned] if returned else [])
+            if returned and not holder.can_use(self.devices[returned]):
+                return 0.0
+            if holder.job.priority > job.job.priority or (job.is_rigid and not returned):
+                return 0.0
+            if not holder.is_enough(left):
+                if returned or not self._yields(holder, job, name) or holder in self.turns:
+                    return 0.0
+                left = []
+            horizon_s = min(horizon_s, holder.left_s / holder.rate(held) + holder.join_s(name))
+            loss = -self._change(holder, left, horizon_s)
+        return self._change(job, after, horizon_s) - MARGIN * max(0.0, loss)
+
+    def _change(self, job: Forecast, after: Sequence[str], horizon_s: float) -> float:
+        before = self.before[job]
+        gained = job.work(before, after, horizon_s) - job.work(before, self.given[job], horizon_s)
+        return self.weights[job] * gained
+
+    def reasons(self) -> dict[int, str]:
+        """Say for each job why it has its devices, or why it waits."""
+        devices = list(self.devices.values())
+        idle = [self.devices[name] for name in self.names if name not in self.holders]
+        running = [job for job in self.order if self.given[job]]
+        reasons = {}
+        for job in self.order:
+            if names := self.given[job]:
+                has_idle = any(map(job.can_use, idle))
+                reasons[job.job.id] = why_it_runs(job, names, job in self.turns, has_idle)
+            else:
+                usable = filter(job.can_use, devices)
+                rivals = {self.holders.get(device.name) for device in usable}
+                last = next((each for each in reversed(running) if each in rivals), None)
+                blocked = self.reserved_for.get(job) if idle else None
+                reasons[job.job.id] = why_it_waits(job, devices, last, last in self.turns, blocked)
+        return reasons
+
+
+def _fewest(job: Forecast, names: Sequence[str]) -> list[str]:
+    """Return the first devices that are enough for a job, or none if there are too few."""
+    limit = max(job.min_devices, job.job.max_devices or len(names))
+    for count in range(job.min_devices, len(names) + 1):
+        chosen = job.largest(names[:count], limit)
+        if job.is_enough(chosen):
+            return chosen
+    return []

@@ -26,7 +26,24 @@ class Measurements:
 
     steps: float = 0.0
     fraction: float | None = None
-    eta_s: float | None = None
+    eta_s: float | None = None  # at the speed of the devices `timed_on`
+    timed_on: tuple[str, ...] = ()  # It is empty until the run has been timed.
+    worked_s: float = 0.0  # for how long it has trained, over all its starts
+    start_s: float = 0.0  # from its start until its first step
+    join_s: float = 0.0  # from an agent's arrival until it has work
+    solo_per_s: Mapping[str, float] = field(default_factory=dict)  # samples, on each device alone
+    link_bytes_per_s: Mapping[str, float] = field(default_factory=dict)  # each device's best link
+    num_parameters: float = 0.0
+    step_s: float = 0.0  # on one device
+    parallel_fraction: float = 1.0  # the part of a step that gets shorter with a smaller batch
+    gain: float | None = None  # the fraction of a further device's speed that the run gains
+    # The devices that it has recently left idle, each with the device that it preferred.
+    declined: Mapping[str, str] = field(default_factory=dict)
+    can_resume: bool | None = None
+    has_ranks: bool = False
+    num_stages: int = 0  # the fewest on which its split model has run
+    split_bytes: float = 0.0  # that these stages need together
+    replicas: int = 0  # for which a server asks
 
 
 @dataclass(frozen=True)
@@ -42,7 +59,9 @@ class Demand:
     min_devices: int = 1
     max_devices: int | None = None
     memory_bytes: int = 0  # that each agent is predicted to need, or 0 if that is unknown
-    waited_s: float = 0.0  # since it last had a device, or since it was submitted
+    # For how long it has been without a device. While it has one, this is the preceding wait.
+    waited_s: float = 0.0
+    running_s: float = 0.0  # since that wait has ended
     refused_by: Collection[str] = ()  # the devices that cannot run it
     measured: Measurements = field(default_factory=Measurements)
 
