@@ -183,16 +183,19 @@ class PoolLoop:
             if entry.is_cancelled or (start and start.is_ending and not entry.is_stopping):
                 continue
             submission = entry.submission
+            waited_until_s = entry.started_s if start and entry.started_s else time.time()
             yield Demand(
                 id=entry.id,
                 name=entry.name,
                 priority=entry.priority,
                 is_server=submission.is_server,
                 is_script=submission.is_script,
+                is_rigid=submission.has_ranks,
                 min_devices=submission.min_devices,
                 max_devices=submission.max_devices,
                 memory_bytes=submission.memory_bytes,
-                waited_s=0.0 if start else max(0.0, time.time() - entry.waiting_since_s),
+                waited_s=max(0.0, waited_until_s - entry.waiting_since_s),
+                running_s=max(0.0, time.time() - waited_until_s),
                 refused_by=tuple(self._avoided(entry)),
                 measured=self._jobs.measured(entry),
             )
