@@ -22,6 +22,7 @@ from coterie.serving.figures import GenerationFigures
 if TYPE_CHECKING:
     from coterie.serving.models.language_model import LanguageModel
 
+OUTAGE_POLL_S = 0.05
 MAX_AT_ONCE = 32  # prompts of one request, so that a large request does not fill the queue
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -64,6 +65,7 @@ class AsyncEngine:
         Raises:
             Unavailable: If the model is overloaded or hangs.
         """
+        await self._outlast_outage()
         self._check_load()
         client = _Client()
         loop = asyncio.get_running_loop()
@@ -101,6 +103,14 @@ class AsyncEngine:
                     responses[index].append(output)
         pairs = zip(requests, responses, strict=True)
         return await asyncio.to_thread(lambda: [model.parse(*each).text for each in pairs])
+
+    async def _outlast_outage(self) -> None:
+        engine = self.model.engine
+        if engine.outage:
+            until_s = time.monotonic() + engine.outage_wait_s
+            with self.figures.request():
+                while engine.outage and time.monotonic() < until_s:
+                    await asyncio.sleep(OUTAGE_POLL_S)
 
     def _check_load(self) -> None:
         if self._watchdog.is_hung:

@@ -85,6 +85,7 @@ class ServingFigures:
     num_rows: int = 0
     model_s: float = 0.0  # time spent in the model
     num_waiting_rows: int = 0
+    num_forwarded: int = 0  # a front's open requests, apart from those for generated text
     version: str = ""  # the version of the served weights, if it is known
     generation: GenerationFigures = field(default_factory=GenerationFigures)
 

@@ -20,6 +20,7 @@ from coterie.runs.folder.requests import drop_requests, take_request
 from coterie.runs.folder.run_lock import exclusive_use, find_user
 from coterie.runs.log import events
 from coterie.runs.recorder import RunRecorder
+from coterie.serving.demand import SAMPLE_S, Capacity, Load, ReplicaDemand
 from coterie.serving.figures import FiguresReport, ServingFigures
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -40,17 +41,24 @@ class ServingLog:
 
     @classmethod
     @contextmanager
-    def open(cls, runs: Path, model: str) -> Iterator[ServingLog]:
-        """Open a model's server log, reusing the previous folder unless it is in use."""
+    def open(cls, runs: Path, model: str, given: Path | None = None) -> Iterator[ServingLog]:
+        """Open a model's server log, reusing the previous folder unless it is in use.
+
+        Raises:
+            CoterieError: If a folder is `given`, and it is in use or cannot be written.
+        """
         with ExitStack() as stack:
             opened = cls(None)
             try:
-                folder = _free_folder(runs, FOLDER_PREFIX + model)
+                folder = given or _free_folder(runs, FOLDER_PREFIX + model)
+                folder.mkdir(parents=True, exist_ok=True)
                 stack.enter_context(exclusive_use(folder))
                 drop_requests(folder)
                 opened = cls(stack.enter_context(RunRecorder(folder)), folder)
                 stack.enter_context(_repeating(lambda _: _end_if_asked(folder)))
             except (OSError, CoterieError) as error:
+                if given:
+                    raise CoterieError(f"The server cannot log to {given}: {error}") from None
                 _LOGGER.warning("The server runs without an event log: %s", error)
             yield opened
             if opened._log is not None:
@@ -72,6 +80,21 @@ class ServingLog:
         """Log the server's statistics periodically until the context exits."""
         return reporting(lambda fields: self.write(events.Serving(**fields)), figures, replicas)
 
+    def reporting_demand(
+        self, figures: ServingFigures, capacity: Callable[[], Capacity | None]
+    ) -> AbstractContextManager[None]:
+        """Log each change of the wanted replicas. `capacity` returns None until the start."""
+        demand = ReplicaDemand()
+        num_logged = None
+
+        def sample(seconds: float) -> None:
+            nonlocal num_logged
+            if (now := capacity()) and demand.update(now, Load.of(figures)) != num_logged:
+                num_logged = demand.num_wanted
+                self.write(events.Demand(replicas=num_logged))
+
+        return _repeating(sample, SAMPLE_S)
+
 
 def reporting(
     write: Callable[[dict[str, Any]], object], figures: ServingFigures, replicas: Replicas = dict
@@ -92,13 +115,13 @@ def _end_if_asked(folder: Path) -> None:
 
 
 @contextmanager
-def _repeating(act: Callable[[float], None]) -> Iterator[None]:
+def _repeating(act: Callable[[float], None], interval_s: float | None = None) -> Iterator[None]:
     """Call a function periodically in a thread, with the seconds since its previous call."""
     is_ended = threading.Event()
 
     def run() -> None:
         before_s = time.monotonic()
-        while not is_ended.wait(REPORT_S):
+        while not is_ended.wait(interval_s or REPORT_S):
             now_s = time.monotonic()
             act(now_s - before_s)
             before_s = now_s

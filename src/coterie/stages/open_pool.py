@@ -75,8 +75,8 @@ class PoolSettings:
 async def open_pool(settings: PoolSettings, on_change: OnChange) -> AsyncIterator[AgentPool]:
     """Yield a pool once the local agents have connected, or raise JobError if one cannot start.
 
-    `on_change` is told about agents that have "joined" or are "lost". After a crash, joined agents
-    wait for a pool with the same keys and port.
+    `on_change` is told about agents that have "joined", have "left" or are "lost". After a crash,
+    joined agents wait for a pool with the same keys and port.
     """
     quotas = zip(settings.local_names, core_quotas(settings.speeds or ()), strict=False)
     throttles = {name: each for name, each in make_throttles(dict(quotas)).items() if each}
@@ -111,8 +111,11 @@ class _Members:
         self._throttles = throttles
         self._on_change = on_change
         admission = Admission(frozenset([settings.keys.join_key.agent_public]))
-        self.server = CallServer(admission, self._on_ready, self._on_gone, settings.keys)
         self.pool, self.pool_id = AgentPool(settings.service, on_change), secrets.token_hex(8)
+        self.server = CallServer(
+            admission, self._on_ready, self._on_gone, settings.keys, self.pool.note_leaving
+        )
+        self.pool.send_goodbye = self.server.dismiss
         self.is_open = asyncio.Event()
         self._checks: dict[str, asyncio.TimerHandle] = {}  # of disconnected local agents
 

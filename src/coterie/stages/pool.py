@@ -22,6 +22,7 @@ from coterie.stages.remote_agent import StageFailed as StageFailed
 from coterie.stages.reports import AgentReport, describe_machine
 from coterie.stages.routes import Routes
 from coterie.stages.wire import CREATE
+from coterie.transport.control.messages import LeaveRequest
 from coterie.transport.data.calls import CallLost
 from coterie.transport.fetch.files import Offers
 
@@ -34,8 +35,8 @@ Result = TypeVar("Result")
 
 
 def only_losses(on_change: OnChange) -> OnChange:
-    """Pass on only losses, for a caller that reports an agent once it has loaded the model."""
-    return lambda name, state, reason: state == "lost" and on_change(name, state, reason)
+    """Pass on only departures, for a caller that reports an agent once it has loaded the model."""
+    return lambda name, state, reason: state in ("lost", "left") and on_change(name, state, reason)
 
 
 def in_process_agent(
@@ -68,6 +69,7 @@ class AgentPool:
         self.endpoint = ""  # where other machines join
         self.routes = Routes(self.changed.set)
         self.measure_device: Callable[[RemoteAgent], Awaitable[None]] = self._measure_device
+        self.send_goodbye: Callable[[str], object] = lambda name: None
         self._service = service
         self._on_change = on_change
         self._described: dict[str, StageMachine] = {}
@@ -108,6 +110,24 @@ class AgentPool:
             if agent in agents and not loss.done():
                 loss.set_result(name)
         self.changed.set()
+
+    def note_leaving(self, name: str) -> None:
+        """Record that an agent asks to leave. The pool's user has to `dismiss` it."""
+        if (agent := self.agents.get(name)) and not agent.is_leaving:
+            agent.is_leaving = True
+            self.changed.set()
+
+    @property
+    def leaving(self) -> list[RemoteAgent]:
+        """The agents that wait to be dismissed."""
+        return [agent for agent in self.agents.values() if agent.is_leaving]
+
+    def dismiss(self, agents: Iterable[RemoteAgent]) -> None:
+        """Let agents leave, unless they have been lost in the meantime."""
+        for agent in [each for each in agents if not each.is_lost]:
+            self.remove(agent.name)
+            self.send_goodbye(agent.name)
+            self._on_change(agent.name, "left", LeaveRequest.REASON)
 
     def offered_block(self, name: str, block: bytes) -> bytes:
         """Return a block of weights, or raise FetchError unless it is offered to this agent."""

@@ -39,6 +39,7 @@ class RemoteAgent:
     send: Callable[..., Awaitable[Sequence[Any]]]  # takes the arguments of `CallServer.call`
     is_local: bool = True
     is_lost: bool = False
+    is_leaving: bool = False  # It has received SIGTERM, and works until it is dismissed.
     pid: int = 0  # of a local process
     process: str = ""  # stays the same when the agent only connects again
     offers: Offers = field(default_factory=Offers)  # the weights that it may fetch

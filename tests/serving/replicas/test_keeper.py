@@ -37,3 +37,44 @@ def test_a_request_waits_until_a_replica_returns():
 
     agents = AgentPool()
     assert asyncio.run(run()) == [b"done"]
+
+
+def test_a_leaving_replica_finishes_its_requests_and_gets_no_new_ones():
+    def join(name):
+        async def send(frames):
+            if frames[0] != FORWARDED:
+                return [b"", *Message({"version": "1"}).frames()]
+            if name == "old":
+                await may_respond.wait()
+            return [name.encode()]
+
+        agents.add(RemoteAgent(name, send, is_local=False))
+
+    async def settle():
+        for _ in range(20):
+            await asyncio.sleep(0)
+
+    async def run():
+        keeper = ReplicaKeeper(agents, lambda *_: None, None)
+        keeping = asyncio.create_task(keeper.keep())
+        join("old")
+        first = asyncio.create_task(keeper.pool.forward([b"request"]))
+        await settle()
+        agents.note_leaving("old")
+        await settle()
+        second = asyncio.create_task(keeper.pool.forward([b"request"]))
+        await settle()
+        join("new")
+        assert await second == [b"new"]
+        assert not dismissed
+        may_respond.set()
+        assert await first == [b"old"]
+        await settle()
+        keeping.cancel()
+
+    agents = AgentPool()
+    dismissed = []
+    agents.send_goodbye = dismissed.append
+    may_respond = asyncio.Event()
+    asyncio.run(run())
+    assert dismissed == ["old"]

@@ -54,6 +54,11 @@ def leave_on_sigterm(client: ControlClient) -> None:
     protect_forked_children()
 
 
+def only_note_sigterm() -> None:
+    """Make SIGTERM only set `was_terminated`, for an agent that asks to leave by itself."""
+    signal.signal(signal.SIGTERM, lambda number, frame: _was_terminated.set())
+
+
 def wait_for_dismissal(client: ControlClient) -> None:
     """Ask to leave, and return once the coordinator has agreed or is gone."""
     while client.is_connected or time.monotonic() - client.last_received_s < MAX_SILENCE_S:

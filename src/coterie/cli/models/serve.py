@@ -100,14 +100,28 @@ def serve(
             names = [options.name or each.name for each in found]
             with (
                 open_dashboard(options.dashboard, write_output) as show_run,
-                ServingLog.open(runs, joined(names)) as log,
+                ServingLog.open(runs, joined(names), options.log_to) as log,
             ):
                 if log.folder:
                     show_run(log.folder)
                 session = ServeSession(
                     source, names, runs, options, access, endpoint, log, write_output
                 )
-                (_serve_inviting if options.invite else _serve)(session, found[0])
+                (_serve_inviting if options.invite else _serve)(
+                    session, _with_code(found[0], options)
+                )
+
+
+def _with_code(source: sources.Source, options: ServeOptions) -> sources.Source:
+    """Return the source with the copy of its job's code that `--code-root` names."""
+    if options.code_root is None or source.job is None:
+        return source
+    if not options.code_root.is_dir():
+        raise JobError(
+            f"The copy of the code in {options.code_root} is gone. Submit the job again."
+        )
+    root = str(options.code_root.absolute())
+    return replace(source, job=source.job.model_copy(update={"root": root}))
 
 
 def check_serve_options(options: ServeOptions, num_sources: int) -> None:
@@ -252,7 +266,9 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
     )
     if invitation:
         pool = invitation.extend(pool, invitation.model_offer(name))
-    open_pool = partial(open_replicas, pool, session.report, session.tell, invitation)
+    open_pool = partial(
+        open_replicas, pool, session.report, session.tell, invitation, options.max_wait_s
+    )
     run_front(session, name, open_pool, has_single_replica=options.replicas == 1 and not invitation)
 
 
@@ -274,7 +290,12 @@ def run_front(
     # The caller reports a failed start, so uvicorn must not log it as well.
     logging.getLogger("uvicorn.error").addFilter(lambda _: front.pool is not None)
     try:
-        with session.log.reporting(front.figures, front.replica_figures):
+        with (
+            session.log.reporting(front.figures, front.replica_figures),
+            session.reporting_demand(
+                front.figures, lambda: front.pool.capacity() if front.pool else None
+            ),
+        ):
             Server(front, session.endpoint).run()
     except SystemExit:
         if front.failure is None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -25,6 +26,8 @@ from coterie.runs.log.event_text import describe_version
 
 if TYPE_CHECKING:
     from coterie.model_split import SplitPlan
+    from coterie.serving.demand import Capacity
+    from coterie.serving.figures import ServingFigures
     from coterie.serving.http.access import Access
     from coterie.serving.http.app import Limits
     from coterie.serving.http.endpoint import Endpoint
@@ -158,7 +161,10 @@ class ServeOptions(SplitOptions):
     replicas: Annotated[
         int,
         typer.Option(
-            metavar="N", min=1, help="The number of processes that each hold a copy of the model."
+            metavar="N",
+            min=0,
+            help="The number of processes that each hold a copy of the model. With 0, only the "
+            "machines that join serve requests.",
         ),
     ] = 1
     invite: Invite = False
@@ -201,9 +207,17 @@ class ServeOptions(SplitOptions):
         False
     )
     dashboard: WithDashboard = False
+    log_to: Annotated[Path | None, typer.Option(metavar="DIR", hidden=True)] = None
+    code_root: Annotated[Path | None, typer.Option(metavar="DIR", hidden=True)] = None
 
     def check(self) -> None:
         """Raise JobError for options that cannot be combined."""
+        if not (self.replicas or self.listen):
+            raise JobError("With --replicas 0, other machines must join. Add --listen or --invite.")
+        if self.draft and not (self.replicas or self.has_agents or self.bits or self.stages):
+            raise JobError("Replicas that join use no draft model. Remove --draft or --replicas 0.")
+        if self.code_root and self.num_local:
+            raise JobError("Local replicas cannot use --code-root. Add --replicas 0.")
         super().check()
         if (self.has_agents or self.bits or self.num_stages != 1) and self.engine == "ray":
             raise JobError(unsupported("serve-ray/split"))
@@ -244,7 +258,7 @@ class ServeOptions(SplitOptions):
             self.max_body_mb << 20,
             speculates=self.speculation,
             context_tokens=self.context,
-            num_replicas=self.replicas,
+            num_replicas=max(1, self.replicas),
         )
 
     def open_model(self, source: str, runs: Path) -> OpenedModel:
@@ -314,6 +328,14 @@ class ServeSession:
             lines.append(f"Clients need the token {token}")
         values = {"url": url, "model": name, "version": version, "token": token}
         self.write_output(values | ({"context_tokens": context.tokens} if context else {}), lines)
+
+    def reporting_demand(
+        self, figures: ServingFigures, capacity: Callable[[], Capacity | None]
+    ) -> AbstractContextManager[None]:
+        """Log how many replicas the server wants, if other machines can join it."""
+        return (
+            self.log.reporting_demand(figures, capacity) if self.options.listen else nullcontext()
+        )
 
     def tell_plan(self, plan: SplitPlan) -> None:
         """Log and print how a language model has been split."""

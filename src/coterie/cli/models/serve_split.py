@@ -38,7 +38,7 @@ def needs_agents(options: ServeOptions, source: Source) -> bool:
 
     if not is_causal_source(source):
         return False
-    memory_bytes = agent_memory_bytes(None, options.replicas)
+    memory_bytes = agent_memory_bytes(None, max(1, options.replicas))
     return options.num_stages != 1 or not fits_one_process(source, memory_bytes)
 
 
@@ -46,6 +46,7 @@ def serve_on_agents(session: ServeSession, source: Source, invitation: Invitatio
     """Serve a language model until this process is stopped."""
     from coterie.serving.http.app import ServingApp
     from coterie.serving.http.server import Server
+    from coterie.serving.replicas.pool import MIN_WAIT_S
     from coterie.serving.stages.generation_service import GenerationService
     from coterie.stages.open_pool import open_pool
 
@@ -63,6 +64,8 @@ def serve_on_agents(session: ServeSession, source: Source, invitation: Invitatio
         source, options.step, options.use_keys, options.max_batch, options.context
     )
     set_speculation(service, options, session.runs)
+    if not options.num_local:
+        service.engine.outage_wait_s = max(options.max_wait_s, MIN_WAIT_S)
     opening = partial(open_pool, invitation.extend(pool) if invitation else pool, session.tell)
     with service.running(opening, settings, follows_run=True) as keeper:
         app = ServingApp(service.model, options.limits, session.access)
@@ -79,5 +82,10 @@ def serve_on_agents(session: ServeSession, source: Source, invitation: Invitatio
         keeper.on_state = follow_state
         service.engine.is_ending = lambda: server.should_exit
         follow_state()
-        with session.log.reporting(app.figures):
+        with (
+            session.log.reporting(app.figures),
+            session.reporting_demand(
+                app.figures, lambda: keeper.capacity() if server.started else None
+            ),
+        ):
             server.run()

@@ -23,7 +23,7 @@ from coterie.agents.group.worker import Worker
 from coterie.agents.profiling.quick_start import StepProfiler
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.file_sender import FileSender
-from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
+from coterie.agents.runtime.preemption import leave_on_sigterm, only_note_sigterm, was_terminated
 from coterie.agents.runtime.raised_error import (
     AgentFailed,
     AgentRefused,
@@ -230,6 +230,8 @@ def _work_for_pool(
     offer = welcome.job
     is_training = bool(welcome.job.get("trains"))
     root = _accept(settings, welcome.model_copy(update={"job": offer["run"]}), client, is_training)
+    if settings.is_preemptible:
+        only_note_sigterm()
     client.close()  # The pool knows this agent by its other connection.
     start = AgentStart(offer, key, root, settings.endpoint, forwarder=settings.endpoint)
     try:

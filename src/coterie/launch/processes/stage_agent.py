@@ -12,8 +12,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.agents.runtime.preemption import was_terminated
 from coterie.config.installed import require_package
-from coterie.errors import EXIT_FAILED
+from coterie.errors import EXIT_FAILED, EXIT_TERMINATED
 from coterie.machine.event_loop import run_with_sockets
 from coterie.machine.keep_awake import has_requests, keep_awake
 from coterie.machine.memory_limit import own_limit_bytes
@@ -84,7 +85,9 @@ async def _respond(name: str, start: AgentStart, worker: StageWorker) -> bool:
     answerer = CallAnswerer(start.offer["address"], start.key, name, [about], start.forwarder)
     worker.watch(partial(_exit_after_hang, name))
     with keep_awake((lambda: answerer.is_connected) if start.offer.get("trains") else has_requests):
-        await answerer.run(worker.respond)
+        await answerer.run(worker.respond, is_leaving=was_terminated)
+    if was_terminated():
+        os._exit(EXIT_TERMINATED)  # A normal exit would wait for a thread that still loads a model.
     return answerer.should_rejoin
 
 

@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from collections import Counter
+from itertools import filterfalse
 from pathlib import Path
 from threading import Event
 
@@ -102,6 +103,8 @@ class _Coordinator:
             trim_logs(run.folder)
             if self._backup and self._loop.has_begun:
                 self._backup.tick()
+            if self._pool:
+                self._pool.dismiss(filterfalse(self._loop.needs, self._pool.leaving))
             failure = self._check_ray()
             if failure or (run.is_interrupted and not self._loop.can_save):
                 break

@@ -28,7 +28,7 @@ from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import metrics_of, numbers_of
 from coterie.runs.recorder import RunEnd, RunRecorder
-from coterie.stages.pool import AgentPool
+from coterie.stages.pool import AgentPool, RemoteAgent
 from coterie.stages.training.feed import Feed, FeedContext, Interrupted, feed_of
 from coterie.stages.training.learner import SplitLearner, Step
 from coterie.stages.training.placement import Placement
@@ -47,6 +47,7 @@ ALL_STAGES = "stages"  # Events name this in place of an agent.
 class SplitLoop:
     """Goes through the epochs of a job, and evaluates and saves the model."""
 
+    _pool: AgentPool
     _placement: Placement
     _learner: SplitLearner
     _feed: Feed
@@ -96,10 +97,15 @@ class SplitLoop:
         """Whether the current state can be saved without waiting for agents to load it."""
         return self.has_begun and self._learner.is_ready
 
+    def needs(self, agent: RemoteAgent) -> bool:
+        """Return whether an agent may hold steps that are not saved."""
+        return self.can_save and self._placement.is_working(agent)
+
     async def train(self, pool: AgentPool) -> None:
         """Train on the agents of a pool until a limit is reached, and save the result."""
         run = self._run
         task = self._task
+        self._pool = pool
 
         def new_learner(state: ShardedState | None = None) -> SplitLearner:
             return SplitLearner(task, self._placement, run.folder, run.log, state)
@@ -199,7 +205,19 @@ class SplitLoop:
         if is_due and not self._run.is_interrupted:
             await self._evaluate()
 
+    async def _save_and_dismiss(self) -> None:
+        """Save a checkpoint, and only then let the stages leave that have received SIGTERM."""
+        await self._try_snapshot()
+        self.save_snapshot()
+        self._log_progress()
+        if leaving := self._pool.leaving:
+            self._pool.dismiss(leaving)
+            self._learner.split_again(f"{', '.join(agent.name for agent in leaving)} left")
+
     async def _between_steps(self) -> None:
+        if any(map(self.needs, self._pool.leaving)):
+            await self._save_and_dismiss()
+            return
         learner = self._learner
         is_due = self._run.is_checkpoint_due()
         cause = self._placement.reason_to_move()

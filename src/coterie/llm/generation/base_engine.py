@@ -75,6 +75,7 @@ class BaseEngine(ABC):
 
     limits: Limits
     outage = ""  # why a server must refuse new requests for now
+    outage_wait_s = 0.0  # how long a new request waits for the end of an outage
 
     def __init__(self, tokenizer: Any, end_tokens: Collection[int], max_running: int) -> None:
         self.tokenizer = tokenizer

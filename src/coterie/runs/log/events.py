@@ -1172,6 +1172,13 @@ class Reconciled(Record, kind="reconciled"):
 # -- Serving ---------------------------------------------------------------------------------------
 
 
+class Demand(Record, kind="demand"):
+    """A server that machines can join wants another number of replicas."""
+
+    replicas: int
+    """The number that it wants. Each stage of a split model counts as one."""
+
+
 class Serving(Record, kind="serving"):
     """A server reports the last 2 s, while it receives requests."""
 

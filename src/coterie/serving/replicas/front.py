@@ -105,7 +105,7 @@ class FrontApp:
             if EMIT in scope:
                 *frames, version = await self._generate(request, scope[EMIT])
             else:
-                *frames, version = await self.pool.forward(request.frames(), request.was_predicted)
+                *frames, version = await self._forward(request)
         finally:
             self._bodies.release(body)
         response = response_from_frames(frames)
@@ -117,6 +117,14 @@ class FrontApp:
         elif path.startswith(MODELS_PATH) and (tokens := self.pool.shortest_context_tokens):
             return _with_context(response, tokens)
         return response
+
+    async def _forward(self, request: Request) -> Frames:
+        assert self.pool is not None
+        self.figures.num_forwarded += 1
+        try:
+            return await self.pool.forward(request.frames(), request.was_predicted)
+        finally:
+            self.figures.num_forwarded -= 1
 
     async def _generate(self, request: Request, emit: Emit) -> Frames:
         """Forward a request for generated text, and count its tokens from the replica's records."""

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
 
+from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import CoterieError, quoted
 from coterie.serving.loading.source import Source
 from coterie.serving.models.model import Context
 from coterie.serving.replacing import CHECK_S, MAX_CHECK_S
 from coterie.serving.replicas.invitation import Invitation
 from coterie.serving.replicas.model_files import run_files
-from coterie.serving.replicas.pool import ReplicaPool
+from coterie.serving.replicas.pool import MIN_WAIT_S, ReplicaPool
 from coterie.serving.replicas.wire import Frames
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, only_losses
@@ -35,20 +37,37 @@ async def open_replicas(
     on_first: Callable[[str, str, bool, Context | None], object] = lambda *_: None,
     on_change: OnChange = lambda name, state, reason: None,
     invitation: Invitation | None = None,
+    max_wait_s: float = MIN_WAIT_S,
 ) -> AsyncIterator[ReplicaPool]:
-    """Yield the replicas once one is ready, or raise `JobError` if the model cannot be opened."""
+    """Yield the replicas once a local one is ready, or at once if none is local.
+
+    Raises:
+        JobError: If a local replica cannot open the model.
+    """
     quiet = replace(settings, service=REPLICA, needs_all=False, on_listen=lambda *_: None)
     async with open_pool(quiet, only_losses(on_change)) as agents:
         keeper = ReplicaKeeper(agents, on_change, invitation)
+        keeper.pool.max_wait_s = max(max_wait_s, MIN_WAIT_S)
         keeping = asyncio.create_task(keeper.keep())
         try:
-            model = await keeper.first_model
-            context = Context(*model["context"]) if model["context"] else None
-            on_first(model["name"], model["version"], context is not None, context)
+            if settings.local_names:
+                model = await keeper.first_model
+                context = Context(*model["context"]) if model["context"] else None
+                on_first(model["name"], model["version"], context is not None, context)
+            elif invitation is not None:
+                source = invitation.source
+                version = source.weights(invitation.step).version
+                on_first(settings.offer["model"], version, _may_chat(source), None)
             settings.on_listen(agents.endpoint, settings.keys.join_key)
             yield keeper.pool
         finally:
             await cancel_all(keeping)
+
+
+def _may_chat(source: Source) -> bool:
+    return isinstance(source.spec, LanguageModelSpec) or (
+        source.is_huggingface and (source.path / "generation_config.json").is_file()
+    )
 
 
 class ReplicaKeeper:
@@ -63,6 +82,7 @@ class ReplicaKeeper:
         self._on_change = on_change
         self._invitation = invitation
         self._ready: dict[str, RemoteAgent] = {}
+        self._num_open = Counter[RemoteAgent]()  # the requests that each one is computing
         self._doubted: set[RemoteAgent] = set()  # have not responded since another one was lost
 
     async def keep(self) -> None:
@@ -71,10 +91,11 @@ class ReplicaKeeper:
         try:
             while True:
                 self._agents.changed.clear()
-                for agent in [each for each in tasks if each.is_lost]:
+                for agent in [each for each in tasks if each.is_lost or each.is_leaving]:
                     self._leave(agent)
                     tasks.pop(agent).cancel()
-                for agent in set(self._agents.agents.values()) - tasks.keys():
+                self._agents.dismiss(a for a in self._agents.leaving if not self._num_open[a])
+                for agent in set(self._agents.agents.values()) - {*tasks, *self._agents.leaving}:
                     tasks[agent] = asyncio.create_task(self._follow(agent))
                 await self._agents.changed.wait()
         finally:
@@ -82,6 +103,7 @@ class ReplicaKeeper:
 
     async def _call(self, name: str, request: Frames, *on_part: object) -> Frames:
         agent = self._ready[name]
+        self._num_open[agent] += 1
         try:
             if agent in self._doubted:
                 await self._confirm(agent)
@@ -89,6 +111,11 @@ class ReplicaKeeper:
                 raise CallLost(name, was_sent=False)
             return await agent.send([FORWARDED, *request], *on_part)
         finally:
+            self._num_open[agent] -= 1
+            if not self._num_open[agent]:
+                del self._num_open[agent]
+                if agent.is_leaving:
+                    self._agents.changed.set()
             if agent.is_lost:  # The retry chooses a replica before `keep` runs again.
                 self._leave(agent)
 

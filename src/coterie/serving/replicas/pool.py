@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coterie.serving.batching import Stalled
+from coterie.serving.demand import Capacity
 from coterie.serving.http.response import Refusal
 from coterie.serving.replicas.wire import Frames
 from coterie.transport.data.calls import CallLost
@@ -33,6 +34,7 @@ MAX_PATIENCE = 100
 MAX_ROOM_SLOWDOWN = 1.5  # A replica has spare capacity up to this slowdown.
 MAX_CACHE_SLOWDOWN = 2.0  # A chat stays with the replica that has its KV cache up to this factor.
 MAX_LOST = 2  # The request itself may be what crashes the replicas, so retries are limited.
+MIN_WAIT_S = 10.0  # A new request waits at least this long while no replica is there.
 MAX_PAUSE_S = 120.0  # A request whose replica was lost waits this long for one to return.
 
 
@@ -171,7 +173,9 @@ class ReplicaPool:
     Requests have no side effects, so it is safe to send one twice.
     """
 
-    def __init__(self, call: Callable[..., Awaitable[Frames]], max_wait_s: float = 10.0) -> None:
+    def __init__(
+        self, call: Callable[..., Awaitable[Frames]], max_wait_s: float = MIN_WAIT_S
+    ) -> None:
         self.routing = Routing()
         self.token_routing = Routing()  # for generated text, whose speed is measured in tokens
         self.chat_replicas: OrderedDict[int, str] = OrderedDict()  # the last one of recent chats
@@ -179,6 +183,7 @@ class ReplicaPool:
         self.num_retries = 0
         self.hung: set[str] = set()  # replicas that get no requests until their model returns
         self.call = call
+        self.capacity: Callable[[], Capacity] = lambda: Capacity(len(self.routing.loads))
         self.max_wait_s = max_wait_s
         self._has_any = asyncio.Event()
 

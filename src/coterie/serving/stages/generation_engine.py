@@ -28,6 +28,7 @@ from coterie.llm.generation.scheduler import Batch, Scheduler, Sequence
 from coterie.llm.generation.speculation.speculator import Speculation, Speculator
 from coterie.serving.stages.generation_pipeline import GenerationPipeline, Pass, Results
 from coterie.stages.generation.wire import Json, write_sampling, write_scoring
+from coterie.stages.remote_agent import RemoteAgent
 
 POLL_S = 0.02  # A step returns after this time, so that its caller can add and cancel requests.
 MAX_LOSSES = 4  # without a new token, because the request itself may be what ends the agents
@@ -103,6 +104,10 @@ class StagedEngine(BaseEngine):
         """Whether any open request has been given to a pipeline."""
         return bool(self._begun)
 
+    def is_using(self, agent: RemoteAgent) -> bool:
+        """Return whether an open request is on a pipeline with this agent."""
+        return any(agent in replica.pipeline.agents for replica in [*self._placed.values()])
+
     def step(self) -> StepOutputs:
         """Fill the pipelines, and return the outputs of the next batch if it arrives soon."""
         if self.failure is not None:
@@ -137,10 +142,11 @@ class StagedEngine(BaseEngine):
 
     def _enqueue(self, sequence: Sequence) -> None:
         """Give a sequence to the best replica. Without one, the next step tries again."""
-        if (self.is_draining and sequence.id not in self._begun) or not self._replicas:
+        staying = [r for p, r in self._replicas.items() if not any(a.is_leaving for a in p.agents)]
+        if (self.is_draining and sequence.id not in self._begun) or not staying:
             return
         num_tokens = len(sequence.tokens)
-        if able := [r for r in self._replicas.values() if num_tokens <= r.pipeline.cache_tokens]:
+        if able := [r for r in staying if num_tokens <= r.pipeline.cache_tokens]:
             self._begun.add(sequence.id)
             sequence.num_computed = 0
             sequence.capacity = 0

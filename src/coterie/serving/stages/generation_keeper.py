@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -14,6 +14,7 @@ from coterie.errors import JobError
 from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
 from coterie.model_split import Generation, PlannedStage, Shard, SplitPlan, StageMachine
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
+from coterie.serving.demand import Capacity
 from coterie.serving.stages.generation_engine import StagedEngine
 from coterie.serving.stages.generation_pipeline import GenerationPipeline, LocalCores
 from coterie.serving.stages.generation_weights import GenerationWeights
@@ -100,6 +101,19 @@ class GenerationKeeper(Keeper):
                 )
                 self.use(self._served)
         self._engine.is_draining = self._newest is not self._served
+
+    async def finish_requests(self, leaving: Collection[RemoteAgent]) -> None:
+        while True:
+            await asyncio.sleep(DRAIN_POLL_S)
+            if all(agent.is_lost or not self._engine.is_using(agent) for agent in leaving):
+                return
+
+    def capacity(self) -> Capacity:
+        if self._engine.outage:
+            return Capacity.too_small(len(self.agents.agents))
+        pipelines = [each.agents for each in self._engine.pipelines]
+        lengths = [len(row) for row in pipelines if not any(agent.is_lost for agent in row)]
+        return Capacity(sum(lengths), max(lengths, default=1))
 
     def _plan(self, machines: Sequence[StageMachine]) -> SplitPlan:
         num_stages = self._settings.num_stages

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
 from coterie.errors import JobError
-from coterie.stages.pool import AgentPool, OnChange, StageFailed
+from coterie.serving.demand import Capacity
+from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
 from coterie.transport.control.port_forwarder import cancel_all
 from coterie.transport.data.calls import CallLost
 
@@ -25,6 +26,14 @@ class Keeper(ABC):
     @abstractmethod
     async def follow(self) -> None:
         """Make a plan for the usable agents, and start its pipelines."""
+
+    @abstractmethod
+    async def finish_requests(self, leaving: Collection[RemoteAgent]) -> None:
+        """Give these agents no new requests, and wait for their open ones."""
+
+    @abstractmethod
+    def capacity(self) -> Capacity:
+        """Count the agents of the plan, or all connected ones if they cannot hold the model."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Task[None]]:
@@ -44,6 +53,9 @@ class Keeper(ABC):
         self.agents.changed.set()
         while await self.agents.changed.wait():
             self.agents.changed.clear()
+            if leaving := self.agents.leaving:
+                await self.finish_requests(leaving)
+                self.agents.dismiss(leaving)
             try:
                 if not self.has_begun.is_set():
                     await self.agents.measure()

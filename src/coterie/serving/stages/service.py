@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, revise_pipelines
 from coterie.errors import CheckpointError, JobError
+from coterie.serving.demand import Capacity
 from coterie.serving.http.app import Limits
 from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.replacing import NewerModels
-from coterie.serving.replicas.pool import ReplicaPool
+from coterie.serving.replicas.pool import MIN_WAIT_S, ReplicaPool
 from coterie.serving.replicas.wire import Frames
 from coterie.serving.stages.outline import MappedWeights, Outline
 from coterie.serving.stages.pipeline import Pipeline, Stages, with_batching
@@ -56,6 +57,7 @@ class PipelineKeeper(Keeper):
     ) -> None:
         super().__init__(agents, on_change)
         self.pool = ReplicaPool(self._call, 0.0)
+        self.pool.capacity = self.capacity
         self._settings = settings
         self._weights = weights
         agents.measure_device = self._measure
@@ -79,6 +81,15 @@ class PipelineKeeper(Keeper):
         for plan in plans:
             await self._start(plan, [stages[name] for name in plan.machines])
         await self._finish(lambda plan: plan not in plans)
+
+    async def finish_requests(self, leaving: Collection[RemoteAgent]) -> None:
+        await self._finish(lambda plan: any(agent.name in plan.machines for agent in leaving))
+
+    def capacity(self) -> Capacity:
+        if self._lack:
+            return Capacity.too_small(len(self.agents.agents))
+        lengths = [len(plan.machines) for plan, _ in [*self._running.values()]]
+        return Capacity(sum(lengths), max(lengths, default=1))
 
     async def _call(self, name: str, request: Frames, *_: object) -> Frames:
         try:
@@ -240,6 +251,8 @@ class StageService:
         quiet = replace(self.agents, on_listen=lambda *_: None)  # until the server has started
         async with open_pool(quiet, only_losses(self.on_change)) as pool:
             keeper = PipelineKeeper(pool, self.settings, weights, self.on_change)
+            if not quiet.local_names:
+                keeper.pool.max_wait_s = max(self.settings.limits.max_wait_s, MIN_WAIT_S)
             async with keeper.running() as keeping:
                 self.on_first(self.settings.outline.model.name, weights.version)
                 self.agents.on_listen(pool.endpoint, self.agents.keys.join_key)

@@ -159,6 +159,10 @@ class Placement:
                     raise
                 cause = f"{failure.name} failed"
 
+    def is_working(self, agent: RemoteAgent) -> bool:
+        """Return whether an agent holds a stage of the plan that was loaded last."""
+        return agent in self._working
+
     @property
     def _working(self) -> set[RemoteAgent]:
         return {stage.agent for stage in self._pipelines.stages} if self._pipelines else set()

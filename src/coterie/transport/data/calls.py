@@ -39,6 +39,7 @@ JOINED_BYTES = 1 << 16
 READY = b""
 GOODBYE = b"\0"
 REJOIN = b"\1"  # Like GOODBYE, but the callee should join again.
+LEAVING = b"\2"  # The callee asks for a GOODBYE, and responds to calls until it gets that.
 PART = b"+"  # follows the number of a call that has not ended yet
 PROBE_S, PROBE_GAP_S = 0.5, 0.01  # after a connection has closed: ZeroMQ does not say whose
 
@@ -67,7 +68,8 @@ class CallServer:
     """Calls the processes that have connected with an admitted key, within one event loop.
 
     `on_ready` receives a process's name and its description of itself. `on_gone` receives the name.
-    With `keys`, the callees of an earlier server can still connect.
+    With `keys`, the callees of an earlier server can still connect. `on_leaving` receives the name
+    of a process that waits to be dismissed.
 
     >>> from coterie.transport.control.keys import CoordinatorKeys
     >>> async def add(frames):
@@ -91,7 +93,9 @@ class CallServer:
         on_ready: Callable[[str, Buffers], object],
         on_gone: Callable[[str], object] = lambda name: None,
         keys: CoordinatorKeys | None = None,
+        on_leaving: Callable[[str], object] = lambda name: None,
     ) -> None:
+        self._on_leaving = on_leaving
         self._on_ready = on_ready
         self._on_gone = on_gone
         self._open: dict[str, dict[bytes, asyncio.Future[Buffers]]] = {}  # by name and number
@@ -147,10 +151,15 @@ class CallServer:
 
     def ask_to_rejoin(self, name: str) -> None:
         """Tell a process that an earlier server has admitted to join again."""
-        self._tasks.append(asyncio.create_task(self._ask_to_rejoin(name)))
+        self._tasks.append(asyncio.create_task(self._send_away(name, REJOIN)))
 
-    async def _ask_to_rejoin(self, name: str) -> None:
-        await self._send(name, [REJOIN])
+    def dismiss(self, name: str) -> None:
+        """Tell a process to end, and fail its open calls."""
+        self._tasks = [task for task in self._tasks if not task.done()]
+        self._tasks.append(asyncio.create_task(self._send_away(name, GOODBYE)))
+
+    async def _send_away(self, name: str, order: bytes) -> None:
+        await self._send(name, [order])
         self.forget(name)
 
     async def close(self, ends_callees: bool = True) -> None:
@@ -184,6 +193,8 @@ class CallServer:
                 self.forget(name)  # calls in flight were lost with the connection
                 self._open[name] = {}
                 self._on_ready(name, buffers)
+            elif bytes(number) == LEAVING:
+                self._on_leaving(name)
             elif bytes(number[8:]) == PART:
                 await self._receive_part(name, bytes(number[:8]), buffers)
             elif (answer := self._open.get(name, {}).get(bytes(number))) and not answer.done():
@@ -231,9 +242,14 @@ class CallAnswerer:
         """Whether the server can be reached."""
         return self._dialer.is_connected
 
-    async def run(self, answer: Answer) -> None:
-        """Respond until the server ends. Raise JoinError if it refuses the key or is lost."""
-        loops = [asyncio.create_task(work) for work in (self._introduce(), self._receive(answer))]
+    async def run(self, answer: Answer, is_leaving: Callable[[], bool] = bool) -> None:
+        """Respond until the server ends, or dismisses this process once `is_leaving()` is true.
+
+        Raises:
+            JoinError: If the server refuses the key or is lost.
+        """
+        work = self._introduce(is_leaving), self._receive(answer)
+        loops = [asyncio.create_task(each) for each in work]
         try:
             done, _ = await asyncio.wait(loops, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -243,8 +259,8 @@ class CallAnswerer:
             self._dialer.close()
             terminate(self._context)
 
-    async def _introduce(self) -> None:
-        """Describe this process to the server after each connection."""
+    async def _introduce(self, is_leaving: Callable[[], bool]) -> None:
+        """Describe this process to the server after each connection, and ask to leave."""
         locator = self._dialer.locator
         while True:
             await self._dialer.monitor.poll(int(1000 * TICK_S))
@@ -260,6 +276,10 @@ class CallAnswerer:
                         f"The server at {locator.endpoint} refused this key. Copy its join.key "
                         "again."
                     )
+            if is_leaving():
+                if not self.is_connected:  # The server has given up its calls already.
+                    return
+                await self._dealer.send_multipart([LEAVING])
             self._dealer.get(zmq.EVENTS)  # Reconnecting may have used up the socket's wake-up.
 
     async def _receive(self, answer: Answer) -> None:
