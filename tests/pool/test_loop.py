@@ -1,0 +1,184 @@
+"""The pool's loop with imitated runs and machines, in virtual time."""
+
+import random
+import shutil
+
+import pytest
+
+from coterie.pool import job_process
+from coterie.pool.loop import RETURN_S, SILENCE_S
+from coterie.pool.overview import overview, overview_lines
+from tests.support.virtual_pool import VirtualPool
+
+
+@pytest.fixture
+def make_pool(tmp_path, monkeypatch):
+    pools = []
+    yield lambda *names: pools.append(VirtualPool(tmp_path, monkeypatch, names)) or pools[0]
+    for process in pools[0].alive():
+        pools[0].kill(process)
+
+
+def states(pool):
+    return {each.name: each.state for each in pool.queue.entries()}
+
+
+def test_a_failed_job_does_not_stop_the_others(make_pool):
+    pool = make_pool("own")
+    pool.failing.add("bad")
+    pool.submit("bad", 5)
+    pool.submit("good", 5)
+    pool.drain()
+    assert states(pool) == {"bad": "failed", "good": "done"}
+    assert len(pool.starts["bad"]) == 1
+    assert "ZeroDivisionError" in "\n".join(overview_lines(overview(pool.queue)))
+
+
+def test_an_urgent_job_takes_the_only_device_and_no_step_is_repeated(make_pool):
+    pool = make_pool("own")
+    pool.submit("long", 25)
+    pool.run_until(lambda: pool.trained["long"] == 3)
+    pool.submit("urgent", 4, priority=1)
+    pool.run_until(lambda: pool.finishes["urgent"], max_s=15)
+    assert not pool.finishes["long"]
+    pool.drain()
+    assert pool.trained == {"long": 25, "urgent": 4}
+    turns = pool.queue.turns(0)
+    assert [turn["job"] for turn in turns] == [1, 2, 1]
+
+
+def test_an_urgent_job_that_cannot_start_disturbs_nobody(make_pool):
+    pool = make_pool("own")
+    pool.submit("long", 12)
+    pool.run_until(lambda: pool.trained["long"])
+    pool.failing.add("urgent")
+    pool.submit("urgent", 4, priority=1)
+    pool.drain()
+    assert len(pool.starts["long"]) == 1
+
+
+def test_jobs_end_without_the_pool_and_a_new_pool_adopts_the_others(make_pool):
+    pool = make_pool("own", "second")
+    pool.submit("short", 8, max_devices=1)
+    pool.submit("long", 20, max_devices=1)
+    pool.run_until(lambda: len(pool.trained) == 2)
+    pool.kill_pool()
+    pool.run_until(lambda: states(pool)["short"] == "done")
+    pool.start_pool()
+    pool.drain()
+    assert pool.trained == {"short": 8, "long": 20}
+    assert [len(each) for each in pool.starts.values()] == [1, 1]
+
+
+def test_a_process_that_the_dead_pool_had_just_created_does_not_run_beside_a_new_one(make_pool):
+    pool = make_pool("own")
+    pool.submit("job", 5)
+    pool.run_until(pool.alive)
+    pool.start_pool()
+    pool.loop.tick(0)  # The first process has not taken its lock yet.
+    pool.drain()
+    assert len(pool.processes) == 2
+    assert len(pool.starts["job"]) == pool.finishes["job"] == 1
+
+
+def test_a_job_that_keeps_crashing_fails(make_pool):
+    pool = make_pool("own")
+    pool.submit("job", 5)
+    for _ in range(job_process.MAX_CRASHES):
+        pool.run_until(lambda: any(each.port for each in pool.alive()))
+        pool.kill(pool.alive()[0])
+    pool.drain()
+    assert "crashed 5 times" in pool.entry("job").reason
+
+
+def test_cancelling_saves_a_running_job_and_frees_the_name_of_a_waiting_one(make_pool):
+    pool = make_pool("own")
+    running = pool.submit("running", 50, priority=1)
+    waiting = pool.submit("waiting", 50)
+    pool.run_until(lambda: pool.trained["running"] == 3)
+    pool.kill_pool()
+    for entry in (running, waiting):
+        job_process.cancel(pool.queue, entry)
+    pool.drain()
+    assert set(states(pool).values()) == {"cancelled"}
+    assert pool.saved["running"] == 3
+    assert [each.name for each in (pool.folder / "runs").iterdir()] == ["running"]
+
+
+def test_a_job_fails_only_if_every_device_refuses_it(make_pool):
+    pool = make_pool("own", "second")
+    pool.machines["own"].refuses = {"picky", "hopeless"}
+    pool.machines["second"].refuses = {"hopeless"}
+    pool.submit("picky", 5)
+    pool.submit("hopeless", 5)
+    pool.drain()
+    assert states(pool) == {"picky": "done", "hopeless": "failed"}
+    assert "No module named timm" in pool.entry("hopeless").reason
+
+
+def test_a_run_waits_for_a_silent_machine_with_unsaved_steps(make_pool):
+    pool = make_pool("second")
+    pool.submit("job", 9)
+    pool.run_until(lambda: pool.trained["job"] == 5)
+    pool.machines["second"].is_reachable = False
+    assert SILENCE_S + 5 < RETURN_S
+    pool.run(int(SILENCE_S) + 5)
+    assert not overview(pool.queue)["devices"][0]["is_present"]
+    pool.machines["second"].is_reachable = True
+    pool.drain()
+    assert pool.trained["job"] == 9
+
+
+def test_a_revoked_machine_keeps_no_key_of_a_running_job(make_pool):
+    pool = make_pool("own", "second")
+    pool.submit("job", 50, min_devices=1, max_devices=1)
+    pool.machines["own"].held = "paused"
+    pool.run_until(lambda: pool.trained["job"] == 3)
+    pool.machines["own"].held = ""
+    pool.paired.remove("second")
+    pool.run_until(lambda: pool.devices_of("job") == {"own"})
+    assert len(pool.starts["job"]) == 2
+    assert [each["name"] for each in overview(pool.queue)["devices"]] == ["own"]
+    assert pool.machines["own"].keys - pool.machines["second"].keys
+
+
+def test_a_job_does_not_take_another_run_in_its_folder_for_its_own(make_pool):
+    pool = make_pool("own")
+    folder = pool.submit("job", 5).submission.run_path
+    shutil.rmtree(folder)
+    folder.mkdir()
+    (folder / "events.jsonl").touch()
+    pool.drain()
+    assert "Another run has taken" in pool.entry("job").reason
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_every_job_ends_once_whatever_is_killed(make_pool, seed):
+    rng = random.Random(seed)
+    pool = make_pool("own", "second", "third")
+    for number in range(5):
+        pool.submit(f"job{number}", rng.randint(5, 30), rng.choice([-1, 0, 1]))
+        for _ in range(2):
+            pool.run(rng.randint(0, 5))
+            machine = rng.choice([*pool.machines.values()])
+            match rng.choice(["pool", "job", "machine", "pause", "reboot"]):
+                case "pool":
+                    pool.kill_pool() if pool.loop else pool.start_pool()
+                case "job" if pool.alive():
+                    pool.kill(rng.choice(pool.alive()))
+                case "machine":
+                    machine.run_id = ""
+                    machine.is_reachable = not machine.is_reachable
+                case "pause":
+                    machine.held = "" if machine.held else "paused"
+                case "reboot":
+                    for process in pool.alive():
+                        pool.kill(process)
+                    pool.start_pool()
+    pool.start_pool()
+    for machine in pool.machines.values():
+        machine.is_reachable = True
+        machine.held = ""
+    pool.drain()
+    assert set(states(pool).values()) == {"done"}
+    assert pool.finishes == dict.fromkeys(pool.num_steps, 1)

@@ -1,0 +1,134 @@
+"""What `coterie submit` checks, copies and queues, and the commands that change the queue."""
+
+import json
+import sqlite3
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import coterie
+from coterie.cli import app
+from coterie.config.job import parse_job
+from coterie.config.user_code import read_sources
+from coterie.config.yaml_io import read_yaml
+from coterie.pool.queue import Queue
+from tests.conftest import TASK
+
+
+@pytest.fixture
+def project(desk, monkeypatch):
+    monkeypatch.chdir(desk.folder)
+    monkeypatch.setenv("COTERIE_POOL", str(desk.folder / ".pool"))
+    desk.job(agents=None)
+    return desk
+
+
+def command(*words, code=0):
+    result = CliRunner().invoke(app, [words[0], "--json", *words[1:]])
+    assert result.exit_code == code, result.output
+    return json.loads(result.stdout.splitlines()[-1])
+
+
+def queued_job(job_id=1):
+    return parse_job(read_yaml(Queue().get(job_id).submission.job, "job"))
+
+
+def test_later_edits_change_neither_the_code_nor_the_job(project):
+    command("submit", "train", "job.yaml", "--set", "batch=16")
+    Path("shop.py").write_text("raise SystemExit")
+    project.job(batch=8)
+    assert read_sources(queued_job()) == {"shop.py": TASK}
+    assert queued_job().batch == 16
+
+
+def test_the_copy_of_the_code_has_the_layout_of_the_project(project):
+    for name in ("src/train.py", "src/models/net.py", "lib/tools.py", "data/行.csv", ".venv/x.py"):
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text("old = 1")
+    for _ in range(2):
+        command("submit", "run", "src/train.py", "--json")
+    for path in (*Path("src").rglob("*.py"), Path("lib/tools.py"), Path("data/行.csv")):
+        path.write_text("new")
+    job = queued_job(2)
+    assert job.script.args == ["--json"]
+    for name in ("train.py", "models/net.py", "../lib/tools.py"):
+        assert Path(job.root, name).read_text() == "old = 1"
+    assert Path(job.root, "../data/行.csv").read_text() == "new"
+    assert Path(job.root, "../.venv").is_symlink()
+    assert not [*Path(job.root, "../runs").iterdir()]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("train job.yaml --set task.model=shop:nett", "Did you mean net"),
+        ("train job.yaml --set bach=3", "Did you mean 'batch'"),
+        ("train job.yaml --invite", "do not support --invite"),
+        ("train job.yaml --speeds 2,1", "agents.speeds"),
+        ("train job.yaml --resume", "no run named small"),
+        ("job.yaml", "Name one of the commands"),
+        ("run missing.py", "no script"),
+        ("serve missing", "neither a run folder"),
+        ("serve missing --host 0.0.0.0", "--token-file"),
+        ("--priority urgent train job.yaml", "low, normal or high"),
+        ("--min-devices 3 --max-devices 2 train job.yaml", "needs 3 devices"),
+    ],
+)
+def test_a_bad_job_is_refused_at_once_and_leaves_nothing(project, words, message):
+    assert message in command("submit", *words.split(), code=2)["error"]
+    assert not Queue().entries()
+    assert not Path("runs").exists()
+
+
+def test_a_script_keeps_the_world_size_that_its_agents_give_it(project):
+    command("submit", "run", "--agents", "3", "shop.py")
+    submission = Queue().get(1).submission
+    assert (queued_job().ranks, submission.min_devices, submission.max_devices) == (3, 1, 3)
+
+
+def test_jobs_are_changed_by_name_or_id(project):
+    names = [command("submit", "train", "job.yaml")["jobs"][0]["name"] for _ in range(2)]
+    assert names == ["small", "small-2"]
+    assert command("priority", "high", "2")["jobs"][0]["priority"] == "high"
+    assert command("cancel", "small")["jobs"][0]["state"] == "cancelled"
+    assert command("wait", "small", code=1)["jobs"][0]["id"] == 1
+    assert "already ended" in command("priority", "low", "small", code=2)["error"]
+    assert "no job 'big'" in command("cancel", "big", code=2)["error"]
+    state = command("queue")
+    assert [each["state"] for each in state["jobs"]] == ["cancelled", "queued"]
+    assert not state["is_running"]
+
+
+def test_a_name_of_several_projects_means_that_of_the_working_folder(project, monkeypatch):
+    for name in ("a", "b"):
+        (project.folder / name).mkdir()
+        monkeypatch.chdir(project.folder / name)
+        command("submit", "train", "../job.yaml")
+    assert command("priority", "low", "small")["jobs"][0]["id"] == 2
+    monkeypatch.chdir(project.folder)
+    assert "IDs 1, 2" in command("cancel", "small", code=2)["error"]
+
+
+def test_an_unusable_queue_is_named_and_left_as_it_is(project):
+    command("submit", "train", "job.yaml")
+    connection = sqlite3.connect(Queue().path)
+    connection.execute("PRAGMA user_version = 99")
+    connection.close()
+    assert "newer version" in command("queue", code=2)["error"]
+    Queue().path.write_text("This is not a database. " * 20)
+    assert "Cannot use the queue" in command("submit", "train", "job.yaml", code=2)["error"]
+    assert sorted(each.name for each in Path("runs").iterdir()) == ["small", "small.code"]
+
+
+@pytest.mark.processes
+def test_python_submits_commands_and_jobs(project):
+    job = coterie.submit(coterie.load_job("job.yaml"), "--epochs", 2, priority="high")
+    assert (job.folder, job.wait(timeout_s=0)) == (project.runs / "small", "queued")
+    assert queued_job().until["epochs"] == 2
+    job.cancel()
+    assert job.state == "cancelled"
+    with pytest.raises(coterie.JobError, match="--bogus"):
+        coterie.submit("train", "job.yaml", "--bogus")
+    with pytest.raises(coterie.JobError, match="module:function"):
+        coterie.submit("finetune", "model", "data.jsonl", "--reward", len)
