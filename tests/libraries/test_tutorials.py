@@ -149,6 +149,18 @@ def test_second_machine(reader):
     assert blocks(reader.page, "text")[-1].splitlines()[0] in reader.run("coterie audit")
 
 
+def test_pool(reader):
+    reader.join(reader.start("coterie pool")).await_output("Paired")
+    reader.run("coterie examples")
+    reader.run("coterie submit", "--epochs 10")
+    reader.run("coterie submit", "--epochs 2")
+    reader.run("coterie submit --priority high")
+    assert re.search(r"urgent +high", reader.run("coterie queue"))
+    reader.second.run(*reader.take("coterie pause").split()[1:])
+    reader.run("coterie wait")
+    assert "exactly once" in reader.run("coterie audit")
+
+
 def test_split_model(reader, language_model):
     reader.run("coterie examples")
     reader.run("python")
