@@ -172,9 +172,7 @@ def test_every_job_ends_once_whatever_is_killed(make_pool, seed):
                 case "pause":
                     machine.held = "" if machine.held else "paused"
                 case "reboot":
-                    for process in pool.alive():
-                        pool.kill(process)
-                    pool.start_pool()
+                    pool.reboot()
     pool.start_pool()
     for machine in pool.machines.values():
         machine.is_reachable = True

@@ -1,4 +1,4 @@
-"""The real queue, loop and job processes of a pool, with imitated runs and machines, in virtual time.
+"""A pool's real queue, loop and job processes, with imitated runs and machines, in virtual time.
 
 Each job's process is a greenlet that advances once in each second.
 """
@@ -66,7 +66,7 @@ class VirtualPool:
         self.starts = defaultdict(list)
         self.failing: set[str] = set()
         self.told: list[str] = []
-        self.now_s = 0
+        self.now_s = self._boot_s = 0
         self._pids = itertools.count(1)
         self._patch(monkeypatch)
         self.start_pool()
@@ -92,6 +92,7 @@ class VirtualPool:
         monkeypatch.setattr(job_process, "start_process", self._start_process)
         monkeypatch.setattr(job_process, "send_signal", send_signal)
         monkeypatch.setattr(job_process, "os", SimpleNamespace(getpid=lambda: getcurrent().pid))
+        monkeypatch.setattr(job_process.psutil, "boot_time", lambda: self._boot_s)
         monkeypatch.setattr(queued_run, "train", self._train)
         monkeypatch.setattr(running_jobs, "dial", dial)
         monkeypatch.setattr(running_jobs, "_free_port", lambda host, port: port)
@@ -103,6 +104,12 @@ class VirtualPool:
 
     def kill_pool(self):
         self.loop = None
+
+    def reboot(self):
+        for process in self.alive():
+            self.kill(process)
+        self._boot_s = time.time() + 0.5
+        self.start_pool()
 
     def kill(self, process: JobProcess):
         process.body.throw()
