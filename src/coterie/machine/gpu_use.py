@@ -6,9 +6,10 @@ import subprocess
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from coterie.errors import JobError
 from coterie.machine.resources import NVIDIA_SMI_TIMEOUT_S
 
-YIELD_ABOVE = 0.25  # A desktop with a browser stays below this share.
+YIELD_ABOVE = 0.25  # This leaves room for a desktop.
 FREE_AFTER_S = 30.0  # A program may free its memory briefly, for example between two runs.
 
 
@@ -35,6 +36,12 @@ class GpuUse:
         if own_pids and not own_mib:
             return None
         return (self.used_mib - sum(own_mib)) / self.total_mib
+
+
+def check_share(share: float) -> None:
+    """Raise JobError unless this is a valid value of `--yield-above`."""
+    if not 0 < share <= 1:
+        raise JobError("--yield-above must be above 0 and at most 1. Write 25% as 0.25.")
 
 
 def read_gpu_use() -> list[GpuUse]:

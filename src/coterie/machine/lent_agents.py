@@ -21,7 +21,7 @@ from coterie.machine.pause import describe_pause, lending_folder
 from coterie.machine.signals import send_signal
 
 LOAN_VARIABLE = "COTERIE_LOAN"
-OWNER_DEADLINE_S = 6.0  # for an agent to save when the machine's owner wants its device
+OWNER_DEADLINE_S = 5.0  # for an agent to save when the machine's owner wants its device
 CLEAN_UP_S = 1.0  # for the processes that an agent leaves behind
 KILL_TIMEOUT_S = 60.0
 POLL_S = 0.05
@@ -55,17 +55,16 @@ class Family:
 
     def members(self) -> list[psutil.Process]:
         """Search all processes for the members that still hold memory."""
-        for process in map(_open_process, psutil.pids()):
+        for pid in psutil.pids():
             with suppress(psutil.Error, OSError):
+                process = psutil.Process(pid)
                 # The system shows the fork server's variables for an agent that was forked.
-                if process and (
-                    self._is_in_session(process.pid)
-                    or process.environ().get(LOAN_VARIABLE) == self._mark
-                ):
+                if self._is_in_session(pid) or process.environ().get(LOAN_VARIABLE) == self._mark:
                     self._known.add(process)
         for process in [*self._known]:
             with suppress(psutil.Error):
-                self._known.update(process.children(recursive=True))
+                if process.ppid() not in {each.pid for each in self._known}:
+                    self._known.update(process.children(recursive=True))
         self._known = set(filter(_holds_memory, self._known))
         return [*self._known]
 
@@ -91,17 +90,10 @@ class Family:
         return bool(self.pid) and hasattr(os, "getsid") and os.getsid(pid) == self.pid
 
 
-def _open_process(pid: int) -> psutil.Process | None:
-    try:
-        return psutil.Process(pid)
-    except psutil.Error:
-        return None
-
-
-def _holds_memory(process: psutil.Process | None) -> bool:
+def _holds_memory(process: psutil.Process) -> bool:
     """Check for a process that runs, or a zombie whose last threads are still ending."""
     try:
-        if process is None or not process.is_running():
+        if not process.is_running():
             return False
         return process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1
     except psutil.Error:
@@ -139,17 +131,18 @@ def forget(loan: Loan) -> None:
 
 def stop_lent_agents() -> list[tuple[str, bool]]:
     """End all lent agents, and return for each what it worked for and whether it was killed."""
-    families = _recorded_families()
-    agents = {loan: _open_process(family.pid) for loan, family in families.items()}
-    for family in families.values():
+    agents = _recorded_agents()
+    families = {loan: Family(processes[0].pid, loan) for loan, processes in agents.items()}
+    for loan, family in families.items():
         family.members()  # Some descendants can be found only while their parents live.
-        send_signal(family.pid, signal.SIGTERM)
+        for process in agents[loan]:
+            send_signal(process.pid, signal.SIGTERM)
     deadline_s = time.monotonic() + OWNER_DEADLINE_S
     was_killed = dict.fromkeys(families, False)
     while families:
         time.sleep(POLL_S)
         for loan, family in [*families.items()]:
-            if not _holds_memory(agents[loan]):
+            if not any(map(_holds_memory, agents[loan])):
                 if family.clean_up():
                     del families[loan]
             elif time.monotonic() > deadline_s:
@@ -164,14 +157,16 @@ def stop_lent_agents() -> list[tuple[str, bool]]:
     return [(loan.title, is_killed) for loan, is_killed in was_killed.items()]
 
 
-def _recorded_families() -> dict[Loan, Family]:
-    families = {}
+def _recorded_agents() -> dict[Loan, list[psutil.Process]]:
+    """Return the agents of each loan, which has several if a run has got several GPUs."""
+    agents: dict[Loan, list[psutil.Process]] = {}
     for path in lending_folder().glob("*.agent"):
-        with suppress(OSError, ValueError):
+        with suppress(OSError, ValueError, psutil.Error):
             with path.open("rb") as file:
                 if not lock(file.fileno(), is_shared=True):
                     pid, fields = json.load(file)
-                    families[Loan(**fields)] = Family(pid, Loan(**fields))
+                    process = psutil.Process(pid)
+                    agents.setdefault(Loan(**fields), []).append(process)
                     continue
             path.unlink()
-    return families
+    return agents

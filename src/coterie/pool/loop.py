@@ -126,6 +126,7 @@ class PoolLoop:
             job=entry.name,
             port=entry.port,
             key=self._jobs.key_of(entry),
+            is_language_model=submission.words[0] == "finetune",
             **paths,
         )
 

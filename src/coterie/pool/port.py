@@ -22,10 +22,11 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 
 from coterie.errors import JobError
+from coterie.launch.lending.own_machine import LOCK_FILE
 from coterie.machine.addresses import is_loopback, listen_on, parse_listen_address, split_host_port
 from coterie.machine.atomic_file import atomic_write
 from coterie.machine.child_process import last_log_line, start_process
-from coterie.machine.gpu_use import YIELD_ABOVE
+from coterie.machine.gpu_use import YIELD_ABOVE, check_share
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.transport.control.admission import MAX_NAME_LENGTH
 from coterie.transport.control.port_forwarder import (
@@ -80,6 +81,7 @@ class PoolPort:
         show_code: Callable[[str], object],
         yield_above: float = YIELD_ABOVE,
     ) -> None:
+        check_share(yield_above)
         self._folder = folder.absolute()
         self._assign = assign
         self._tell = tell
@@ -105,7 +107,7 @@ class PoolPort:
     def keep_own_machine(self) -> None:
         """Start the process that lends this machine, unless it is running."""
         endpoint = reachable_endpoint(self.endpoint)  # Other agents must reach this machine's.
-        (stored,) = self._own_store.pairings("owner") or [None]
+        stored = self._own_store.find("owner", self._own.id)
         changes = {"endpoint": endpoint, "yield_above": self._yield_above}
         if stored and (wanted := stored.model_copy(update=changes)) != stored:
             self._own_store.add(wanted)
@@ -118,7 +120,7 @@ class PoolPort:
                 self._own_problem = problem
                 self._tell(f"This machine cannot be lent ({problem}). See {log}.")
         with suppress(Timeout):
-            with FileLock(self._own_store.folder / "lock", timeout=0, mode=0o600):
+            with FileLock(self._own_store.folder / LOCK_FILE, timeout=0, mode=0o600):
                 pass
             with log.open("ab") as file:
                 self._own_process = start_process(

@@ -11,6 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from filelock import FileLock, Timeout
 
 from coterie.errors import CoterieError, JobError
+from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.pool.loop import PoolLoop
 from coterie.pool.port import Machine, PoolPort
 from coterie.pool.queue import Queue
@@ -29,6 +30,7 @@ def run_pool(
     tell: Callable[[str], object],
     on_ready: Callable[[str], object],
     is_stopped: threading.Event,
+    yield_above: float = YIELD_ABOVE,
 ) -> None:
     """Run the pool until the event is set. `on_ready` receives its address."""
     loop: PoolLoop | None = None
@@ -47,7 +49,7 @@ def run_pool(
 
     with (
         _as_only_pool(queue),
-        closing(PoolPort(listen, queue.folder, assign, tell, show_code)) as port,
+        closing(PoolPort(listen, queue.folder, assign, tell, show_code, yield_above)) as port,
     ):
         queue.set_fact("endpoint", port.endpoint)
         loop = PoolLoop(queue, RunningJobs(queue, port.endpoint), tell)

@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coterie.cli.deployment.containers import is_listening, wait_until
+from coterie.cli.machines.machine_options import YieldAbove
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, Memory, RunsFolder, command_output
 from coterie.errors import JobError, JoinError
 from coterie.machine.addresses import address_towards, parse_join_address
 from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
 from coterie.machine.devices import announce_device, visible_gpus
-from coterie.machine.gpu_use import YIELD_ABOVE
+from coterie.machine.gpu_use import YIELD_ABOVE, check_share
 from coterie.machine.keep_awake import keep_awake
 from coterie.machine.lent_agents import follow_lender
 from coterie.machine.memory_limit import limit_environment
@@ -132,14 +133,7 @@ class LendOptions(GuestOptions):
             "Without a code, use the stored pairings.",
         ),
     ] = False
-    yield_above: Annotated[
-        float,
-        typer.Option(
-            metavar="SHARE",
-            help="With `--stay`, leave an NVIDIA GPU alone while other programs use more than this "
-            "share of its memory. 1 turns the check off.",
-        ),
-    ] = YIELD_ABOVE
+    yield_above: YieldAbove = YIELD_ABOVE
     pause_when: Annotated[
         str,
         typer.Option(
@@ -247,8 +241,7 @@ def _check_options(target: str, is_address: bool, name: str | None, options: Len
     limit_environment(options.memory)
     if options.has_stay_options and not options.stay:
         raise JobError("--yield-above and --pause-when need --stay. Add it, or remove them.")
-    if not 0 < options.yield_above <= 1:
-        raise JobError("--yield-above must be above 0 and at most 1. Write 25% as 0.25.")
+    check_share(options.yield_above)
     if options.is_guest and (options.accept_code or name):
         raise JobError(_NOT_FOR_GUESTS)
     if options.only and (options.is_guest or options.accept_code or "*" in (options.allow or ())):

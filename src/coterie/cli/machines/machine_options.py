@@ -14,6 +14,14 @@ Invite = Annotated[
         help="Listen on the network, and print a short code with which another machine joins.",
     ),
 ]
+YieldAbove = Annotated[
+    float,
+    typer.Option(
+        metavar="SHARE",
+        help="Stop lending one of this machine's NVIDIA GPUs while other programs use more than "
+        "this share of its memory. 1 turns the check off.",
+    ),
+]
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,9 @@ from typing import Annotated, Any
 
 import typer
 
+from coterie.cli.machines.machine_options import YieldAbove
 from coterie.cli.output import AsJson, command_output
+from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.machine.terminal import outliving_terminal
 
 
@@ -24,6 +26,7 @@ def pool(
             "`127.0.0.1:7391`, the pool has only this machine.",
         ),
     ] = "*:7391",
+    yield_above: YieldAbove = YIELD_ABOVE,
     as_json: AsJson = False,
 ) -> None:
     """Run the queued jobs on this machine and on those that join.
@@ -47,7 +50,14 @@ def pool(
         is_stopped = threading.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: is_stopped.set())
-        run_pool(queue, listen, lambda text: write_output(None, [text]), on_ready, is_stopped)
+        run_pool(
+            queue,
+            listen,
+            lambda text: write_output(None, [text]),
+            on_ready,
+            is_stopped,
+            yield_above,
+        )
         if any(each.state == "running" for each in queue.active()):
             write_output(None, ["Running jobs continue. To end one, use: coterie cancel JOB"])
 

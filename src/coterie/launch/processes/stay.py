@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from coterie.launch.lending.asker import Asker, Discovery
@@ -30,7 +31,7 @@ from coterie.machine.resources import granted_cores
 from coterie.runs.log.event_text import printable
 from coterie.transport.control.admission import to_agent_name
 from coterie.transport.pairing.assignments import AgentExit, Assignment, DeviceState
-from coterie.transport.pairing.exchange import Request
+from coterie.transport.pairing.exchange import Grant, Request
 from coterie.transport.pairing.store import PairingStore, StoredPairing
 
 TICK_S = 0.25
@@ -84,7 +85,7 @@ class StayingMachine:
         self, store: PairingStore, tell: Callable[[str], object], own_folder: Path | None = None
     ) -> None:
         self._store = store
-        self._tell = lambda text: tell(printable(text))
+        self._tell: Callable[[str], object] = lambda text: tell(printable(text))
         self._is_own = own_folder is not None
         self._folder = own_folder or lending_folder()
         for folder in (lending_folder(), self._folder):
@@ -119,6 +120,8 @@ class StayingMachine:
         """Let the agents leave in order. An interruption kills them."""
         self._is_closing = True
         try:
+            if self._works:
+                self._tell("Waiting for the agents to save and leave. Ctrl-C kills them.")
             while self._processes():
                 self.tick()
                 self._sleep()
@@ -145,9 +148,7 @@ class StayingMachine:
         for work in self._works:
             self._supervise(work)
         self._prepare_devices()
-        # Pools come first, so that a run gets only a machine that they leave idle.
-        for asker in sorted(self._askers.values(), key=lambda each: not each.pool_id):
-            self._accept_offers(asker)
+        self._accept_offers()
         if self._works or not self._askers or any(not a.refusal for a in self._askers.values()):
             self._heard_s = now_s
         return bool(self._owners) and not (self._is_own and now_s > self._heard_s + POOL_GONE_S)
@@ -162,13 +163,14 @@ class StayingMachine:
             work = self._work_on(device)
             is_elsewhere = work is not None and not work.obeys(asker)
             elsewhere = "working for a run outside this pool" if is_elsewhere else ""
+            held = self._held[device]
             state = DeviceState(
                 name=name,
                 kind=device.kind,
                 label=device.label,
                 memory_bytes=share_bytes(limit, device.idle_bytes, 1),
                 flops=device.flops or 0.0,
-                held=self._held[device] or elsewhere,
+                held=elsewhere if work and held in ("", UNCHECKED) else held,
                 run_id="" if work is None or is_elsewhere else work.run_id,
                 last_exit=self._exits.get((owner.id, device)),
             )
@@ -227,7 +229,7 @@ class StayingMachine:
 
     def _update_askers(self) -> None:
         discovered = self._discovery.endpoints if self._discovery else []
-        wanted = {}
+        wanted: dict[tuple[str, str], StoredPairing] = {}
         for owner in self._owners:
             known = [each for each in self._askers.values() if each.owner == owner]
             endpoints = [owner.endpoint] if owner.endpoint else [*discovered]
@@ -285,7 +287,7 @@ class StayingMachine:
     def _reason_to_leave(self, work: Work) -> str:
         owner = work.owner
         # The pairing of a pool's own machine changes with the pool's address.
-        if not (self._owners if self._is_own else owner in self._owners):
+        if not any(each.id == owner.id if self._is_own else each == owner for each in self._owners):
             return "the pairing has been changed or revoked"
         askers = [each for each in self._askers.values() if each.owner.id == owner.id]
         source = self._askers.get((owner.id, work.endpoint))
@@ -361,24 +363,33 @@ class StayingMachine:
             is_due = now_s < asker.granted_s + OFFER_LIFETIME_S
         return is_due and self._is_free(device)
 
-    def _accept_offers(self, asker: Asker) -> None:
-        if (grant := asker.grant) is None:
-            return
-        lent = self._lent_to(asker.owner)
-        for assignment in grant.assignments or ():
-            if (device := lent.get(assignment.device)) and not self._held[device]:
-                self._servers.get(assignment.is_language_model)  # It imports while an agent leaves.
-                if self._may_join(device, assignment.run_id, asker):
-                    self._join_job(asker, assignment, device)
-        if not (grant.is_pool or self._is_own or self._processes()) and asker.responds:
-            devices = [each for each in lent.values() if self._may_join(each, grant.run_id, asker)]
-            if devices:
-                title = f"the run of {asker.owner.peer.name} at {asker.endpoint}"
-                arguments = [*JOIN_ARGUMENTS, asker.endpoint, *asker.owner.arguments]
-                variables = {**environment_for(devices), RELAUNCH_KEY_VARIABLE: grant.key}
-                folder = asker.owner.folder or "."
-                start = lambda: LentProcess(arguments, variables, folder, title)  # noqa: E731
-                self._start(asker, grant.run_id, devices, title, start)
+    def _accept_offers(self) -> None:
+        # A pool that has moved counts only at its newest address.
+        by_age = sorted(self._askers.values(), key=lambda each: each.granted_s)
+        pools = {(each.owner.id, each.pool_id): each for each in by_age if each.pool_id}
+        is_idle = not self._is_own
+        for asker in pools.values():
+            lent = self._lent_to(asker.owner)
+            for assignment in (asker.grant and asker.grant.assignments) or ():
+                is_idle = is_idle and not asker.responds
+                if (device := lent.get(assignment.device)) and not self._held[device]:
+                    self._servers.get(assignment.is_language_model)  # while an agent still leaves
+                    if self._may_join(device, assignment.run_id, asker):
+                        self._join_job(asker, assignment, device)
+        for asker in by_age if is_idle else ():
+            if (grant := asker.grant) and asker.responds and not (grant.is_pool or self._works):
+                self._join_run(asker, grant)
+
+    def _join_run(self, asker: Asker, grant: Grant) -> None:
+        owner = asker.owner
+        lent = self._lent_to(owner).values()
+        devices = [each for each in lent if self._may_join(each, grant.run_id, asker)]
+        if devices and not any(each.measuring for each in lent):
+            title = f"the run of {owner.peer.name} at {asker.endpoint}"
+            arguments = [*JOIN_ARGUMENTS, asker.endpoint, *owner.arguments]
+            variables = {**environment_for(devices), RELAUNCH_KEY_VARIABLE: grant.key}
+            start = partial(LentProcess, arguments, variables, owner.folder or ".", title)
+            self._start(asker, grant.run_id, devices, title, start)
 
     def _join_job(self, asker: Asker, assignment: Assignment, device: LentDevice) -> None:
         owner = asker.owner
@@ -394,7 +405,7 @@ class StayingMachine:
         title = f"the job {assignment.job} as {name}"
         log = self._folder / f"agent-{self._devices.index(device)}.log"
         server = self._servers.get(assignment.is_language_model)
-        start = lambda: LentProcess(arguments, variables, folder, title, log, server)  # noqa: E731
+        start = partial(LentProcess, arguments, variables, folder, title, log, server)
         self._start(asker, assignment.run_id, [device], title, start)
 
     def _start(
