@@ -165,7 +165,7 @@ def test_commands_and_their_options_are_frozen() -> None:
                 "--kl-penalty",
                 "--skip-cut-off",
             ),
-            *("--steps", "--lora", "--full", "--batch", "--lr"),
+            *("--steps", "--lora", "--full", "--full-modules", "--batch", "--lr"),
             *("--max-length", "--validation", "--encoding", "--columns", "--keep", "--ignore"),
             *("--template-option", "--system-prompt"),
             *("--stages", "--bits"),

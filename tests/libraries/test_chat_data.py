@@ -148,7 +148,8 @@ def test_an_earlier_run_is_the_base_model(full):
     losses = [each.summary["metrics"]["test_loss"] for each in (first, second)]
     assert losses[0] == pytest.approx(losses[1], rel=1e-3)
     job = load_job(finetune("--dry-run", arguments="chats chats.jsonl")[0]["job"])
-    assert job.task.model == load_job("more.yaml").task.model
+    more = load_job("more.yaml").task
+    assert (job.task.model, job.task.adapter) == (more.model, more.adapter)
 
 
 def predict(*arguments):

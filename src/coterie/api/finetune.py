@@ -43,6 +43,7 @@ class Options(TypedDict, total=False):
     steps: PositiveInt
     lora: PositiveInt
     full: bool
+    full_modules: str | Sequence[str]
     batch: PositiveInt
     lr: PositiveFloat
     max_length: Annotated[int, Field(ge=2)]
@@ -92,7 +93,8 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
     saved beside it as JSON Lines, so that agents can read them and the run can be resumed.
 
     Args:
-        model: A name on the Hugging Face Hub, a model folder, or an earlier run or its result.
+        model: A name on the Hugging Face Hub, a model folder, a PEFT adapter, or an earlier run
+            or its result.
         data: A file, a list of files, a dataset on the Hub, a list of records, a `datasets.Dataset`
             or a `pandas.DataFrame`. A record is a text, a list of messages, or a dictionary in one
             of the forms that the command reads.
@@ -108,6 +110,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         encoding: The encoding of files that are not in Unicode. By default it is detected.
         columns: Your own names for the parts of a record, such as `{"prompt": "ticket"}`.
         keep: The conditions that a response must meet to be trained on, such as `"rating>=4"`.
+        full_modules: The modules that are trained in full beside the adapter, such as `"lm_head"`.
         ignore: The fields that have no meaning for training.
         template_options: The options of the chat template, such as `{"enable_thinking": False}`.
         system_prompt: The system prompt of every conversation that has none, also after training.
@@ -171,7 +174,7 @@ def _model_name(model: object, argument: str) -> str:
 
 def _settings(given: dict[str, Any]) -> FinetuneSettings:
     """Turn single values into lists, and Python objects into their names."""
-    for key in given.keys() & {"keep", "ignore"}:
+    for key in given.keys() & {"keep", "ignore", "full_modules"}:
         given[key] = [given[key]] if isinstance(given[key], str) else [*given[key]]
     if (teacher := given.get("teacher")) is not None:
         given["teacher"] = _model_name(teacher, "teacher")

@@ -51,7 +51,7 @@ OPTION_SECTIONS = {
     },
     "finetune": {
         EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
-        "Training": "steps batch lr max-length seed trust-remote-code set",
+        "Training": "steps batch lr full-modules max-length seed trust-remote-code set",
         "Data": "validation encoding columns keep ignore system-prompt template-option",
         "Rewards and teachers": "reward tool teacher teacher-bits group-size max-new-tokens "
         "temperature kl-penalty skip-cut-off",

@@ -39,6 +39,11 @@ class LoraSpec(JobSection):
     targets: Literal["all-linear"] | Names | None = None
     """The layers that the run adapts. A new run fills this in from `modules` or from the default
     rule, and keeps it when it resumes."""
+    full_modules: Names | None = None
+    """The modules that are trained in full beside the adapter, such as `[lm_head]`. As with PEFT's
+    `modules_to_save`, tied embeddings become untied."""
+
+    _serialize = omitted_if_none("full_modules")
 
     __get_pydantic_json_schema__ = classmethod(with_short_form({"type": "integer", "minimum": 1}))
 
@@ -67,6 +72,13 @@ class LanguageModelSpec(JobSection):
     revision: Name | None = None
     """The branch, tag or commit of a model on the Hub. A run replaces it with the commit, or with
     the SHA-256 of a folder's weights, so that it always loads the same base model."""
+    adapter: Name | None = None
+    """The folder of a LoRA adapter for `model`, from which training starts. `lora` needs at least
+    its rank, and also adapts its layers."""
+    adapter_revision: Name | None = None
+    """The SHA-256 of `adapter`, which a run fills in."""
+    chat_template: Name | dict[str, str] | None = None
+    """The text of a chat template that replaces the model's own."""
     train: Name | Names
     """The conversations or texts: a file, a list or pattern of files, or a dataset on the Hub."""
     validation: Annotated[float, Field(strict=True, ge=0, lt=1)] | Name | Names | None = None
@@ -124,12 +136,14 @@ class LanguageModelSpec(JobSection):
     distillation: DistillationSpec | None = None
     """Trains on a teacher's scores of the model's own responses to prompts."""
 
-    _serialize = omitted_if_none("encoding")
+    _serialize = omitted_if_none("encoding", "adapter", "adapter_revision", "chat_template")
 
     @model_validator(mode="after")
     def _check_objective(self) -> LanguageModelSpec:
         if len(given := [key for key in OBJECTIVES if getattr(self, key)]) > 1:
             raise JobError(f"`{given[0]}` cannot be combined with `{given[1]}`. Use one of them.")
+        if self.adapter and self.lora is None:
+            raise JobError("`adapter` needs `lora`. To train all weights, use --full instead.")
         if not self.dpo and (roles := self.columns.keys() & {"chosen", "rejected"}):
             raise JobError(f"The column `{min(roles)}` needs the section `dpo`. Add it.")
         return self

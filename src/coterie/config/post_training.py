@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from coterie.config.fields import CallableRef, Flag, JobSection, Positive
+from coterie.config.fields import CallableRef, Flag, JobSection, Positive, omitted_if_none
 from coterie.errors import JobError
 
 REWARD, CUT_OFF = "reward", "cut_off"  # the metrics of held-out responses
@@ -28,7 +28,7 @@ class DpoSpec(ObjectiveSpec):
     """Direct preference optimisation on pairs of a chosen and a rejected response."""
 
     beta: Positive = 0.1
-    """The strength with which the model is held close to the base model."""
+    """The strength with which the model is held close to the one from which training starts."""
 
 
 class OnlineSpec(ObjectiveSpec):
@@ -103,6 +103,11 @@ class DistillationSpec(OnlineSpec):
 
     teacher: Name
     """The Hub ID or folder of a model with the same vocabulary."""
+    teacher_revision: Name | None = None
+    """The branch, tag or commit of the teacher. A run replaces it with the commit, or with the
+    SHA-256 of a folder's weights."""
+    teacher_adapter: Name | None = None
+    """The folder of a LoRA adapter for the teacher, which `teacher_bits` does not round."""
     teacher_bits: Literal[32, 16, 8, 4] | None = None
     """The bits in which the teacher's weights are stored. The default is that of its files."""
     teacher_stages: Count | None = None
@@ -113,3 +118,5 @@ class DistillationSpec(OnlineSpec):
     count as one."""
     divergence: Literal["forward", "reverse"] = "forward"
     """`forward` minimises KL(teacher ‖ model), and `reverse` minimises KL(model ‖ teacher)."""
+
+    _serialize = omitted_if_none("teacher_revision", "teacher_adapter")

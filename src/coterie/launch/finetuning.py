@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -11,8 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.overrides import with_overrides
 from coterie.errors import JobError
 from coterie.launch.display.output import WriteOutput, warn_if_newer_run
+from coterie.launch.jobs import earlier_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
 from coterie.machine.shell_commands import shell_words
@@ -36,7 +39,6 @@ def write_job(
     """Check the model and the data, and write the job file into the working directory."""
     from coterie.config.installed import require_package
     from coterie.data.files.sources import DataSource
-    from coterie.launch.jobs.earlier_run import find_earlier_run, merged_model
     from coterie.launch.jobs.finetune import finetuning_job, names_in_job
     from coterie.launch.jobs.post_training_job import check_functions
 
@@ -45,25 +47,40 @@ def write_job(
     overrides = settings.overrides()
     for package in ("transformers", *([] if settings.full else ["peft"])):
         require_package(package, "coterie finetune")
-    if earlier := find_earlier_run(model, runs):
+    name = job_name(Path(f"{source.stem}.yaml"))
+    resumed = _resumed_folders(settings, runs, with_overrides({"name": name}, overrides)["name"])
+    if start := earlier_run.earlier_start(model, settings, runs, resumed):
         warn_if_newer_run(model, runs)
-        task["model"] = folder = merged_model(earlier).as_posix()
-        write_output(None, [f"The base model is the run {earlier.path}, saved in {folder}."])
-    if settings.teacher and (earlier := find_earlier_run(settings.teacher, runs)):
-        task["distillation"]["teacher"] = folder = merged_model(earlier).as_posix()
-        write_output(None, [f"The teacher is the run {earlier.path}, saved in {folder}."])
+        task |= start.start_keys(settings)
+        write_output(None, start.describe("starting point"))
+    if teacher := earlier_run.earlier_teacher(settings, runs, resumed):
+        task["distillation"] |= teacher.teacher_keys(settings.teacher_bits)
+        write_output(None, teacher.describe("teacher") + teacher.teacher_warning(settings))
     if isinstance(task.get("validation"), str):
         task["validation"] = names_in_job(DataSource.of(task["validation"]))
     elif "validation" not in task and (held_out := source.held_out_split()):
         task["validation"] = names_in_job(held_out)
-    name = job_name(Path(f"{source.stem}.yaml"))
     prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
     # A run loads the functions as it starts, and they may be slow to import.
     trial = check_functions(prepared.spec, Path.cwd()) if is_dry_run else []
+    if start and start.path:
+        from coterie.launch.jobs.changed_precision import precision_warning
+
+        prepared.description.extend(precision_warning(prepared.spec, start.keys.get("bits")))
     path = write_numbered_job(prepared.values, overrides)
     advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
     write_output(None, [*prepared.description, *trial, f"The job is in {path}. {advice}"])
     return path, prepared
+
+
+def _resumed_folders(settings: FinetuneSettings, runs: Path, name: str) -> list[Path]:
+    """Return the folders of the runs that the command may resume, starting with the newest."""
+    if (path := settings.resume_from) is not None:
+        return [path, *path.resolve().parents[:2]]
+    numbered = re.compile(rf"{re.escape(str(name))}(?:-(\d+))?")
+    found = (numbered.fullmatch(each.name) for each in runs.glob("*") if settings.resume)
+    numbers = {runs / match[0]: int(match[1] or 0) for match in found if match}
+    return sorted(numbers, key=numbers.__getitem__, reverse=True)
 
 
 def _resumed_task(settings: FinetuneSettings, runs: Path, job: Job) -> LanguageModelSpec | None:

@@ -95,7 +95,8 @@ class CausalShard:
         self._trained_ends = [t for t in own_tensors(model, all_blocks, ENDS) if t.requires_grad]
         embeddings = model.get_input_embeddings().weight
         self._vocabulary_size = len(embeddings)
-        self._like = torch.empty(0, dtype=embeddings.dtype, device=self.device)
+        dtype = next(model.get_input_embeddings().parameters()).dtype  # A trained copy is float32.
+        self._like = torch.empty(0, dtype=dtype, device=self.device)
         self._passes = PartialPasses(self._base, all_blocks, shard.blocks)
         self._embeddings = _SkippedEmbeddings(self._base, all_blocks, self._passes, self._like)
         self._passes.detect_outputs(self._forward(torch.arange(2)))

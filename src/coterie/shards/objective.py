@@ -5,7 +5,8 @@ Shape suffixes: T tokens of a row, L labels, K tokens that are scored for each.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 
 from coterie.llm.training.token_logprobs import token_logprobs, top_logprobs
 from coterie.llm.training.token_tree import TokenTree
+from coterie.machine.torch_modules import base_model
 from coterie.shards.causal_lm import CausalShard
 
 
@@ -30,6 +32,9 @@ class ObjectiveShard:
         self._loss = loss
         self._temperature = temperature
         self._uses_adapter = True
+        has_reference = loss is not None and base_model(shard.model) is not shard.model
+        trained = shard.trained_parameters().values() if has_reference else ()
+        self._initial = {each: each.detach().clone() for each in trained}
         self.model: nn.Module = shard.model
         self.num_exact_channels = shard.num_exact_channels
 
@@ -38,26 +43,36 @@ class ObjectiveShard:
         return self._shard.trained_parameters()
 
     def use_adapter(self, is_used: bool) -> None:
-        """Switch the LoRA adapter on or off. Without it, the shard is part of the base model."""
-        if is_used != self._uses_adapter:
-            from peft.tuners.lora import LoraLayer
+        """Compute with the trained adapter, or else as the model from which the run has started.
 
-            for layer in self.model.modules():
-                for name in layer.scaling if isinstance(layer, LoraLayer) else ():
-                    layer.set_scale(name, float(is_used))  # type: ignore[operator]
-            self._uses_adapter = is_used
+        That model is the reference of DPO and of the KL penalty. It includes an earlier adapter.
+        """
+        self._uses_adapter = is_used
+
+    @contextmanager
+    def _chosen_weights(self) -> Iterator[None]:
+        """Swap in the reference for one pass, so that the optimizer and snapshots never see it."""
+        trained = {} if self._uses_adapter else {each: each.data for each in self._initial}
+        try:
+            for parameter in trained:
+                parameter.data = self._initial[parameter]
+            yield
+        finally:
+            for parameter, values in trained.items():
+                parameter.data = values
 
     def embed(self, tokens_T: Tensor, positions_T: Tensor, *, seed: int = 0) -> Tensor:
         """Return the input of the first shard."""
-        if self._shard.can_pack:
-            return self._shard.embed(tokens_T, positions_T)
-        lengths = _lengths(positions_T)
-        parts = (torch.split(each, lengths) for each in (tokens_T, positions_T))
-        return torch.cat([*map(self._shard.embed, *parts)], 1)
+        with self._chosen_weights():
+            if self._shard.can_pack:
+                return self._shard.embed(tokens_T, positions_T)
+            lengths = _lengths(positions_T)
+            parts = (torch.split(each, lengths) for each in (tokens_T, positions_T))
+            return torch.cat([*map(self._shard.embed, *parts)], 1)
 
     def run_blocks(self, hidden: Tensor, positions_T: Tensor, **options: Any) -> Tensor:
         """Run the shard's blocks on a row."""
-        run = self._shard.run_blocks
+        run = self._chosen_weights()(self._shard.run_blocks)
         lengths = _lengths(positions_T)
         if not self._shard.can_pack:
             parts = torch.split(hidden, lengths, 1), torch.split(positions_T, lengths)
@@ -84,7 +99,8 @@ class ObjectiveShard:
         return found_LK.view(labels.shape)
 
     def _logits(self, hidden: Tensor) -> Tensor:
-        logits = self._shard.logits(hidden)
+        with self._chosen_weights():
+            logits = self._shard.logits(hidden)
         return logits if self._temperature == 1 else logits.float() / self._temperature
 
     def top_logprobs(

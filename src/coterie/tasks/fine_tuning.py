@@ -37,6 +37,7 @@ from coterie.llm.training.lora_targets import with_adapter
 from coterie.llm.training.loss import summed_losses
 from coterie.llm.training.packing import count_labels
 from coterie.llm.training.row_limiter import RowLimiter
+from coterie.llm.training.start_adapter import StartAdapter
 from coterie.llm.training.step_memory import MAX_EXAMPLE_TOKENS, RowLimits, choose_row_limits
 from coterie.llm.training_data.chat_examples import (
     ChatExamples,
@@ -135,8 +136,14 @@ class LanguageModel:
                 "Add layers of the text model, such as q_proj, or remove `modules`."
             )
         initialize_adapter(model, torch.initial_seed())  # the learner has set the job's seed
+        if self._start:
+            self._start.load_into(model, self.spec.lora)
         keep_only_adapter_in_state(model)
         return model.train()
+
+    @cached_property
+    def _start(self) -> StartAdapter | None:
+        return StartAdapter.of(self.spec, self.root)
 
     @cached_property
     def _frozen_base(self) -> nn.Module:

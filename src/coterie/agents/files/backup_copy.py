@@ -90,7 +90,7 @@ class BackupCopy:
         inputs.mkdir(exist_ok=True)
         if self._code:
             write_sources(self._code, inputs)
-        model = self._copy_base_model()
+        model = self._copy_base_model() | self._copy_adapter()
         data = self._copy_data()
         needs_own_files = read_sources(job) or None in model.values() or not data
         root = Path(job.root) if needs_own_files and not self._code else inputs
@@ -124,6 +124,13 @@ class BackupCopy:
         if source is None or (runs_code and names_own_code(source)):
             return {key: None}
         return {key: self._keep_model(name, revision, source)}
+
+    def _copy_adapter(self) -> dict[str, Path | None]:
+        task = self._job.task
+        if not isinstance(task, LanguageModelSpec) or task.adapter is None:
+            return {}
+        source = self._models.find(task.adapter, task.adapter_revision, with_weights=True)
+        return {"adapter": source and self._keep_model(task.adapter, task.adapter_revision, source)}
 
     def _keep_model(self, name: str, revision: str | None, source: Path) -> Path:
         """Link a model into the backup, so that clearing a cache does not remove it."""

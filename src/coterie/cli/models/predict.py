@@ -254,8 +254,9 @@ def _export_folder(
         base_location,
         export_language_model,
         is_language_export,
+        requantization_warning,
     )
-    from coterie.serving.loading.load import load_trained
+    from coterie.serving.loading.load import load_trained, say_once
     from coterie.serving.loading.source import Source as ModelSource
 
     warn_if_newer_run(source, runs)
@@ -266,6 +267,8 @@ def _export_folder(
     if not options.model and is_language_export(found, merge):
         check_outputs(replaced, [found.path, *base_location(found).glob("*")])
         opener = export_language_model(found, options.step, folder, tokenizer, merge=merge)
+        if merge:
+            say_once(requantization_warning(found))
     else:
         with recording_reads() as read:
             trained = load_trained(found, options.step, device="cpu", model=options.model or None)

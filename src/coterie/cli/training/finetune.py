@@ -56,12 +56,20 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
         typer.Option(
             metavar="RANK",
             min=1,
-            help="The rank of the LoRA adapter. Defaults to 8, or 4 with rewards or a teacher.",
+            help="The rank of the LoRA adapter. Defaults to that of an earlier adapter, or else to "
+            "8, or 4 with rewards or a teacher.",
         ),
     ] = None
     full: Annotated[
         bool, typer.Option("--full", help="Train all weights instead of a LoRA adapter.")
     ] = False
+    full_modules: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME,...",
+            help="Train these modules in full beside the adapter, such as `lm_head,embed_tokens`.",
+        ),
+    ] = None
     batch: Annotated[
         int | None,
         typer.Option(
@@ -209,7 +217,7 @@ def finetune(
         str,
         typer.Argument(
             metavar="MODEL",
-            help="A name on the Hugging Face Hub, a model folder, or an earlier run.",
+            help="A name on the Hugging Face Hub, a model or adapter folder, or an earlier run.",
         ),
     ],
     data: Annotated[

@@ -46,8 +46,12 @@ def load_adapter_folder(folder: Path, load_base: Callable[[Path, Any], nn.Module
 def changes_base_weights(folder: Path) -> bool:
     """Check whether an adapter replaces weights of its base model, or rewrites them as it loads."""
     _check_task(folder)
-    initialization = _read_config(folder).get("init_lora_weights", True)
-    return initialization not in HARMLESS_INITIALIZATIONS or not has_only_lora_weights(folder)
+    return rewrites_base_weights(folder) or not has_only_lora_weights(folder)
+
+
+def rewrites_base_weights(folder: Path) -> bool:
+    """Check whether loading an adapter reads and changes the weights of its base model."""
+    return _read_config(folder).get("init_lora_weights", True) not in HARMLESS_INITIALIZATIONS
 
 
 def _check_task(folder: Path) -> None:

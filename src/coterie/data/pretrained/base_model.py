@@ -81,8 +81,8 @@ def locate(
         return spec.model, spec.revision
     if (folder / ADAPTER_FILE).is_file():
         raise JobError(
-            f"{folder} holds an adapter, but fine-tuning starts from a whole model. Create one "
-            f"with: coterie export {spec.model} --to huggingface --merge"
+            f"{folder} holds an adapter, but `task.model` needs a whole model. Name its base model "
+            "there, and the adapter in `task.adapter`."
         )
     if spec.revision and not is_digest and read_origin(folder)[1] != spec.revision:
         raise JobError(
@@ -117,11 +117,33 @@ def pinned(
         "lora": spec.lora and spec.lora.model_copy(update={"targets": None}),
     }
     spec = spec.model_copy(update=update).as_stored()
+    return spec.model_copy(update={"revision": _exact_revision(spec, root)})
+
+
+def _exact_revision(spec: LanguageModelSpec, root: str | Path) -> str | None:
     if PINNED.fullmatch(spec.revision or ""):
-        return spec
+        return spec.revision
     name, revision = locate(spec, root, with_weights=True)
-    exact = _digest(Path(name)) if Path(root, name).is_dir() else _hub_commit(name, revision)
-    return spec.model_copy(update={"revision": exact})
+    return _digest(Path(name)) if Path(root, name).is_dir() else _hub_commit(name, revision)
+
+
+def with_pinned_teacher(
+    spec: LanguageModelSpec, root: str | Path, resumed: LanguageModelSpec | None
+) -> LanguageModelSpec:
+    """Return the section with the exact revision of its teacher.
+
+    A resumed run keeps its commit on the Hub. A folder may have changed, which the digest shows.
+    """
+    if (teaching := spec.distillation) is None:
+        return spec
+    revision = teaching.teacher_revision
+    before = resumed and resumed.distillation
+    if before and before.teacher == teaching.teacher:
+        revision = revision or before.teacher_revision
+        revision = None if (revision or "").startswith(DIGEST_PREFIX) else revision
+    teacher = spec.model_copy(update={"model": teaching.teacher, "revision": revision})
+    teaching = teaching.model_copy(update={"teacher_revision": _exact_revision(teacher, root)})
+    return spec.model_copy(update={"distillation": teaching})
 
 
 def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageModelSpec:
@@ -152,6 +174,8 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
             "`task.model_version` cannot change when a run resumes, because it decides which "
             f"weights are trained. Set it to {before.model_version}, or start a new run."
         )
+    if bool(spec.adapter) != bool(before.adapter):
+        raise JobError("`task.adapter` cannot change when a run resumes. Restore it.")
     lora = spec.lora
     if lora and before.lora:
         if lora.effective_alpha != before.lora.effective_alpha:
@@ -164,6 +188,7 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
         else:  # The checkpoint's weights show whether other names stand for the same layers.
             lora = lora.model_copy(update={"targets": None})
     kept = {"revision": before.revision, "model_version": before.model_version}
+    kept["adapter_revision"] = before.adapter_revision
     return spec.model_copy(update={**kept, "data_version": data_version, "lora": lora}).as_stored()
 
 

@@ -22,6 +22,7 @@ class FinetuneSettings(RunSettings):
     steps: int | None = None
     lora: int | None = None
     full: bool = False
+    full_modules: Sequence[str] | None = None
     batch: int | None = None
     lr: float | None = None
     max_length: int | None = None
@@ -51,6 +52,11 @@ class FinetuneSettings(RunSettings):
     resume: bool = False
     resume_from: Path | None = None
 
+    @property
+    def full_module_names(self) -> list[str]:
+        """The names in `full_modules`, whose entries may be lists with commas."""
+        return [name.strip() for each in self.full_modules or () for name in each.split(",")]
+
     def task(self, model: str, data: str | list[str]) -> dict[str, Any]:
         """Return the job's `task` section.
 
@@ -59,6 +65,8 @@ class FinetuneSettings(RunSettings):
         """
         if self.full and self.lora is not None:
             raise JobError("--lora cannot be combined with --full. Use one of them.")
+        if self.full and self.full_modules:
+            raise JobError("--full-modules cannot be combined with --full. Use one of them.")
         if self.bits not in (None, 32, 16, 8, 4):
             raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
         objective = self.objective_section()
@@ -79,7 +87,8 @@ class FinetuneSettings(RunSettings):
             "trust_remote_code": self.trust_remote_code or None,
         }
         given = {key: value for key, value in optional.items() if value is not None}
-        return {"model": model, "train": data, "lora": rank, **given, **objective}
+        lora = {"rank": rank, "full_modules": self.full_module_names} if self.full_modules else rank
+        return {"model": model, "train": data, "lora": lora, **given, **objective}
 
     def objective_section(self) -> dict[str, Any]:
         """Return the keys that rewards, a teacher or tools add to the job's `task`.

@@ -17,7 +17,11 @@ from coterie.errors import CheckpointError, NonFiniteError
 from coterie.launch.split.split_restart import BeforeCrash
 from coterie.llm.post_training.user_process import RewardError
 from coterie.runs.checkpoints import checkpoint
-from coterie.runs.checkpoints.best_weights import BestScore, worse_than_base_warning
+from coterie.runs.checkpoints.best_weights import (
+    BestScore,
+    comparable_since_s,
+    worse_than_base_warning,
+)
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.epoch_record import EpochRecord
@@ -155,13 +159,14 @@ class SplitLoop:
             self._run.warn(text)
 
     def _all_scores(self) -> list[BestScore]:
-        """Return the score of each evaluation in the log, including those before a resume."""
+        """Return the score of each comparable evaluation, including those before a resume."""
         assert self._job.task is not None
         metric = best_metric_of(self._job.best, self._job.task.scores)
+        since_s = comparable_since_s(self._run.folder)
         return [
             BestScore.of(metrics_of(each), metric, each["steps"], each["epochs"])
             for each in self._logged_events()
-            if each["kind"] == "scores"
+            if each["kind"] == "scores" and each["time_s"] >= since_s
         ]
 
     def _later_batches(self) -> Iterator[Sequence[int]]:

@@ -20,13 +20,14 @@ from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
 from coterie.config.run_names import script_run_name
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
-from coterie.data.pretrained.base_model import pinned
+from coterie.data.pretrained.base_model import pinned, with_pinned_teacher
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.result import RunResult
 from coterie.launch.split.split_choice import is_split
 from coterie.launch.start.caller_requests import CallerRequests, callers_functions, check_offered
+from coterie.launch.start.changed_scores import comparable_scores
 from coterie.launch.start.coordinator_supervisor import supervise_run
 from coterie.launch.start.early_imports import fork_server_for, stop_fork_server
 from coterie.launch.start.script_mode import pin_script_mode
@@ -83,6 +84,7 @@ def launch(
     with (
         open_run_folder(job, runs, resume, reserved) as run_folder,
         using_backup_models(run_folder),
+        comparable_scores(job, run_folder, resume_point),
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
         if has_shards:
@@ -274,7 +276,7 @@ def _run_separate_tasks(
 
 
 def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
-    """Give a language model's job its revision and LoRA targets, or those of the checkpoint."""
+    """Give a language model's job its revisions and LoRA targets, or those of the checkpoint."""
     if not isinstance(job.task, LanguageModelSpec):
         return job
     meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
@@ -284,9 +286,14 @@ def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
     spec = pinned(job.task, job.root, resumed).with_prompts(before, date.today())
     import_torch()
     from coterie.llm.quantization.quantized_model import check_base
+    from coterie.llm.training.start_adapter import adapter_digest, find_adapter
     from coterie.llm.training.trained_weights import with_targets
 
     check_base(spec, job.root, is_resumed=bool(resumed))
+    spec = with_pinned_teacher(spec, job.root, before)
+    if spec.adapter:
+        digest = adapter_digest(find_adapter(spec.adapter, spec.adapter_revision, job.root))
+        spec = spec.model_copy(update={"adapter_revision": digest})
     if spec.lora and not spec.lora.targets:
         spec = with_targets(spec, job.root)
     return job.model_copy(update={"task": spec})

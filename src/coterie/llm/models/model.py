@@ -19,6 +19,7 @@ from coterie.llm.models.skeleton import replace_tensors
 from coterie.llm.quantization.frozen import freeze
 from coterie.llm.quantization.quantized import quantization_of
 from coterie.llm.quantization.quantized_model import can_load_compactly, load_quantized
+from coterie.llm.training.full_modules import COPY, reset_full_modules
 from coterie.llm.training.lora_targets import with_adapter as with_adapter
 
 MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
@@ -67,8 +68,11 @@ def load_compact_base(
 
 
 def load_base_tokenizer(spec: LanguageModelSpec, root: str | Path) -> Any:
-    """Load the tokenizer of a job's base model."""
-    return load_tokenizer(*locate(spec, root), trust_remote_code=spec.trust_remote_code)
+    """Load the tokenizer of a job's base model, with the job's chat template if it has one."""
+    tokenizer = load_tokenizer(*locate(spec, root), trust_remote_code=spec.trust_remote_code)
+    if spec.chat_template:
+        tokenizer.chat_template = spec.chat_template
+    return tokenizer
 
 
 def initialize_adapter(model: nn.Module, seed: int) -> None:
@@ -76,7 +80,10 @@ def initialize_adapter(model: nn.Module, seed: int) -> None:
 
     A shard therefore starts from the same values as the whole model, on any device.
     """
+    reset_full_modules(model)
     for name, parameter in adapter_weights(model).items():
+        if COPY in name:
+            continue
         generator = torch.Generator().manual_seed(named_seed(seed, name))
         values = torch.zeros(parameter.shape)
         if ".lora_A." in name:

@@ -19,6 +19,7 @@ from coterie.config.installed import require_package
 from coterie.config.language_model import LoraSpec
 from coterie.errors import JobError, quoted
 from coterie.llm.models.description import blocks_of, encoders_of
+from coterie.llm.training.full_modules import copied_in_float32, full_module_names
 
 ANY_NUMBER = "*"
 _FIRST_NUMBER = re.compile(r"(?<=\.)\d+(?=\.)")
@@ -43,11 +44,11 @@ def with_adapter(base: Any, lora: LoraSpec, revision: str | None = None) -> Any:
 def choose_targets(base: Any, lora: LoraSpec) -> list[str]:
     """Return the full names of the layers to adapt, with `*` for the number of any block."""
     if lora.modules:
-        return _as_patterns(base, [n for wanted in lora.modules for n in _named(base, wanted)])
+        return as_patterns(base, [n for wanted in lora.modules for n in _named(base, wanted)])
     names = {part: name for name, part in base.named_modules()}
     width = _width(base)
     layers = (layer for block in blocks_of(base) for layer in _default_layers(block, width))
-    patterns = _as_patterns(base, [names[layer] for layer in layers])
+    patterns = as_patterns(base, [names[layer] for layer in layers])
     if not _peft_adapts(base, patterns):
         patterns = [each for each in patterns if _peft_adapts(base, [each])]
     if not patterns:
@@ -148,7 +149,7 @@ def _named(base: Any, wanted: str) -> list[str]:
     return names
 
 
-def _as_patterns(base: Any, names: Sequence[str]) -> list[str]:
+def as_patterns(base: Any, names: Sequence[str]) -> list[str]:
     """Replace the number of the block in each name, unless that would match further layers."""
     wanted = set(names)
     inexact = {_pattern(name) for name in _all_names(base) if name not in wanted}
@@ -199,6 +200,7 @@ def _adapted(
         parameters = dict(base.named_parameters())
         stacks = [name for name in names if name in parameters]
         modules = [name for name in names if name not in parameters]
+    full = full_module_names(base, lora.full_modules) if lora.full_modules else []
     config = peft.LoraConfig(
         task_type="CAUSAL_LM",
         r=lora.rank,
@@ -206,11 +208,13 @@ def _adapted(
         lora_dropout=lora.dropout,
         target_modules=modules,
         target_parameters=stacks or None,
+        modules_to_save=full or None,
     )
     trained = [parameter for parameter in base.parameters() if parameter.requires_grad]
     shared = copy.deepcopy(base, {id(parameter): parameter for parameter in base.parameters()})
     try:
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), copied_in_float32(shared, full):
+            warnings.filterwarnings("ignore", ".*ensure_weight_tying")
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects it for each layer
             warnings.filterwarnings("ignore", ".*_pattern keys")  # PEFT adds them for experts
             warnings.simplefilter("ignore", Warning if is_trial else FutureWarning)

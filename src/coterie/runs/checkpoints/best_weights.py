@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,8 @@ from coterie.runs.checkpoints.file_data import FileData
 
 BEST_FILE = "best.safetensors"
 _SCORE_KEY = "coterie.best"
-_EARLIER = "-earlier"  # marks weights that a different metric had selected
+SCORING_FILE = "scoring.json"  # what the scores depend on, and since when
+_EARLIER = "-earlier"  # marks weights whose score is no longer comparable
 
 
 @dataclass(frozen=True)
@@ -136,13 +138,30 @@ def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
                     partial.unlink()
                     return None
             elif path.exists():  # chosen by another metric, or the user's file: not comparable
-                path.rename(free_path(run / f"{path.stem}{_EARLIER}{path.suffix}"))
+                keep_as_earlier(path)
     except OSError as error:
         raise CheckpointError(
             f"The best weights could not be written to {path}: {error.strerror or error}. "
             "The earlier ones are kept. Check the disk."
         ) from error
     return score
+
+
+def keep_as_earlier(path: Path) -> Path:
+    """Rename a file of best weights so that no command selects it, and return its new path."""
+    return path.rename(free_path(path.with_stem(f"{path.stem}{_EARLIER}")))
+
+
+def read_scoring(run: Path) -> dict[str, Any]:
+    """Return the content of a run's `SCORING_FILE`, which is empty if it has none."""
+    with suppress(OSError, ValueError, TypeError):
+        return {**json.loads((run / SCORING_FILE).read_bytes())}
+    return {}
+
+
+def comparable_since_s(run: Path) -> float:
+    """Return the Unix time from which the scores in a run's log mean what they mean now."""
+    return float(read_scoring(run).get("since_s", 0.0))
 
 
 def event_fields(path: Path, score: BestScore) -> dict[str, Any]:

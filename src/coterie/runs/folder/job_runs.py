@@ -18,14 +18,14 @@ from coterie.errors import JobError
 # These keys decide what is learned, whereas the others decide where and for how long.
 TRAINING_KEYS = ("task", "optimizer", "scheduler", "seed", "batch", "privacy", "script.args")
 FINETUNE_KEYS = (
-    *("task.model", "task.lora", "optimizer", "seed"),
+    *("task.model", "task.adapter", "task.lora", "optimizer", "seed"),
     *("task.train", "task.validation", "task.columns", "task.keep"),
-    *("task.grpo.rewards", "task.distillation.teacher"),
+    *("task.grpo.rewards", "task.distillation.teacher", "task.distillation.teacher_adapter"),
 )
 COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
 # A run fills these in.
 PINNED_KEYS = re.compile(
-    r"\.(revision|template_date|(space|data|model)_version)\.$|^task\.lora\.targets\."
+    r"[._]revision\.$|\.(template_date|(space|data|model)_version)\.$|^task\.lora\.targets\."
 )
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 

@@ -11,9 +11,16 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.pretrained.adapter_folder import apply_adapter, base_folder, has_only_lora_weights
+from coterie.data.pretrained.adapter_folder import (
+    PEFT_PREFIX,
+    apply_adapter,
+    base_folder,
+    has_only_lora_weights,
+    rewrites_base_weights,
+)
 from coterie.data.pretrained.loading import load_config, load_generation_config, load_tokenizer
 from coterie.data.pretrained.model_files import (
     ADAPTER_FILE,
@@ -55,6 +62,7 @@ from coterie.llm.models.model import quantized_bits
 from coterie.llm.models.skeleton import weightless_model
 from coterie.llm.models.stored_layout import check_stored
 from coterie.llm.quantization.quantized import check_readable, quantization_of
+from coterie.llm.training.full_modules import COPY
 from coterie.llm.training.lora_targets import with_adapter
 from coterie.machine.torch_device import fork_random_state
 from coterie.serving.loading.language_run import (
@@ -106,10 +114,37 @@ def export_language_model(
         trained = _open_run(source, step, merge) if is_run else _open_folder(source, merge)
         is_adapter = trained.adapter is not None and not merge
         check_same_kind(folder, is_adapter)
+        if is_adapter and trained.bits in (4, 8):
+            say_once(
+                f"This adapter was trained on a base model in {trained.bits} bits, and gives other "
+                "outputs on the original weights. Add --merge to export the model as it was "
+                "trained."
+            )
         with writing(folder), partial_folder(folder) as partial:
             opened = trained.write_adapter(partial) if is_adapter else trained.write_model(partial)
             _write_tokenizer(trained, source, tokenizer, partial)
     return opening_call(opened, folder)
+
+
+def write_run_adapter(run: Source, folder: Path) -> None:
+    """Write the adapter of a run's best weights, without a tokenizer."""
+    with torch.no_grad(), fork_random_state():
+        trained = _open_run(run, "best", merge=False)
+        save_adapter(trained.adapter, trained.named, trained.rename, folder)
+
+
+def requantization_warning(source: Source) -> str:
+    """Return a warning if rounding a merged model again would remove its adapter, or ""."""
+    if isinstance(source.spec, LanguageModelSpec):
+        config = ModelSource.without_weights(*spec_and_root(source)).config
+    else:
+        config = load_config(base_folder(source.path)).to_dict() if source.is_adapter else {}
+    if quantization_of(config) is None and getattr(source.spec, "bits", None) not in (4, 8):
+        return ""
+    return (
+        "The adapter was trained on quantized weights, so quantizing the merged model in the same "
+        f"format can erase what it has learned. Pass {source.name} itself to serve and finetune."
+    )
 
 
 @dataclass(frozen=True)
@@ -155,12 +190,6 @@ class _Trained:
         return renaming(self.model, self.named)
 
     def write_adapter(self, folder: Path) -> Any:
-        if self.bits in (4, 8):
-            say_once(
-                f"This adapter was trained on a base model in {self.bits} bits, and gives other "
-                "outputs on the original weights. Add --merge to export the model as it was "
-                "trained."
-            )
         if encoders_of(self.named):  # Its processor then reads the run's chat template.
             for path in (each for name in PROCESSOR_FILES for each in self.base_files.glob(name)):
                 shutil.copyfile(path, folder / path.name)
@@ -173,26 +202,45 @@ class _Trained:
         if not self.is_loaded:
             check_stored(model, pretrained.index)
         fetch_weights(pretrained, pretrained.index)
-        writer = ModelWriter(model, pretrained, self._changes())
+        untied = self._untie(pretrained)
+        writer = ModelWriter(model, pretrained, self._changes(untied))
         dtypes = {info.dtype for info in writer.write(folder).values()}
         copy_companions(self.base_files, folder)
         for path in filter(Path.is_dir, sentence_files(self.base_files)):
             shutil.copytree(path, folder / path.name, dirs_exist_ok=True)
         head = getattr(model.get_output_embeddings(), "weight", None)
-        update_config(folder, dtypes, any(model.get_parameter(n) is head for n in writer.added))
+        is_untied = bool(untied) or any(model.get_parameter(n) is head for n in writer.added)
+        update_config(folder, dtypes, is_untied)
         if self.is_loaded:
             check_reopened(model, str(folder))
         return model
 
-    def _changes(self) -> Changes:
+    def _untie(self, pretrained: TensorFiles) -> dict[str, ReadRows]:
+        """Untie the weights of which an adapter has trained a copy, and return their readers."""
+        state = self.named.state_dict(keep_vars=True)
+        copied = {state[self.rename(name)] for name in self.weights} if self.adapter else set()
+        untied = {}
+        for tensor in copied:
+            names = [name for name, each in state.items() if each is tensor]
+            for name in names if len(names) > 1 else ():
+                stored = next(each for each in names if each in pretrained.index)
+                untied[name] = pretrained.places[stored].read
+                owner, _, attribute = name.rpartition(".")
+                setattr(self.named.get_submodule(owner), attribute, nn.Parameter(tensor.data))
+        return untied
+
+    def _changes(self, untied: Mapping[str, ReadRows]) -> Changes:
         state = self.named.state_dict(keep_vars=True)
         own = lora_layers_of(self.adapter) if self.adapter is not None else {}
         layers = {self.rename(name): each for name, each in own.items()}
         check_mergeable(self.named, layers)
+        replaced = {state[name]: read for name, read in untied.items()}
+        replaced |= {state[self.rename(name)]: read for name, read in self.weights.items()}
+        bits = quantized_bits(self.named, self.bits)
         return Changes(
-            {state[self.rename(name)]: read for name, read in self.weights.items()},
+            replaced,
             {state[name]: each for name, each in layers.items()},
-            quantized_bits(self.named, self.bits),
+            {tensor: bits[tensor] for tensor in bits if tensor not in replaced},
         )
 
 
@@ -210,7 +258,9 @@ def _open_run(run: Source, step: str | int, merge: bool) -> _Trained:
         return _Trained(base, model, weights={name: places[name].read for name in names})
     for name in names:
         adapter.get_parameter(name).copy_(places[name].read())
-    return _Trained(base, model, adapter, bits=spec.bits)
+    copies = {name: name.replace(COPY, "").removeprefix(PEFT_PREFIX) for name in names}
+    weights = {plain: places[name].read for name, plain in copies.items() if COPY in name}
+    return _Trained(base, model, adapter, weights, spec.bits)
 
 
 def _open_folder(source: Source, merge: bool) -> _Trained:
@@ -220,7 +270,7 @@ def _open_folder(source: Source, merge: bool) -> _Trained:
     if not (folder / ADAPTER_FILE).is_file():
         return _Trained(base, weightless_model(base))
     base = replace(base, model_version=fitting_version(folder, base))
-    if has_only_lora_weights(folder):
+    if has_only_lora_weights(folder) and not rewrites_base_weights(folder):
         adapter = apply_adapter(weightless_model(base), folder)
         if is_plain_lora(adapter):
             return _Trained(base, weightless_model(base), adapter)

@@ -68,6 +68,8 @@ def _base_of(source: Source) -> Base:
         return Base(source.path.resolve(), model_class(load_config(source.path)))
     if not isinstance(spec := source.spec, LanguageModelSpec) or spec.lora is None:
         raise not_plain(f"{source.name} was not fine-tuned with LoRA")
+    if spec.lora.full_modules:
+        raise not_plain(f"{source.name} has also trained whole modules")
     name, revision = locate_base(source)
     folder = Path(name) if Path(name).is_absolute() else download(name, revision)
     config = load_config(name, revision, spec.trust_remote_code)

@@ -27,7 +27,12 @@ def trained_bits(source: Source) -> int | None:
 
 
 def bits_warning(source: Source, bits: int | None) -> str:
-    """Return a warning if `bits` gives an adapter other weights than it has learned to correct."""
+    """Return a warning if `bits` gives a run other weights than those that it has trained with."""
+    if bits in (4, 8) and isinstance(source.spec, LanguageModelSpec) and source.spec.lora is None:
+        return (
+            f"{source.name} has trained all weights, so --bits {bits} also rounds what it has "
+            "learned. Check its responses, or remove --bits."
+        )
     if bits is None or (trained := trained_bits(source)) in (None, bits):
         return ""
     return (

@@ -49,7 +49,7 @@ class PreferenceTask(ObjectiveTask):
         )
 
     def feed(self, context: FeedContext) -> Feed:
-        """Return the feed that adds the log-probabilities of the base model."""
+        """Return the feed that adds the log-probabilities of the initial model."""
         return _PreferenceFeed(self, context)
 
 
@@ -58,7 +58,7 @@ def _sample(pair: Pair) -> Sample:
 
 
 class _PreferenceFeed(Feed):
-    """Scores each pair with the base model once. With LoRA, that happens when it is first used."""
+    """Scores each pair with the initial model once. With LoRA, that happens on its first use."""
 
     def __init__(self, task: PreferenceTask, context: FeedContext) -> None:
         self._task = task

@@ -15,11 +15,17 @@ from coterie.llm.kernels.packed_matrix import pack_matrices
 from coterie.llm.models.weight_reader import generation_dtype
 from coterie.llm.post_training.samples import Row, Sample, pack_samples
 from coterie.llm.quantization.gpu_kernels import use_gpu_kernels
+from coterie.llm.training.start_adapter import StartAdapter
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import ShardOptions, build_shard
 from coterie.shards.objective import ObjectiveShard
 from coterie.shards.traits import traits_of
-from coterie.stages.training.language_model import PretrainedSplit, accepted_source, spec_of
+from coterie.stages.training.language_model import (
+    ADAPTER,
+    PretrainedSplit,
+    accepted_source,
+    spec_of,
+)
 from coterie.stages.training.step import Pipelines
 from coterie.stages.training.task import StageBatch
 from coterie.tasks.post_training import PostTrainingData, objective_loss
@@ -58,13 +64,21 @@ class ObjectiveTask(PretrainedSplit):
             spec = spec_of(job)
             return ObjectiveShard(trained, objective_loss(spec, job.root), spec.temperature)
         source = accepted_source(job, values["source"])
-        return ObjectiveShard(_frozen_shard(source, shard, bits, device), None)
+        adapter = StartAdapter.from_json(values[ADAPTER]) if ADAPTER in values else None
+        return ObjectiveShard(_frozen_shard(source, adapter, shard, bits, device), None)
 
 
-def _frozen_shard(source: ModelSource, shard: Shard, bits: int, device: str) -> Any:
+def _frozen_shard(
+    source: ModelSource, adapter: StartAdapter | None, shard: Shard, bits: int, device: str
+) -> Any:
     dtype = torch.float32 if device == "cpu" else generation_dtype(source, bits, device)
-    options = ShardOptions(bits, device=device, dtype=dtype, uses_integers=True)
+    # An adapter may have learned to correct weights in the formats of bitsandbytes.
+    lora = adapter.lora if adapter else None
+    options = ShardOptions(bits, lora, device=device, dtype=dtype, uses_integers=lora is None)
     built = build_shard(source, shard, open_weights(source), options)
+    if adapter:
+        adapter.load_into(built.model, adapter.lora)
+        built.model.requires_grad_(False)
     use_gpu_kernels(built.model)
     if device == "cpu":
         pack_matrices([built.model])

@@ -17,6 +17,7 @@ from coterie.errors import JobError, TrainingError
 from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.post_training.samples import Sample
 from coterie.llm.quantization.quantized import check_bits, check_readable, quantization_of
+from coterie.llm.training.start_adapter import StartAdapter
 from coterie.model_split import ModelSize, PlannedStage
 from coterie.planner.split.roles import TEACHER_TOKENS
 from coterie.shards.causal_lm import stored_names
@@ -27,6 +28,7 @@ from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed
 from coterie.stages.post_training.cast import POLL_S, Cast
 from coterie.stages.post_training.task import IS_TEACHER, score_samples
 from coterie.stages.training.calls import RemoteStage
+from coterie.stages.training.language_model import provide_adapter
 from coterie.stages.training.learner import MAX_LOSSES_IN_A_ROW
 from coterie.stages.training.step import Pipelines
 from coterie.stages.weights import provide_weights
@@ -43,6 +45,7 @@ class TeacherModel:
 
     source: ModelSource
     size: ModelSize
+    adapter: StartAdapter | None = None
 
     @classmethod
     def of(cls, spec: LanguageModelSpec, root: str | Path) -> TeacherModel:
@@ -52,6 +55,8 @@ class TeacherModel:
         length = max_length(spec, root)
         own = LanguageModelSpec(
             model=name,
+            revision=spec.distillation.teacher_revision,
+            adapter=spec.distillation.teacher_adapter,
             train=spec.train,
             trust_remote_code=spec.trust_remote_code,
             max_length=length,
@@ -65,7 +70,8 @@ class TeacherModel:
             )
         check_readable(name, quantization_of(source.config), "split")
         check_bits(name, quantization_of(source.config), spec.distillation.teacher_bits)
-        return cls(source, split_size(source, None))
+        adapter = StartAdapter.of(own, root)
+        return cls(source, split_size(source, adapter.lora if adapter else None), adapter)
 
 
 def _check_vocabulary(name: str, teacher: Any, student: Any) -> None:
@@ -143,6 +149,7 @@ class Teacher:
             stage.agent, source, stored_names(source, planned.shard, weights.index)
         )
         model = {IS_TEACHER: True, "source": source.to_json()}
+        model |= await provide_adapter(stage.agent, self._model.adapter)
         values = {
             "description": {"model": model, "shard": asdict(planned.shard), "bits": planned.bits},
             "names": self._layout.names,

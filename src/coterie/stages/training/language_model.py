@@ -23,6 +23,7 @@ from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.stored_layout import stored_groups
 from coterie.llm.training.attention import unpacked_warning
 from coterie.llm.training.packing import count_labels, input_length, pack
+from coterie.llm.training.start_adapter import StartAdapter
 from coterie.llm.training_data.chat_examples import Example
 from coterie.machine.precision import training_dtype
 from coterie.model_split import Shard, Training
@@ -34,6 +35,8 @@ from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights
 from coterie.tasks.fine_tuning import LanguageModel
 
+ADAPTER = "adapter"  # the key under which the description of a model has its earlier adapter
+
 
 class PretrainedSplit:
     """What all tasks on a pretrained language model share. Creating one reads no weights."""
@@ -42,6 +45,7 @@ class PretrainedSplit:
         spec = spec_of(job)
         self.source = source = ModelSource.of(spec, job.root)
         self.size, self.layout = split_size(source, spec.lora), trained_layout(source, spec.lora)
+        self._start = StartAdapter.of(spec, job.root)
         self.num_stages = spec.stages
         self.max_grad_norm = spec.max_grad_norm
         self._trains_all = spec.lora is None
@@ -66,7 +70,7 @@ class PretrainedSplit:
         """Give an agent the pretrained weights that it lacks, and describe the model."""
         weights = await asyncio.to_thread(open_weights, self.source)
         await provide_weights(agent, self.source, stored_names(self.source, shard, weights.index))
-        return self.source.to_json()
+        return self.source.to_json() | await provide_adapter(agent, self._start)
 
     @staticmethod
     def import_libraries(job: Job) -> None:
@@ -87,7 +91,10 @@ class PretrainedSplit:
         is_plain = spec.precision == "auto" and device == "cpu"  # as the planner assumes
         dtype = torch.float32 if is_plain else training_dtype(spec.precision, device)
         options = ShardOptions(bits, spec.lora, spec.lora is None, job.seed, device, dtype)
-        return build_shard(source, shard, open_weights(source), options)
+        built = build_shard(source, shard, open_weights(source), options)
+        if spec.lora and spec.adapter:
+            StartAdapter.from_json(values[ADAPTER]).load_into(built.model, spec.lora)
+        return built
 
 
 class SplitLanguageModel(PretrainedSplit):
@@ -138,8 +145,17 @@ class SplitLanguageModel(PretrainedSplit):
         return {TEST_LOSS: await stages.evaluate(self.validation_batches(max_tokens))}
 
 
+async def provide_adapter(agent: RemoteAgent, adapter: StartAdapter | None) -> dict[str, Any]:
+    """Give an agent the tensors of an earlier adapter, and return the values that describe it."""
+    if adapter is None:
+        return {}
+    await provide_weights(agent, adapter.weights, open_weights(adapter.weights).index)
+    return {ADAPTER: adapter.to_json()}
+
+
 def accepted_source(job: Job, values: Mapping[str, Any]) -> ModelSource:
     """Read a model's description. Only the job that the agent has accepted can allow its code."""
+    values = {key: value for key, value in values.items() if key != ADAPTER}
     return ModelSource.from_json({**values, "trust_remote_code": spec_of(job).trust_remote_code})
 
 
