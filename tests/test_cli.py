@@ -216,7 +216,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--port", "--host", "--name", "--token-file", "--allow-origin", "--tls-cert"),
             *("--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas"),
             *("--invite", "--listen", "--keys", "--ship", "--engine", "--ray-address", "--wait"),
-            *("--dashboard", "--log-to", "--code-root", "--runs", "--json"),
+            *("--dashboard", "--runs", "--json"),
         ],
         "plan": [
             "paths",

@@ -376,3 +376,19 @@ def test_a_file_that_arrives_after_it_was_reported_as_open_is_not_lost(machines,
     m.send()
     monkeypatch.setattr(script_files, "SILENCE_S", 0.0)
     assert "has not sent" not in m.screen
+
+
+def test_an_agent_in_the_folder_of_the_run_shares_its_records(machines):
+    own = machines.join("own", machines.desk)
+    assert own.files.folder == machines.files.folder
+    assert machines.syncs["laptop"].files.folder != machines.files.folder
+    machines.run("own", "write('log.txt', 'first ')")
+    machines.exchange()
+    machines.run("laptop", "open('log.txt', 'a').write('second')")
+    machines.run("own", "write('model.pt', 'spare')", is_main=False)
+    machines.run("laptop", "write('model.pt', 'main')")
+    machines.exchange()
+    assert (machines.desk / "log.txt").read_text() == "first second"
+    assert (machines.desk / "model.pt").read_text() == "main"
+    assert not machines.log
+    assert not (machines.desk / ".coterie").exists()

@@ -6,6 +6,7 @@ The docstrings of the fields appear in the JSON schema and in the reference. No 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -205,6 +206,11 @@ class Agents(JobSection):
         if self.num_requested == 0:
             raise JobError("The job has no agents. Set `local` or `remote` to at least 1.")
         return self
+
+    @property
+    def patience_s(self) -> float:
+        """How long the run waits for agents."""
+        return math.inf if self.in_pool else self.join_timeout_s
 
     @property
     def num_requested(self) -> int | None:

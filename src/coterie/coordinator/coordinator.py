@@ -128,6 +128,8 @@ class Coordinator(BaseCoordinator[Run]):
         run.now_s, since_last_tick_s = now_s, now_s - membership.last_tick_s
         if run.has_begun:
             membership.count_work_time(now_s)
+        if run.has_begun and run.job.agents.in_pool:
+            run.trained.follow(run.elapsed_s, self._is_waiting_for_agents())
         membership.last_tick_s = now_s
         self._watch.check_agents()
         # A longer gap means that this process was paused.
@@ -143,6 +145,13 @@ class Coordinator(BaseCoordinator[Run]):
         self._advance()
         if not run.is_done:
             self._check_progress()
+
+    def _is_waiting_for_agents(self) -> bool:
+        run = self.run
+        membership = run.membership
+        names = membership.members.keys() & membership.group.members
+        is_silent = any(membership.liveness(n, run.now_s) is not Liveness.ALIVE for n in names)
+        return is_silent or membership.is_aborted or bool(run.planning.waiting_reason)
 
     def _check_progress(self) -> None:
         run = self.run

@@ -141,9 +141,12 @@ def probe_devices(run: Run) -> Steps:
         run.outbox.send(name, messages.EndProbe())
     yield wait_for_all(unless=lambda: False)
     if not members:
+        run.is_model_lost = run.job.agents.in_pool  # It starts again, and waits for other agents.
         raise TrainingError(
-            "All agents have failed before their speed was measured. See their logs in the run "
-            "folder."
+            "All agents have left before their speed was measured."
+            if run.has_agent_left
+            else "All agents have failed before their speed was measured. See their logs in the "
+            "run folder."
         )
 
 
@@ -409,7 +412,7 @@ def wait_for_agents(run: Run) -> Steps:
         lambda: has_ended() or (has_enough() and not membership.server.is_missing),
         f"{run.num_agents} agents to build the task",
         lambda: _late_agents(membership),
-        timeout_s=run.job.agents.join_timeout_s,
+        timeout_s=run.job.agents.patience_s,
     )
     if not has_ended() and (membership.server.is_missing or not has_enough()):
         raise JoinError(_missing_text(run))
@@ -450,7 +453,8 @@ def wait_for_others(run: Run) -> Steps:
         request_checkpoint(run)
     timeout_s = _patience_for_others_s(run)
     reason = run.planning.waiting_reason
-    text = f"Waiting up to {timeout_s:g} s for other agents. {reason}"
+    limit = "" if run.job.agents.in_pool else f" up to {timeout_s:g} s"
+    text = f"Waiting{limit} for other agents. {reason}"
     run.outbox.log(events.RunWarning(text=text))
 
     for back_off in run.membership.back_offs.values():  # nobody else can be delayed by them now
@@ -472,7 +476,7 @@ def wait_for_others(run: Run) -> Steps:
 
 def _patience_for_others_s(run: Run) -> float:
     membership = run.membership
-    timeout_s = run.job.agents.join_timeout_s
+    timeout_s = run.job.agents.patience_s
     if membership.absent or any(map(run.is_remote, membership.suspects)):
         return max(timeout_s, ABSENCE_LIMIT_S)
     # A silent agent is restarted only after it has been evicted.

@@ -65,7 +65,7 @@ def summary_notes(run: Run) -> list[str]:
         path = " to ".join([*earlier[-3:], name])
         notes.append(f"The script's main process moved from {path}. {LOST_STATE_NOTE}")
     elif run.is_auto_resumed:
-        notes.append(f"The script was restarted after a failure. {LOST_STATE_NOTE}")
+        notes.append(f"The script was restarted from a checkpoint. {LOST_STATE_NOTE}")
     if _is_lost(run) or run.progress.main_moved_round >= run.progress.ledger.committed:
         notes.append(
             "The main process was lost or replaced after the last step, so the files that it "

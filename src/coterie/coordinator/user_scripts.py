@@ -248,11 +248,12 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
     would raise it, so the run ends.
     """
     progress = run.progress
-    if not message.reason:
+    if not message.reason or message.is_exit:
         continues = run.has_begun or (run.is_remote(name) and run.own_agents)  # without it
         if not continues and not progress.script_end_reason:
             report_output(run, name, message.output)
             progress.script_end_reason = f"the script of {name} ended"
+            run.final_failure = message.reason and f"{name}: {message.reason}"
         return
     warning = f"{name}: {message.reason}"
     have_others_trained = (progress.reported_rounds.keys() & run.membership.members.keys()) - {name}

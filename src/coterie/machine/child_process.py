@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 EXIT_DONE, EXIT_INTERRUPTED = 0, 130  # others are in coterie.errors
 EXIT_MODEL_LOST = 3  # of a coordinator whose run goes on from a checkpoint, or from its start
+EXIT_PARKED = 4  # likewise, but its agents have left in order, so it is not counted as a failure
 EXIT_RELAUNCH = 117  # of a local agent whose script has to start again in another mode
 EXIT_UNKNOWN = 256  # no process ends with it: it stands for an exit that nobody waited for
 RELAUNCH_KEY_VARIABLE = "COTERIE_RELAUNCH_KEY"  # Unlike a command line, it is private to the user.

@@ -19,6 +19,7 @@ from coterie.leases import (
 from coterie.runs.checkpoints.checkpoint import describe_layout
 from coterie.runs.limits import Limits, RecentLoss, RecentSpeed
 from coterie.runs.log import events
+from coterie.runs.trained_time import TrainedTime
 from coterie.types import Layout
 
 
@@ -33,7 +34,7 @@ class EpochRecord:
         self._job = job
         self.num_train = num_train
         self._member = member
-        self._spent_s = spent_s
+        self.trained = TrainedTime(spent_s)
         self.num_steps = self.num_epochs = 0  # including those before a resume
         self.num_samples = 0  # since the resume
         self.data_epoch = 0  # the epoch that was begun last
@@ -163,7 +164,7 @@ class EpochRecord:
         return self.num_epochs + sum(num / self.num_train for num in trained)
 
     def _done(self, elapsed_s: float) -> dict[str, float]:
-        minutes = (self._spent_s + elapsed_s) / 60
+        minutes = self.trained.total_s(elapsed_s) / 60
         return {"epochs": self.epochs_done, "steps": self.num_steps, "minutes": minutes}
 
     def reached_limit(self, elapsed_s: float) -> str:
@@ -193,6 +194,7 @@ class EpochRecord:
             samples=self.num_samples,
             per_s=self._speed.update(elapsed_s, self.num_samples),
             elapsed_s=elapsed_s,
+            trained_s=60 * done["minutes"] if "minutes" in self._job.until else events.OPTIONAL,
             eta_s=self._limits.time_left_s(elapsed_s, done),
             fraction=self._limits.fraction(done),
             metrics=self.metrics,

@@ -22,6 +22,7 @@ from coterie.runs.folder.written_files import (
     JOINED_FOLDER,
     Record,
     WrittenFiles,
+    identity_of,
     key_of,
     stamp_of,
     timestamp_ns,
@@ -54,8 +55,12 @@ class FolderSync:
         self._client = client
         self._clock_offset_ns = 0
         self._order = ""
-        run_id = self._report(FolderStatus(), wait_s=None).run_id
-        self.files = WrittenFiles(project, project / JOINED_FOLDER / run_id)
+        order = self._report(FolderStatus(), wait_s=None)
+        # In the run's own folder, the script's files are already in place, and share its records.
+        records = Path(order.records)
+        self._is_at_hub = bool(order.identity) and order.identity == identity_of(project, records)
+        folder = records if self._is_at_hub else project / JOINED_FOLDER / order.run_id
+        self.files = WrittenFiles(project, folder)
         self._folder = shared.SharedFolder(self.files, client.name, is_hub=False)
         self.is_main = is_main
         self._may_write = is_main is None
@@ -192,6 +197,8 @@ class FolderSync:
     # -- sending ----------------------------------------------------------------------------------
 
     def _unsent(self) -> list[Record]:
+        if self._is_at_hub:
+            return []
         exchanged = {name: each.version for name, each in self.files.exchanged.all().items()}
         return [
             each
@@ -216,7 +223,7 @@ class FolderSync:
     def send(self, is_last: bool) -> None:
         """Offer the new files. `is_last` says that no script here continues to write."""
         self.files.close_abandoned(is_idle=is_last and self.is_main is None)
-        if not (self._due(is_last) or (is_last and self._deleted())):
+        if self._is_at_hub or not (self._due(is_last) or (is_last and self._deleted())):
             return
         with self._turn():
             records = sorted(self._due(is_last), key=lambda each: each.written_ns)
@@ -305,6 +312,8 @@ class FolderSync:
         versions = {each.name: each.version for each in own if _unicode(each.name) == each.name}
         request = shared.KnownVersions(versions=versions).encode()
         listing = Entries.decode(self._client.request(shared.LISTING, request, ABSENCE_S).result())
+        if self._is_at_hub:  # The response only says that earlier writers have sent their files.
+            return
         entries = [
             each.model_copy(update={"written_ns": max(1, each.written_ns - self._clock_offset_ns)})
             for each in shared.in_order(listing.entries)

@@ -155,6 +155,14 @@ class WriteWatcher:
             for write in writes:
                 self._record_end(write, is_finished=True)
 
+    def claim_files(self) -> None:
+        """Count this process as the main one, also for the files that it has already written."""
+        self._is_main = lambda: True
+        with unwatched(), suppress(OSError):
+            for record in self.files.records.all().values():
+                if record.version and not record.written_ns:
+                    self.files.records.put(replace(record, written_ns=timestamp_ns()))
+
     def add_log(self, name: str) -> None:
         """Count a file as a log, even while it is closed."""
         self._logs = dict.fromkeys([*self._logs, name][-MAX_LOGS:])

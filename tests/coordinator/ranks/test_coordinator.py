@@ -411,3 +411,24 @@ def test_coterie_s_checkpoint_outlives_a_script_that_resumes_itself():
     cluster.report("pc", exits={1: KILLED})
     cluster.wait(3)
     assert cluster.orders[HOME].restore_files == ("model",)
+
+
+def test_agents_may_leave_in_order_any_number_of_times():
+    cluster = Cluster({"pc": 1})
+    cluster.run.own_agents = []
+    cluster.wait(1)
+    for _ in range(6):
+        cluster.send("pc", messages.LeaveRequest())
+        del cluster.statuses["pc"]
+        cluster.wait(3)
+        cluster.join("pc")
+        cluster.wait(2)
+    assert (cluster.run.failure, cluster.run.num_attempts) == ("", 7)
+
+
+@pytest.mark.parametrize("obstacle", ["", "It has no wrapper."])
+def test_progress_says_whether_the_ranks_can_resume(obstacle):
+    cluster = Cluster()
+    cluster.train(5, why_not_restorable=obstacle)
+    [progress] = [fields for kind, fields in cluster.run.outbox.events if kind == "progress"]
+    assert progress["can_resume"] == (not obstacle)

@@ -22,6 +22,7 @@ from coterie.runs.folder.written_files import (
     RECORDS_FOLDER,
     Record,
     WrittenFiles,
+    identity_of,
     key_of,
     timestamp_ns,
 )
@@ -199,7 +200,13 @@ class FolderHub:
             records = filter(None, map(self.files.own, gone))
             if names := shared.name_files(each.name for each in records if each.origin == agent):
                 self._new_notes.append(f"{agent} has now sent {names}.")
-        return shared.FolderOrder(run_id=self._id(), now_ns=now_ns, order=self._order).encode()
+        return shared.FolderOrder(
+            run_id=self._id(),
+            now_ns=now_ns,
+            order=self._order,
+            records=str(self.files.folder).encode(errors="replace").decode(),
+            identity=identity_of(self.files.project, self.files.folder),
+        ).encode()
 
     def _id(self) -> str:
         """Return the name under which other machines keep this run's records."""

@@ -110,6 +110,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         if run.membership.members.pop(name, None) and not run.is_done:
             run.outbox.log(events.Agent(member=name, state="lost", reason=reason))
         has_work = attempt and set(attempt.ranks.get(name, ())) - attempt.exits.keys()
+        if attempt and reason == messages.LeaveRequest.REASON:
+            attempt.dismissed_agents.add(name)
         if attempt and has_work and name not in attempt.lost_agents:
             attempt.lost_agents.append(name)
 
@@ -117,6 +119,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         """Check for failures, and do whatever else is due."""
         run = self.run
         run.now_s = now_s
+        if run.has_begun and run.job.agents.in_pool:
+            run.trained.follow(run.elapsed_s, self._is_waiting_for_agents())
         for name in {*run.membership.members, *(run.attempt.ranks if run.attempt else ())}:
             silence_s = now_s - max(run.started_s, run.membership.last_sign_s(name))
             if silence_s > self._silence_limit_s(name):
@@ -127,6 +131,10 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 run.outbox.send(name, messages.Dismissal())
                 self.handle_loss(name, messages.LeaveRequest.REASON, now_s)
         self._advance()
+
+    def _is_waiting_for_agents(self) -> bool:
+        attempt = self.run.attempt
+        return attempt is None or attempt.first_step_s is None or bool(attempt.lost_agents)
 
     def _silence_limit_s(self, name: str) -> float:
         """Return the silence after which an agent is lost. Running ranks may survive an outage."""
@@ -256,7 +264,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         else:
             is_ready = len(run.statuses) >= run.num_agents and not any(map(run.is_local, starting))
         states = {members[name].detector.liveness(run.now_s) for name in run.statuses}
-        timeout_s = run.job.agents.join_timeout_s
+        timeout_s = run.job.agents.patience_s
         if (
             run.num_attempts and run.job.agents.remote
         ):  # This machine may be the one that is offline.
@@ -328,7 +336,10 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             has_advanced |= run.progress.origin not in ("", self._origin)
             self._origin = run.progress.origin
         self._most_steps = max(self._most_steps, run.progress.num_steps)
-        if not failure.is_from_own_checkpoint:
+        lost = [name for name in attempt.lost_agents if name not in attempt.dismissed_agents]
+        if attempt.lost_agents and not lost:  # Agents may leave in order any number of times.
+            self._num_fruitless *= not has_advanced
+        elif not failure.is_from_own_checkpoint:
             self._num_fruitless = 1 if has_advanced else self._num_fruitless + 1
         if run.stop_reason:
             if not (self._should_terminate(attempt) and failure.is_consequence):
@@ -345,7 +356,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 run.restore_from = "coterie"
             run.may_skip &= not failure.is_from_skipping
             self._abandon(failure.cause)
-            for name in filter(run.is_remote, attempt.lost_agents):
+            for name in filter(run.is_remote, lost):
                 run.membership.count_failure(name, run.now_s, "it was lost")
             run.dials = Dials(is_due=failure.is_from_network)
             if failure.full_agent:

@@ -22,6 +22,7 @@ def relaunch_event(job: Job, request: Relaunch) -> events.ScriptMode:
     """Say why the script starts again, given the job with which it does."""
     mode = "real ranks" if job.has_real_ranks else "shared batches"
     how = "the variables of torchrun" if job.has_ranks and not job.has_real_ranks else mode
+    how = "one real rank" if request.is_alone else how
     return events.ScriptMode(text=f"{request.reason} It starts again with {how}.", is_relaunch=True)
 
 

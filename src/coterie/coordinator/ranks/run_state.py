@@ -39,6 +39,7 @@ class Attempt:
     stop_reason: str = ""
     num_save_requests: int = 0
     leaving_agents: set[str] = field(default_factory=set)  # have received SIGTERM
+    dismissed_agents: set[str] = field(default_factory=set)  # have then left in order
     stepped_s: float | None = None  # when rank 0 last reported a step
     step_s: float = 0.0  # the time between its last two reports
     chunks: FileAssembler = field(default_factory=FileAssembler)
@@ -104,9 +105,14 @@ class RanksRun(BaseRun):
     # -- progress ---------------------------------------------------------------------------------
 
     @property
+    def elapsed_s(self) -> float:
+        """The time since the first step."""
+        return self.now_s - self.training_began_s
+
+    @property
     def done(self) -> dict[str, float]:
         """The known figures that `until` can limit."""
-        minutes = (self.now_s - self.training_began_s) / 60 if self.has_begun else 0.0
+        minutes = self.trained.total_s(self.elapsed_s) / 60 if self.has_begun else 0.0
         epochs = {} if self.progress.num_epochs is None else {"epochs": self.progress.num_epochs}
         return {"steps": self.progress.num_steps, "minutes": minutes, **epochs}
 
@@ -150,7 +156,9 @@ class RanksRun(BaseRun):
             steps=progress.num_steps,
             loss=progress.loss,
             per_s=None if samples is None else self._speed.update(self.now_s, samples),
-            elapsed_s=self.now_s - self.training_began_s,
+            elapsed_s=self.elapsed_s,
+            trained_s=self.trained_field(self.elapsed_s),
+            can_resume=not progress.why_not_restorable,
             epochs=events.OPTIONAL if progress.num_epochs is None else progress.num_epochs,
             samples=samples,
             fraction=self.limits.fraction(self.done),

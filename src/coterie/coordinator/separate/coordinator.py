@@ -175,6 +175,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         run.now_s = now_s
         for name, agent in [*run.membership.members.items(), *run.membership.suspects.items()]:
             self._check_agent(name, agent)
+        if run.has_begun and run.job.agents.in_pool:
+            run.trained.follow(run.elapsed_s, is_waiting=not run.capabilities)
         if run.has_begun and now_s - self._last_progress_s >= PROGRESS_INTERVAL_S:
             self._last_progress_s = now_s
             run.outbox.log(run.progress_report())
@@ -216,7 +218,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             silent = [*run.membership.suspects]
             wait = Wait(lambda: False, reason, lambda: silent, timeout_s=ABSENCE_LIMIT_S)
             self._waits.begin(wait, run.now_s)
-        elif self._waits.is_over(run.now_s):
+        elif self._waits.is_over(run.now_s) and not run.job.agents.in_pool:
             run.add_checkpoint()
             run.fail("No agent has been connected for an hour. Resume the run when one is back.")
 
@@ -423,7 +425,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         run = self.run
         if run.capabilities:
             self._placement.update("late agents are no longer awaited")
-        elif not self._is_restarted:
+        elif not (self._is_restarted or run.job.agents.in_pool):
             run.fail(
                 f"None of the {run.num_agents} agents was ready within "
                 f"{run.job.agents.join_timeout_s:.0f} s. See their logs, or start them sooner."

@@ -122,7 +122,7 @@ class SeparateRun(BaseRun):
         return {
             "steps": min((learner.num_steps for learner in learners), default=0),
             "epochs": min((t.num_epochs if t else 0.0 for t in reports), default=0.0),
-            "minutes": self.elapsed_s / 60,
+            "minutes": self.trained.total_s(self.elapsed_s) / 60,
         }
 
     def fraction(self) -> float:
@@ -134,7 +134,9 @@ class SeparateRun(BaseRun):
         if self.end_reason:
             return self.end_reason
         metrics = self.metrics if self.limits.has_goals else {}
-        if reason := self.limits.reached({"minutes": self.elapsed_s / 60}, metrics):
+        if reason := self.limits.reached(
+            {"minutes": self.trained.total_s(self.elapsed_s) / 60}, metrics
+        ):
             return reason
         if any(map(self._is_active, reversed(self.learners.values()))):
             return ""
@@ -179,6 +181,7 @@ class SeparateRun(BaseRun):
             samples=num_samples,
             per_s=self._speed.update(self.now_s, num_samples) if is_timed else None,
             elapsed_s=self.elapsed_s,
+            trained_s=self.trained_field(self.elapsed_s),
             eta_s=self.limits.time_left_s(self.now_s, done) if is_timed else None,
             fraction=self.limits.fraction(done),
             metrics=self.metrics,

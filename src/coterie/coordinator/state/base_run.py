@@ -16,6 +16,7 @@ from coterie.runs.checkpoints.staged_files import StagedFile, adopt
 from coterie.runs.limits import INTERRUPTED, Limits
 from coterie.runs.log import events
 from coterie.runs.log.events import Offence, Record, RunWarning
+from coterie.runs.trained_time import TrainedTime
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import SERVER, Hello, Stop, Welcome, WireMessage
@@ -42,12 +43,23 @@ class BaseRun:
         self.is_save_requested = False  # separate tasks ignore this, as they are saved continually
         self.failure = self.failure_traceback = ""  # a traceback is kept only for the user's code
         self.is_model_lost = False  # no living agent holds the trained model
+        self.has_agent_left = False  # whether the last agent that went had asked to leave
+        self.trained = TrainedTime()
         self.is_auto_resumed = False  # the run has restarted by itself after losing the model
         self.is_ending = False  # all agents were asked to stop
         self.last_saving_s = 0.0  # when an agent last sent or wrote a part of its state
         self.has_sent_sigterm = False  # to the handlers of scripts; no checkpoint may follow
         self.is_abandoned = False  # it has ended without waiting for stuck agents
         self.is_done = False
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether the agents have left in order, and the run continues once another one joins."""
+        return self.is_model_lost and self.has_agent_left
+
+    def trained_field(self, elapsed_s: float) -> float:
+        """Return `trained_s` for a `progress` event. Only a limit in minutes needs it."""
+        return self.trained.total_s(elapsed_s) if "minutes" in self.job.until else events.OPTIONAL
 
     def is_remote(self, name: str) -> bool:
         """Return whether an agent joined by itself, instead of being started by the run."""
@@ -112,7 +124,8 @@ class BaseRun:
         """End the run at once. Earlier checkpoints are kept."""
         if not self.failure and not self.is_done:
             self.failure = reason
-            self.outbox.log(events.Error(text=reason))
+            if not self.is_parked:
+                self.outbox.log(events.Error(text=reason))
             self.send_to_all(Stop(reason=reason, at_once=True, should_rejoin=self.is_model_lost))
             self.is_done = True
 

@@ -155,7 +155,7 @@ class Run(BaseRun):
         return {
             "epochs": ledger.num_epochs_learned,
             "steps": float(ledger.num_steps),
-            "minutes": self.elapsed_s / 60,
+            "minutes": self.trained.total_s(self.elapsed_s) / 60,
         }
 
     def fraction(self) -> float:
@@ -253,6 +253,7 @@ class Run(BaseRun):
         if member.device is not None:
             membership.known_devices[name] = member.device
         was_needed = self.remove_member(name)
+        self.has_agent_left = reason == messages.LeaveRequest.REASON
         membership.suspects.pop(name, None)
         if name in self.progress.finished_guests:  # this is no failure
             self.progress.finished_guests.discard(name)
@@ -261,7 +262,7 @@ class Run(BaseRun):
             return
         self.outbox.log(events.Agent(member=name, state="lost", reason=reason))
         membership.num_lost += was_needed
-        if was_needed:
+        if was_needed and not (self.has_agent_left and self.job.agents.in_pool):
             membership.count_failure(name, self.now_s, reason)
 
     def remove_member(self, name: str) -> bool:

@@ -54,6 +54,7 @@ from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
 from coterie.machine.child_process import (
     EXIT_INTERRUPTED,
     EXIT_MODEL_LOST,
+    EXIT_PARKED,
     announce_own_exit,
     describe_exit,
 )
@@ -83,6 +84,7 @@ from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
 from coterie.runs.log.event_text import Event, printable
 from coterie.runs.log.process_logs import trim_logs
 from coterie.runs.recorder import RunRecorder
+from coterie.runs.trained_time import earlier_training_s
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
@@ -150,6 +152,9 @@ class CoordinatorProcess:
         self.coordinator = create_coordinator(self.job, self._run_folder, resume, past_events)
         run = self.coordinator.run
         run.is_auto_resumed = is_auto_resumed
+        counts_earlier = is_auto_resumed or past_events or self.job.agents.in_pool
+        if counts_earlier and (earlier_s := earlier_training_s(self.job, self._run_folder)):
+            run.trained.offset_s = earlier_s - run.elapsed_before_s
         run.own_agents = local_agent_names(self.job) if self.job.engine.kind == "local" else None
         run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
         run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
@@ -343,6 +348,8 @@ class CoordinatorProcess:
             self.coordinator.reject(name, reason, time.monotonic())
             return
         self.job = self.job.with_launcher(request.launcher)
+        if request.is_alone:
+            self.job = self.job.model_copy(update={"ranks": 1})
         write_job_file(self._run_folder, dump_job(self.job))
         self._recorder.log(relaunch_event(self.job, request))
         self._set_coordinator(run.is_auto_resumed, ())
@@ -442,12 +449,16 @@ class CoordinatorProcess:
         recorder = self._recorder
         self._flush()
         saved = recorder.newest_checkpoint()
-        if run.is_model_lost and run.has_begun and not run.stop_reason:
+        in_pool = self.job.agents.in_pool
+        if run.is_model_lost and (run.has_begun or in_pool) and not run.stop_reason:
             origin = saved.name if saved else "its start"
             recorder.warn(f"{run.failure.removesuffix('.')}. The run continues from {origin}.")
             self._will_restart = True
-            return EXIT_MODEL_LOST
-        has_begun = run.has_begun or run.is_auto_resumed or self._past_events
+            return EXIT_PARKED if run.is_parked else EXIT_MODEL_LOST
+        if run.is_model_lost and in_pool and run.stop_reason == INTERRUPTED:
+            run.failure = ""  # The pool resumes the run from its last checkpoint.
+        has_ended = isinstance(run, Run) and run.progress.script_end_reason
+        has_begun = run.has_begun or run.is_auto_resumed or self._past_events or has_ended
         is_refused = bool(run.failure) and not has_begun
         results = None if is_refused else self._summary()
         if results and self._hub.notes:

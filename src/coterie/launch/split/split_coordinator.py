@@ -103,6 +103,7 @@ class _Coordinator:
             trim_logs(run.folder)
             if self._backup and self._loop.has_begun:
                 self._backup.tick()
+            self._loop.follow_waits()
             if self._pool:
                 self._pool.dismiss(filterfalse(self._loop.needs, self._pool.leaving))
             failure = self._check_ray()
@@ -202,7 +203,7 @@ class _Coordinator:
             return
         began_s = time.monotonic()
         try:
-            async with asyncio.timeout(REJOIN_TIMEOUT_S if before_crash else agents.join_timeout_s):
+            async with asyncio.timeout(REJOIN_TIMEOUT_S if before_crash else agents.patience_s):
                 while (num_joined := len(pool.agents)) < num_awaited:
                     count = f"The run has {num_joined} of its {num_awaited} agents."
                     self._log_waiting(f"Waiting for machines to join. {count}", began_s)

@@ -32,6 +32,7 @@ from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import metrics_of, numbers_of
 from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.runs.trained_time import earlier_training_s
 from coterie.stages.pool import AgentPool, RemoteAgent
 from coterie.stages.training.feed import Feed, FeedContext, Interrupted, feed_of
 from coterie.stages.training.learner import SplitLearner, Step
@@ -69,6 +70,9 @@ class SplitLoop:
         self._task = task
         self._run = run
         spent_s = before_crash.elapsed_s if before_crash else 0.0
+        if job.agents.in_pool:
+            spent_s = earlier_training_s(job, run.folder) or 0.0
+        self._lacks_agents = False  # for the other roles, although the learner is loaded
         self._record = EpochRecord(job, task.data.num_train, ALL_STAGES, spent_s)
         self._optimizer_values = check_per_parameter(optimizer_factory(job), task.layout)
         self._schedule = HyperparameterSchedule(job, task.layout)
@@ -101,6 +105,18 @@ class SplitLoop:
         """Whether the current state can be saved without waiting for agents to load it."""
         return self.has_begun and self._learner.is_ready
 
+    def follow_waits(self) -> None:
+        """Keep the time in which a run in a pool waits for agents out of its minutes."""
+        if self.has_begun and self._job.agents.in_pool:
+            self._record.trained.follow(
+                self._run.elapsed_s, self._lacks_agents or not self.can_save
+            )
+
+    def _log_for_feed(self, event: events.Record) -> None:
+        if isinstance(event, events.Waiting):
+            self._lacks_agents = not event.over
+        self._run.log(event)
+
     def needs(self, agent: RemoteAgent) -> bool:
         """Return whether an agent may hold steps that are not saved."""
         return self.can_save and self._placement.is_working(agent)
@@ -114,7 +130,7 @@ class SplitLoop:
         def new_learner(state: ShardedState | None = None) -> SplitLearner:
             return SplitLearner(task, self._placement, run.folder, run.log, state)
 
-        context = FeedContext(pool, run.log, lambda: run.is_interrupted, new_learner)
+        context = FeedContext(pool, self._log_for_feed, lambda: run.is_interrupted, new_learner)
         self._feed = feed_of(task, context)
         work = replace(task.work, optimizer_values=self._optimizer_values)
         agents = self._job.agents

@@ -20,6 +20,7 @@ from coterie.machine.child_process import (
     EXIT_DONE,
     EXIT_INTERRUPTED,
     EXIT_MODEL_LOST,
+    EXIT_PARKED,
     OWN_EXIT_LINE,
     RestartCounter,
     exit_code_if_silent,
@@ -43,6 +44,7 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 COMMAND = (sys.executable, "-m", "coterie.launch.processes.coordinator_process")
 # With -P, files in the user's folder cannot shadow the libraries that a model needs.
 SPLIT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.split.split_process")
+RESTART_CODES = (EXIT_MODEL_LOST, EXIT_PARKED)
 ERROR_HEADING = "The run has failed:"  # Output before this line is not part of the error.
 
 
@@ -78,11 +80,11 @@ def supervise_run(
             if "stopped" in ending or not coordinator.restart_if_needed(has_decided):
                 break
     exit_code = coordinator.popen.returncode
-    if coordinator.is_stop_requested and (exit_code < 0 or exit_code == EXIT_MODEL_LOST):
+    if coordinator.is_stop_requested and (exit_code < 0 or exit_code in RESTART_CODES):
         exit_code = EXIT_INTERRUPTED  # it ended before it could handle the signal
     if exit_code == EXIT_INTERRUPTED and "stopped" not in latest:
         _warn_of_unsaved_steps(run_folder, latest.get("progress", {}))
-    if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED) or is_split:
+    if exit_code in (*RESTART_CODES, EXIT_INTERRUPTED) or is_split:
         remove_keys(run_folder)  # No restart will need them.
     if exit_code == EXIT_REFUSED and (is_split or not has_decided):
         raise RunRefused(error_output)
@@ -193,7 +195,8 @@ class _CoordinatorSupervisor:
 
     def restart_if_needed(self, has_decided: bool) -> bool:
         """Restart a coordinator that ended before its run, and return whether it did."""
-        if (saved := checkpoint.run_checkpoints(self._run_folder)) != self._saved_at_exit:
+        saved = checkpoint.run_checkpoints(self._run_folder)
+        if saved != self._saved_at_exit or self.popen.returncode == EXIT_PARKED:
             self._saved_at_exit = saved
             self._starts.record_progress()
         may_restart = self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
@@ -201,7 +204,7 @@ class _CoordinatorSupervisor:
             return False
         is_killed = self.popen.returncode < 0 and has_decided
         # The stages of a split model may have been in different steps, so their state is useless.
-        if self.popen.returncode == EXIT_MODEL_LOST or (is_killed and self._is_split):
+        if self.popen.returncode in RESTART_CODES or (is_killed and self._is_split):
             resume = self._run_folder if self._has_saved() else self._resume
             mode = "restart"
         elif is_killed:

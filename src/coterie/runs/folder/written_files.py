@@ -84,6 +84,16 @@ def key_of(name: str) -> str:
     return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32]
 
 
+def identity_of(project: Path, records: Path) -> str:
+    """Return a text that differs for copies of these folders, or "" if one of them is missing."""
+    try:
+        folder = project.stat()
+        mark = (records / "id").stat()
+    except (OSError, ValueError):
+        return ""
+    return key_of(f"{folder.st_dev} {folder.st_ino} {mark.st_dev} {mark.st_ino} {mark.st_ctime_ns}")
+
+
 def remove_records(run_folder: Path) -> None:
     """Delete the records of a run. The files that were set aside stay."""
     if not (folder := run_folder / RECORDS_FOLDER).is_symlink():

@@ -244,6 +244,10 @@ class Progress(Record, kind="progress"):
     """The recent speed in samples per second."""
     elapsed_s: float
     """The time since training started."""
+    trained_s: float = OPTIONAL
+    """The time that counts towards `until.minutes`, including that before a restart."""
+    can_resume: bool = OPTIONAL
+    """Whether Coterie can save a script's state, so that it loses no step if it is stopped now."""
     learning_rate: float | None = OPTIONAL
     """The learning rate of the first parameter group. It is null if separate tasks differ in it."""
     round: int = OPTIONAL

@@ -62,10 +62,12 @@ class AdaptedScript:
         """Whether the script has the variables of torchrun, although its batches are shared."""
         return self.context.job.has_ranks
 
-    def relaunch(self, launcher: Launcher, reason: str) -> None:
+    def relaunch(self, launcher: Launcher, reason: str, is_alone: bool = False) -> None:
         """Start the script again on all agents, or return if it has already taken a step."""
         if not (self.me.has_begun() and self.me.loop.num_step_calls):
-            self.context.relaunch(Relaunch(earlier=self.launcher, launcher=launcher, reason=reason))
+            self.context.relaunch(
+                Relaunch(earlier=self.launcher, launcher=launcher, reason=reason, is_alone=is_alone)
+            )
 
     def use_real_ranks(self, reason: str) -> NoReturn:
         """Start again with real ranks, or raise JobError if the user has to choose them."""

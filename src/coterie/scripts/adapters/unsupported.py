@@ -112,6 +112,9 @@ def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractConte
         if not script.has_joined:
             if script.has_asked_for_rank and not script.has_ranks:
                 script.relaunch("torchrun", "The script trains alone because it has found no rank.")
+            job = script.context.job
+            if job.agents.in_pool and job.script_mode == "auto" and not script.has_ranks:
+                script.relaunch("torchrun", "The script trains by itself.", is_alone=True)
             name = type(optimizer).__name__
             raise JobError(
                 NOT_JOINED_ERROR.format(optimizer=name, place=script_place(), remedy=remedy)

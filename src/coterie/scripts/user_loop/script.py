@@ -18,6 +18,7 @@ from coterie.scripts.adapters.install import adapters_installed
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.scripts.user_loop.main_module import as_main, run_main
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
+from coterie.scripts.write_watcher import current_watcher
 from coterie.tasks.building.references import remedy_for
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import describe_error
@@ -44,6 +45,8 @@ def run_script(context: ScriptContext) -> str:
         write_all(1, f"{RETURNED_LINE}\n".encode())  # The script may have closed `sys.stdout`.
         if script_sigterm.was_delivered:
             context.send(Goodbye())
+        elif context.job.agents.in_pool and not agent.has_begun():
+            return _end_without_training(context, "")
         else:
             agent.end()
     except AgentFailed:
@@ -84,14 +87,20 @@ def _handle_exit(
     context: ScriptContext, agent: GroupAgent, code: str | int | None, last_line: str
 ) -> str:
     """Report a call of `sys.exit`. Without an exit code it is not an error, as after --help."""
-    if code:
-        detail = f": {last_line}" if last_line and isinstance(code, int) else ""
-        return _report_failure(
-            context, agent, f"the script ended by itself with {code!r}{detail}", ""
-        )
-    context.send(ScriptEndedEarly())
+    detail = f": {last_line}" if last_line and isinstance(code, int) else ""
+    reason = f"the script ended by itself with {code!r}{detail}" if code else ""
+    if reason and (agent.has_begun() or not context.job.agents.in_pool):
+        return _report_failure(context, agent, reason, "")
+    return _end_without_training(context, reason)
+
+
+def _end_without_training(context: ScriptContext, failure: str) -> str:
+    """End the run. In a pool, such a script is a job like any other, whose files are its result."""
+    if context.job.agents.in_pool and (watcher := current_watcher()):
+        watcher.claim_files()
+    context.send(ScriptEndedEarly(reason=failure, is_exit=True))
     context.send(Goodbye())
-    return ENDED_LINE
+    return failure or ENDED_LINE
 
 
 def _report_failure(

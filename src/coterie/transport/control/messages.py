@@ -598,6 +598,7 @@ class ScriptEndedEarly(WireMessage):
     kind: Literal["script-ended-early"] = "script-ended-early"
     reason: str = ""  # the exception; empty if it ended normally
     output: str = ""  # its traceback, or what it printed
+    is_exit: bool = False  # whether the reason is its own exit code, and not an exception
 
 
 class CodeRaised(WireMessage):

@@ -33,6 +33,7 @@ class Relaunch(WireMessage):
     earlier: Launcher
     launcher: Launcher
     reason: str
+    is_alone: bool = False  # whether it must have a single rank
 
 
 class RankExit(WireMessage):

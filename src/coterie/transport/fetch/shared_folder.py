@@ -102,6 +102,8 @@ class FolderOrder(Message, frozen=True):
     run_id: Annotated[str, Field(pattern=r"^[0-9a-f]{12}$")]
     now_ns: Time
     order: str = ""  # `send` or `fetch`, and a word that tells it apart from earlier orders
+    records: str = ""  # the run's folder of records
+    identity: str = ""  # by which an agent recognises that it works in the run's own folder
 
 
 def name_files(names: Iterable[str]) -> str:
@@ -285,7 +287,8 @@ class SharedFolder:
     def _follows(self, entry: Entry, own: Record) -> bool:
         """Return whether the entry's writer has known this machine's version."""
         if self._is_hub:
-            return own.version == entry.base or own.origin == entry.origin
+            is_spare = not own.written_ns  # Its writer was not the main process.
+            return own.version == entry.base or own.origin == entry.origin or is_spare
         exchanged = self.files.exchanged.get(entry.name)
         return exchanged is not None and exchanged.version == own.version
 

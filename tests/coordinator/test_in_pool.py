@@ -1,0 +1,55 @@
+"""A run in a pool waits for agents as long as it takes, and does not count that as training."""
+
+import pytest
+
+from coterie.runs.log import events
+from coterie.runs.recorder import RunRecorder
+from coterie.runs.trained_time import earlier_training_s
+from coterie.transport.control import messages
+from tests.support.coordinator_harness import SCRIPT_JOB, CoordinatorHarness, make_job
+
+IN_POOL = {"agents": {"local": 0, "remote": 1, "in_pool": True}}
+WEEK_S = 7 * 24 * 3600.0
+
+
+def test_it_waits_for_a_week_and_stops_at_once():
+    h = CoordinatorHarness(1, **IN_POOL)
+    h.wait(WEEK_S, step_s=WEEK_S / 4)
+    assert not h.run.is_done
+    h.stop()
+    assert (h.run.is_done, h.run.failure) == (True, "")
+
+
+@pytest.mark.parametrize("job", [{}, SCRIPT_JOB], ids=["task", "script"])
+@pytest.mark.parametrize("num_messages", range(12))
+def test_its_only_agent_may_leave_at_any_time(job, num_messages):
+    h = CoordinatorHarness(1, **IN_POOL, **job)
+    h.num_script_epochs = 3
+    h.connect()
+    for _ in range(num_messages):
+        h.step()
+    h.send("a", messages.LeaveRequest())
+    h.run_to_end()
+    assert h.run.is_parked, h.run.failure
+    assert not h.events_of("error")
+
+
+def test_a_silent_agent_uses_up_no_minutes():
+    h = CoordinatorHarness(1, **IN_POOL, until={"minutes": 1.0})
+    h.run.own_agents = ()
+    h.run.trained.offset_s = 30.0
+    h.connect().run_until(lambda: h.run.progress.ledger.num_steps > 3)
+    h.silent.add("a")
+    h.wait(100.0, step_s=1.0)
+    assert not h.run.is_done
+    assert 30 < h.events_of("progress")[-1]["trained_s"] < 45
+
+
+@pytest.mark.parametrize(("keys", "after_stop_s"), [(IN_POOL, 40.0), ({}, None)])
+def test_a_resume_restarts_the_minutes_only_outside_a_pool(tmp_path, keys, after_stop_s):
+    job = make_job(until={"minutes": 1.0}, **keys)
+    with RunRecorder(tmp_path) as run:
+        run.log(events.Progress(steps=1, loss=None, per_s=None, elapsed_s=9.0, trained_s=40.0))
+        assert earlier_training_s(job, tmp_path) == 40.0
+        run.finish("interrupted")
+    assert earlier_training_s(job, tmp_path) == after_stop_s

@@ -1,0 +1,122 @@
+"""Runs whose agents a pool assigns, played by `coterie up --agents 0` and `coterie join`."""
+
+import socket
+
+import pytest
+
+from coterie.errors import EXIT_TERMINATED
+from coterie.runs.folder.requests import write_request
+from coterie.transport.control.key_files import write_key_files
+
+pytestmark = [pytest.mark.processes, pytest.mark.long]
+
+PLAIN = """
+import torch
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(200):
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    with open("out.txt", "a") as file:
+        file.write("x")
+"""
+NO_STEP = "open('out.txt', 'a').write('x' * 200)\n"
+SHARED = """
+import time, torch, coterie
+me = coterie.join()
+model = torch.nn.Linear(2, 1)
+loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(8, 2)), 4)
+model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01), loader)
+for epoch in range(40):
+    for (rows,) in loader:
+        optimizer.zero_grad()
+        model(rows).square().mean().backward()
+        optimizer.step()
+        time.sleep(0.1)
+    if me.is_first:
+        torch.save(model.state_dict(), f"epoch{epoch}.pt")
+"""
+
+
+class Moves:
+    def __init__(self, desk):
+        self.desk = desk
+        write_key_files(desk.folder / "keys")
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.endpoint = f"127.0.0.1:{free.getsockname()[1]}"
+
+    def start(self, path, *words):
+        options = ("--agents", 0, "--listen", self.endpoint, "--keys", "keys", "--ship")
+        in_pool = ("--set", "agents.in_pool=true", "--runs", self.desk.runs)
+        return self.desk.start("up", path, *options, *in_pool, *words)
+
+    def start_script(self, text):
+        (self.desk.folder / "small.py").write_text(text)
+        return self.start("small.py")
+
+    def join(self, name):
+        """The agent `own` works in the run's folder, and any other one in a folder of its own."""
+        home = self.desk.folder
+        folder = home if name == "own" else home / name
+        folder.mkdir(exist_ok=True)
+        options = ("--key", home / "keys/join.key", "--name", name, "--threads", 1, "--wait")
+        code = ("--root", home, "--allow", "*") if name == "own" else ("--accept-code",)
+        self.desk.folder = folder
+        try:
+            return self.desk.start("join", self.endpoint, *options, *code)
+        finally:
+            self.desk.folder = home
+
+    def leave_after(self, agent, num_steps):
+        self.desk.await_event(lambda e: e["kind"] == "progress" and e["steps"] >= num_steps)
+        agent.terminate()
+        assert agent.wait() == EXIT_TERMINATED
+
+    def logged(self, kind):
+        return [event for event in self.desk.events() if event["kind"] == kind]
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "error"),
+    [(PLAIN, "own", ""), (NO_STEP, "other", ""), (f"{NO_STEP}exit(7)", "other", "with 7")],
+    ids=["plain", "no step", "exit code"],
+)
+def test_any_script_runs_to_its_end(desk, text, name, error):
+    moves = Moves(desk)
+    run = moves.start_script(text)
+    moves.join(name)
+    exit_code, _, output = desk.finish(run)
+    assert (exit_code, error in output) == (bool(error), True), output
+    assert (desk.folder / "out.txt").read_text() == "x" * 200
+    assert not moves.logged("warning")
+    assert {each["can_resume"] for each in moves.logged("progress")} == (
+        {False} if text is PLAIN else set()
+    )
+
+
+def test_the_files_of_a_script_that_moves_end_in_one_folder(desk):
+    moves = Moves(desk)
+    run = moves.start_script(SHARED)
+    moves.leave_after(moves.join("other"), 6)
+    moves.join("own")
+    exit_code, _, output = desk.finish(run)
+    assert exit_code == 0, output
+    assert {path.name for path in desk.folder.glob("*.pt")} == {f"epoch{n}.pt" for n in range(40)}
+    assert not moves.logged("error")
+    assert not [*desk.folder.rglob("set-aside")]
+
+
+def test_minutes_add_up_across_parking_and_a_resume(desk):
+    moves = Moves(desk)
+    job = desk.job(until={"minutes": 0.15})
+    run = moves.start(job)
+    moves.leave_after(moves.join("own"), 1)
+    write_request(desk.runs / "small", "stop")
+    assert desk.finish(run)[0] == 130
+    before_s = moves.logged("progress")[-1]["trained_s"]
+    run = moves.start(job, "--continue")
+    moves.join("own")
+    assert desk.finish(run)[0] == 0
+    last = moves.logged("progress")[-1]
+    assert last["trained_s"] >= 9
+    assert 0 < last["trained_s"] - last["elapsed_s"] <= before_s + 1e-6
