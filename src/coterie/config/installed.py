@@ -40,6 +40,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "peft": ("peft", "llm"),
     "bitsandbytes": ("bitsandbytes", "quantize"),
     "openpyxl": ("openpyxl", "tables"),
+    "optuna": ("optuna", "sweeps"),
     "orjson": ("orjson", "serve"),
     "prometheus_client": ("prometheus-client", "serve"),
     "pyarrow": ("pyarrow", "parquet"),
