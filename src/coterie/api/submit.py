@@ -7,16 +7,18 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal, overload
 
 from coterie.config.job import Job, dump_job
+from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
 from coterie.machine.child_process import start_process
 from coterie.pool import job_process
 from coterie.pool.queue import Entry, Queue, priority_of
+from coterie.pool.sweeps.results import ranking
 from coterie.pool.waiting import wait_for
 
 COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "submit", "--json")
@@ -38,7 +40,7 @@ class QueuedJob:
 
     @property
     def state(self) -> str:
-        """The job's state: "queued", "running", "done", "failed" or "cancelled"."""
+        """The state: "queued", "running", "done", "failed", "cancelled" or "stopped early"."""
         return self._entry().state
 
     @property
@@ -63,13 +65,76 @@ class QueuedJob:
         return self._queue.get(self.id)
 
 
+@dataclass(frozen=True)
+class QueuedSweep:
+    """A sweep in the pool's queue, as `coterie.submit` returns it.
+
+    Attributes:
+        name: The name that `coterie trials`, `wait`, `cancel` and `priority` accept.
+        trials: Its jobs, including those whose settings a search has yet to choose.
+    """
+
+    name: str
+    trials: Sequence[QueuedJob]
+    _queue: Queue = field(default_factory=Queue, repr=False, compare=False)
+
+    @property
+    def best(self) -> Path | None:
+        """The run folder of the best trial that has finished, or None if there is none."""
+        folder = ranking(self._entries())["best"]
+        return Path(folder) if folder else None
+
+    def ranking(self) -> list[dict[str, Any]]:
+        """Return each trial's `rank`, `state`, `score`, `settings` and `folder`, the best first."""
+        return [*ranking(self._entries())["trials"]]
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Wait until all trials have ended or the time is over, and return whether they have."""
+        return all(each.ended_s for each in wait_for(self._queue, self._entries, timeout_s))
+
+    def cancel(self) -> None:
+        """Remove all trials from the queue, and wait until the running ones have saved."""
+        for entry in reversed(self._entries()):  # Otherwise a later trial could start.
+            job_process.cancel(self._queue, entry)
+        self.wait()
+
+    def set_priority(self, priority: Priority) -> None:
+        """Give all trials another priority."""
+        for trial in self.trials:
+            trial.set_priority(priority)
+
+    def _entries(self) -> list[Entry]:
+        ids = {trial.id for trial in self.trials}
+        return [each for each in self._queue.entries() if each.id in ids]
+
+
+@overload
+def submit(
+    command: str | Job,
+    *arguments: str | float | os.PathLike[str],
+    priority: Priority = ...,
+    min_devices: int | None = ...,
+    max_devices: int | None = ...,
+) -> QueuedJob: ...
+@overload
+def submit(
+    command: str | Job,
+    *arguments: str | float | os.PathLike[str],
+    priority: Priority = ...,
+    min_devices: int | None = ...,
+    max_devices: int | None = ...,
+    sweep: Mapping[str, str | Iterable[Any]],
+    trials: int | None = ...,
+) -> QueuedSweep: ...
 def submit(
     command: str | Job,
     *arguments: str | float | os.PathLike[str],
     priority: Priority = "normal",
     min_devices: int | None = None,
     max_devices: int | None = None,
-) -> QueuedJob:
+    sweep: Mapping[str, str | Iterable[Any]] | None = None,
+    trials: int | None = None,
+) -> QueuedJob | QueuedSweep:
     """Check a job and add it to the pool's queue, as `coterie submit` does.
 
     Args:
@@ -79,15 +144,19 @@ def submit(
         priority: Jobs of a higher priority take devices from others.
         min_devices: The fewest devices on which the job runs, or a server's fewest replicas.
         max_devices: The most devices that the job gets.
+        sweep: The values of each setting to vary, such as `{"batch": [16, 32]}`. A string is read
+            as by `--sweep`, so `{"lr": "1e-5..1e-2"}` is a range.
+        trials: The number of trials of a search. Without it, a sweep tries all combinations.
 
     Returns:
-        The queued job.
+        The queued job, or the queued sweep.
 
     Raises:
         JobError: If the job is invalid or cannot be queued.
     """
     options = {"priority": priority, "min-devices": min_devices, "max-devices": max_devices}
     flags = [f"--{name}={value}" for name, value in options.items() if value is not None]
+    flags += _sweep_flags(sweep, trials)
     for each in arguments:
         if not isinstance(each, str | int | float | os.PathLike):
             raise JobError(
@@ -100,7 +169,23 @@ def submit(
             job = command.model_copy(update={"root": os.path.abspath(command.root)})
             words = ["train", str(Path(folder, "job.yaml"))]
             Path(words[1]).write_text(dump_job(job), "utf-8")
-        return _submit([*flags, *words, *map(str, arguments)])[0]
+        jobs = _submit([*flags, *words, *map(str, arguments)])
+    return QueuedSweep(jobs[0]._entry().submission.sweep, jobs) if sweep else jobs[0]
+
+
+def _sweep_flags(sweep: Mapping[str, Any] | None, trials: int | None) -> list[str]:
+    is_mapping = isinstance(sweep, Mapping) and sweep
+    if sweep is not None and not (
+        is_mapping and all(isinstance(v, Iterable) for v in sweep.values())
+    ):
+        raise JobError('`sweep` needs a list for each setting, such as {"batch": [16, 32]}.')
+    flags = [] if trials is None else [f"--trials={trials}"]
+    for name, values in (sweep or {}).items():
+        listed = [values] if isinstance(values, str) else values
+        plain = (each.item() if hasattr(each, "item") else each for each in listed)  # NumPy's
+        texts = (each if isinstance(each, str) else write_inline(each) for each in plain)
+        flags.append(f"--sweep={name}={','.join(texts)}")
+    return flags
 
 
 def _submit(words: Sequence[str]) -> list[QueuedJob]:

@@ -20,7 +20,7 @@ from coterie.cli.inspection import dashboard, inspect_run, runs
 from coterie.cli.machines import cache, doctor, join, pairings, pause
 from coterie.cli.models import chat, evaluate, predict, serve
 from coterie.cli.planning import plan
-from coterie.cli.pool import jobs, pool, submit
+from coterie.cli.pool import jobs, pool, submit, trials
 from coterie.cli.process_exit import exit_process
 from coterie.cli.training import finetune, init, train
 from coterie.machine.activity_meter import is_overloaded
@@ -89,7 +89,7 @@ for command in (
     *(inspect_run.graph, doctor.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
     *(finetune.finetune, chat.chat, pairings.pairings, pause.pause),
-    *(pool.pool, jobs.queue, jobs.wait, jobs.cancel, jobs.priority),
+    *(pool.pool, jobs.queue, jobs.wait, jobs.cancel, jobs.priority, trials.trials),
 ):
     app.command(cls=Command)(command)
 app.command(cls=Command, context_settings=train.RUN_SETTINGS)(train.run)

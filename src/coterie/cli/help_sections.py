@@ -20,7 +20,7 @@ COMMANDS_BY_SECTION = {
         "graph",
     ),
     "Train on several machines": ("up", "join", "pause", "pairings", "federate", "doctor", "cache"),
-    "Queue jobs": ("pool", "submit", "queue", "wait", "cancel", "priority"),
+    "Queue jobs": ("pool", "submit", "queue", "trials", "wait", "cancel", "priority"),
     "Plan a cluster": ("plan", "simulate", "place"),
     "Deploy and configure": ("deploy", "keys", "health", "schema"),
 }

@@ -10,7 +10,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -25,19 +25,20 @@ from coterie.runs.folder.find_run import reserve_folder
 MAX_ENTRIES = 10_000  # in one folder of the code
 
 
-def copy_code(job: Job, runs: Path, name: str) -> Path:
+def copy_code(job: Job, runs: Path, name: str, variants: Sequence[Job] = ()) -> Path:
     """Copy a job's code into `runs/NAME.code`, and return its new root.
 
-    A job without code of its own keeps its root.
+    A job without code of its own keeps its root. `variants` are jobs that share the copy.
     """
     root = Path(job.root).resolve()
-    if not (sources := read_sources(job)):
+    jobs = (job, *variants)
+    if not (sources := {source for each in jobs for source in read_sources(each)}):
         return root
     project = Path.cwd().resolve() if root.is_relative_to(Path.cwd().resolve()) else root
     copy = reserve_folder(runs, f"{name}.code").resolve()
     with_code = {folder for source in sources for folder in (root / source).parents}
     try:
-        _mirror(project, copy, with_code, copy.parent, dump_job(job))
+        _mirror(project, copy, with_code, copy.parent, "".join(map(dump_job, jobs)))
     except (OSError, JobError) as error:
         shutil.rmtree(copy, ignore_errors=True)
         raise JobError(f"Cannot copy the job's code to {copy}: {error}") from None

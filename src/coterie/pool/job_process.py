@@ -24,7 +24,7 @@ from coterie.errors import CoterieError, TrainingError
 from coterie.machine.addresses import format_host_port
 from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line, start_process
 from coterie.machine.signals import send_signal
-from coterie.pool.queue import Entry, Queue, State
+from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State
 from coterie.pool.run_claim import release_claim, renew_claim
 from coterie.runs.folder.run_lock import find_user
 from coterie.transport.control.key_files import write_key_files
@@ -32,6 +32,7 @@ from coterie.transport.control.key_files import write_key_files
 COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "queued-job")
 OUTPUT_FILE = "output.log"
 KEYS_FOLDER = "keys"
+EARLY_STOP = "The search has stopped it."  # begins the reason of such a trial
 MAX_CRASHES = 5  # in a row, without progress in between
 
 
@@ -137,6 +138,8 @@ def _requeue(queue: Queue, entry: Entry, crash: str = "") -> None:
 
 def _end_cancelled(queue: Queue, entry: Entry, was: State) -> bool:
     failure = queue.get(entry.id).reason
+    if failure.startswith(EARLY_STOP):
+        return _end(queue, entry, STOPPED_EARLY, failure, was)
     return _end(queue, entry, "failed" if failure else "cancelled", failure, was)
 
 

@@ -13,14 +13,16 @@ from coterie.pool.decision.decide import decide
 from coterie.pool.decision.inputs import Decision, Demand, Device
 from coterie.pool.moves import Exits, Start, is_ready, next_job
 from coterie.pool.port import Machine
-from coterie.pool.queue import Entry, Queue, update_job
+from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, update_job
 from coterie.pool.running_jobs import RunningJobs
+from coterie.pool.sweeps.search import Sweeps
 from coterie.transport.pairing.assignments import Assignment, DeviceState
 
 DECIDE_S = 2.0  # between two decisions, unless a job or a device comes or goes
 SILENCE_S = 20.0  # after which a device is absent
 RETURN_S = 600.0  # for which a run waits for an absent device, which may hold unsaved steps
 ENDINGS = {"done": "has finished", "failed": "has failed", "cancelled": "was cancelled"}
+ENDINGS[STOPPED_EARLY] = "has ended early"
 
 
 @dataclass
@@ -44,6 +46,7 @@ class PoolLoop:
         self._queue = queue
         self._jobs = jobs
         self._tell = tell
+        self._sweeps = Sweeps(queue)
         self._lock = threading.Lock()
         self._now_s = 0.0
         self._entries: dict[int, Entry] = {}
@@ -80,6 +83,10 @@ class PoolLoop:
     def tick(self, now_s: float) -> None:
         """Advance to a time that does not count the pool's own pauses."""
         entries = self._jobs.refresh()
+        num_usable = sum(
+            self._is_present(r) and not r.state.held for r in [*self._reports.values()]
+        )
+        self._sweeps.advance(entries, num_usable, now_s)
         with self._lock:
             self._now_s = now_s
             self._announce_ends(entries)
@@ -183,7 +190,8 @@ class PoolLoop:
             start = self._starts.get(entry.id)
             if entry.is_cancelled or (start and start.is_ending and not entry.is_stopping):
                 continue
-            submission = entry.submission
+            if (submission := entry.submission).is_unchosen:
+                continue
             waited_until_s = entry.started_s if start and entry.started_s else time.time()
             yield Demand(
                 id=entry.id,

@@ -69,7 +69,7 @@ def overview_lines(state: Row) -> list[str]:
         (each["name"], each["label"], format_size(each["memory_bytes"], "GB"), _activity(each))
         for each in state["devices"]
     ]
-    lines += ["", *_table(("DEVICE", "TYPE", "MEMORY", "WORK"), devices)]
+    lines += ["", *table_lines(("DEVICE", "TYPE", "MEMORY", "WORK"), devices)]
     return lines + ["", f"To add a machine, run this there: {state['join']}"] * bool(state["join"])
 
 
@@ -81,7 +81,7 @@ def job_lines(jobs: Sequence[Row]) -> Iterator[str]:
         (str(j["id"]), j["name"], j["priority"], j["state"], _progress(j), ", ".join(j["devices"]))
         for j in jobs
     ]
-    heading, *lines = _table(("ID", "JOB", "PRIORITY", "STATE", "PROGRESS", "DEVICES"), rows)
+    heading, *lines = table_lines(("ID", "JOB", "PRIORITY", "STATE", "PROGRESS", "DEVICES"), rows)
     yield from [heading] * bool(jobs)
     for job, line in zip(jobs, lines, strict=True):
         yield line
@@ -101,6 +101,6 @@ def _activity(device: Row) -> str:
     return str(device["held"] or device["job"] or "idle") if device["is_present"] else "absent"
 
 
-def _table(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+def table_lines(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     columns = [aligned([*map(printable, column)]) for column in zip(heading, *rows, strict=True)]
     return ["  ".join(cells).rstrip() for cells in zip(*columns, strict=True)]

@@ -15,7 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from filelock import FileLock, Timeout
 from pydantic import BaseModel, ConfigDict, Field
@@ -43,11 +43,12 @@ CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value TEXT);
 PRAGMA user_version = {VERSION};
 COMMIT;
 """
-State = Literal["queued", "running", "done", "failed", "cancelled"]
+State = Literal["queued", "running", "done", "failed", "cancelled", "stopped early"]
+STOPPED_EARLY: Final = "stopped early"  # a trial that its search has given up
 
 
 class Submission(BaseModel):
-    """What a job runs, and what it needs. It does not change after `coterie submit`."""
+    """What a job runs, and what it needs. Only a search changes it, once, before it starts."""
 
     model_config = ConfigDict(frozen=True)
     words: list[str]  # the command line, without `coterie submit` and its options
@@ -63,6 +64,12 @@ class Submission(BaseModel):
     memory_bytes: int = 0  # that each agent is predicted to need
     sweep: str = ""  # the name of the sweep of which it is a trial
     settings: dict[str, Any] = Field(default_factory=dict)  # of that trial
+    search: str = ""  # the space from which the pool chooses these settings, as JSON
+
+    @property
+    def is_unchosen(self) -> bool:
+        """Whether this is a trial that cannot start yet, because it has no settings."""
+        return bool(self.search) and not self.settings
 
     @property
     def is_server(self) -> bool:

@@ -46,7 +46,7 @@ def wait(
     """
     with command_output(as_json) as write_output:
         from coterie.pool.overview import NO_POOL
-        from coterie.pool.queue import Queue
+        from coterie.pool.queue import STOPPED_EARLY, Queue
         from coterie.pool.waiting import wait_for
 
         jobs = Queue()
@@ -61,7 +61,8 @@ def wait(
             write_output(None, [NO_POOL])
         entries = wait_for(jobs, select)
         _show(entries, write_output)
-        raise typer.Exit(0 if all(each.state == "done" for each in entries) else EXIT_FAILED)
+        is_ok = all(each.state in ("done", STOPPED_EARLY) for each in entries)
+        raise typer.Exit(0 if is_ok else EXIT_FAILED)
 
 
 def cancel(names: Jobs, as_json: AsJson = False) -> None:
@@ -75,7 +76,7 @@ def cancel(names: Jobs, as_json: AsJson = False) -> None:
         from coterie.pool.waiting import wait_for
 
         jobs = Queue()
-        for entry in _find(jobs, names):
+        for entry in reversed(_find(jobs, names)):  # Otherwise a later trial could start.
             job_process.cancel(jobs, entry)
         _show(wait_for(jobs, lambda: _find(jobs, names)), write_output)
 

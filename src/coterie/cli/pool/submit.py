@@ -61,6 +61,24 @@ class SubmitOptions:
             "has one.",
         ),
     ] = None
+    sweep: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUES",
+            help="Queue a trial for each value, as in `batch=16,32`. KEY is `lr`, `lora`, "
+            "`epochs`, a key of the job, or an option of a script. Repeat it for a grid of at most "
+            "256 trials.",
+        ),
+    ] = None
+    trials: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Search with N trials instead of trying all values, and stop poor trials early. "
+            "`--sweep` then also takes ranges, such as `lr=1e-5..1e-2`.",
+        ),
+    ] = None
 
 
 @expand_options(SubmitOptions)
@@ -85,6 +103,7 @@ def submit(
         coterie submit train job.yaml --epochs 20
         coterie submit finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
         coterie submit --priority high --max-replicas 2 serve support
+        coterie submit --sweep batch=16,32,64 train job.yaml
     """
     with command_output(as_json):
         given = _parse(context, words)
@@ -97,10 +116,12 @@ def submit(
         priority = priority_of(options.priority)
         queue.fact("python")  # A queue that cannot be used must not leave folders behind.
         request = Request(words, Path(given["runs"]), options.min_devices, options.max_devices)
-        if words[0] == "serve":
+        if options.sweep or options.trials:
+            submissions = _sweep(given, options, request, queue, write_output)
+        elif words[0] == "serve":
             submissions = [_server(given, request)]
         else:
-            job, resumed = _training_job(given, request, write_output)
+            job, resumed, _ = _training_job(given, request, write_output)
             _check_not_queued(queue, resumed)
             submissions = [submit_training(job, request, resumed)]
         entries = queue.add(submissions, priority)
@@ -129,18 +150,22 @@ def _options(kind: type[Options], given: Mapping[str, Any]) -> Options:
 
 def _training_job(
     given: Mapping[str, Any], request: Request, write_output: WriteOutput
-) -> tuple[Job, Path | None]:
-    """Return the job of `train`, `finetune` or `run`, and the run that it resumes."""
+) -> tuple[Job, Path | None, int]:
+    """Return a command's job, the run that it resumes, and the examples that `finetune` counted."""
     from coterie.config.job import load_job
     from coterie.launch.finetuning import write_job
     from coterie.launch.start.choose_trainer import script_job
     from coterie.runs.folder.job_runs import JobRuns
 
     command = request.words[0]
+    num_train = 0
     if command == "finetune":
         settings = _options(FinetuneOptions, given).settings()
-        path, _ = write_job(given["model"], given["data"], settings, request.runs, write_output)
+        path, prepared = write_job(
+            given["model"], given["data"], settings, request.runs, write_output
+        )
         job = load_job(path)
+        num_train = prepared.num_train
     else:
         options = _options(
             train.TrainOptions if command == "train" else train.ScriptRunOptions, given
@@ -155,7 +180,34 @@ def _training_job(
             job = script_job(path, given["words"][1:], {}, overrides)
     own = JobRuns(job, path, request.runs, is_generated=command == "finetune")
     resumed = own.resume_path(given["resume"], given["resume_from"] and Path(given["resume_from"]))
-    return own.recorded(resumed), resumed
+    return own.recorded(resumed), resumed, num_train
+
+
+def _sweep(
+    given: Mapping[str, Any],
+    options: SubmitOptions,
+    request: Request,
+    queue: Queue,
+    write_output: WriteOutput,
+) -> list[Submission]:
+    from coterie.pool.sweeps.space import Space
+    from coterie.pool.sweeps.submission import submit_sweep
+
+    space = Space.parse(options.sweep or (), options.trials)
+    if request.words[0] == "serve" or given["resume"] or given["resume_from"]:
+        raise JobError("A sweep trains new runs, so it cannot serve or resume. Remove --sweep.")
+    changed_keys = [*(given["changed_keys"] or ())]
+    has_own_schedule = any(each.strip().startswith("scheduler") for each in changed_keys)
+    if request.words[0] == "finetune":  # A swept limit replaces the default one.
+        changed_keys += [f"{a.key}={a.values[0]}" for a in space.axes if a.key.startswith("until.")]
+    job, _, num_train = _training_job(
+        {**given, "changed_keys": changed_keys}, request, write_output
+    )
+    space.num_train = 0 if has_own_schedule else num_train
+    submissions = submit_sweep(job, space, request, {e.submission.sweep for e in queue.entries()})
+    if space.num_searched:
+        write_output(None, [f"The search tries {axis.describe()}." for axis in space.axes])
+    return submissions
 
 
 def _check_not_queued(queue: Queue, resumed: Path | None) -> None:
@@ -195,11 +247,19 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
 
 def _describe(queue: Queue, entries: Sequence[Entry]) -> list[str]:
     from coterie.pool.overview import NO_POOL
+    from coterie.pool.sweeps.results import metric_of
 
     lines = [
         f"Queued {each.name} as job {each.id}. Its folder is {each.submission.run_folder}."
         for each in entries
     ]
+    if sweep := entries[0].submission.sweep:
+        best = metric_of(entries[0])
+        lines = [
+            f"Queued the sweep {sweep} as jobs {entries[0].id} to {entries[-1].id}.",
+            f"To rank its trials by the {'lowest' if best.is_lower_better else 'highest'} "
+            f"{best.metric}, run: coterie trials {sweep}",
+        ]
     if ".code" in (root := entries[0].submission.root):
         lines.append(
             f"Its Python files were copied to {os.path.relpath(root)}. It reads other files, such "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -85,6 +85,7 @@ class FinetuningJob:
     spec: LanguageModelSpec  # with the overrides
     example: list[Part]  # the first training example
     rejected: Sequence[Part] = ()  # its other side, if it is a pair
+    num_train: int = field(default=0, kw_only=True)
 
 
 def names_in_job(source: DataSource) -> str | list[str]:
@@ -151,7 +152,9 @@ def _finetuning_job(
         values = _complete_values(name, task, lr, overrides, checked.num_train)
         lines = [*detected, *checked.description, describe_trained(spec, job.root)]
         shown = checked.example, checked.rejected
-        return FinetuningJob(values, lines, checked.notes, None, tokenizer, spec, *shown)
+        return FinetuningJob(
+            values, lines, checked.notes, None, tokenizer, spec, *shown, num_train=checked.num_train
+        )
     data = load_job_examples(spec, job.root, tokenizer, max_length)
     if options := (spec if resumed else data).template_options:
         task = {**task, "template_options": dict(options)}
@@ -164,7 +167,9 @@ def _finetuning_job(
         )
     sample = Sample.of(data.sample, tokenizer, job_vision(spec, job.root))
     example = example_parts(tokenizer, data.train[0])
-    return FinetuningJob(values, description, data.notes, sample, tokenizer, spec, example)
+    return FinetuningJob(
+        values, description, data.notes, sample, tokenizer, spec, example, num_train=len(data.train)
+    )
 
 
 def _encoding(

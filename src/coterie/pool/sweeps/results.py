@@ -1,0 +1,114 @@
+"""Reads the scores of trials from their event logs, and ranks them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from coterie.config.best_metric import BestMetric
+from coterie.config.yaml_io import read_yaml
+from coterie.errors import CoterieError, JobError
+from coterie.machine.shell_commands import shell_words
+from coterie.pool.overview import job_row, table_lines
+from coterie.pool.queue import Entry, Queue
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
+from coterie.runs.log.event_text import metrics_of, number_of, printable
+from coterie.runs.log.shown_metrics import shown_name, shown_value
+
+
+@dataclass(frozen=True)
+class Scores:
+    """The values that a trial has reached in the sweep's metric."""
+
+    history: Sequence[float] = ()  # one for each evaluation after the first step
+    best: float | None = None  # of the weights that the run keeps
+
+    @property
+    def has_diverged(self) -> bool:
+        return bool(self.history) and math.isnan(self.history[-1])
+
+
+def metric_of(trial: Entry) -> BestMetric:
+    return BestMetric.model_validate(read_yaml(trial.submission.job, trial.name)["best"])
+
+
+def read_scores(trial: Entry, best: BestMetric) -> Scores:
+    """Return a trial's scores. A log that is missing or damaged gives those that can be read."""
+    by_step: dict[float | None, float] = {}  # A resumed run may repeat an evaluation.
+    kept = None
+    log = trial.submission.run_path / EVENTS_FILE
+    with suppress(CoterieError):
+        for event in StoredEvents(log, FREQUENT_KINDS - {"scores"}) if trial.started_s else ():
+            if event["kind"] == "scores" and best.metric in (metrics := metrics_of(event)):
+                by_step[number_of(event, "steps")] = metrics[best.metric]
+            elif event["kind"] == "best" and event["metric"] == best.metric:
+                kept = number_of(event, "value")
+    history = [value for step, value in by_step.items() if step != 0 or len(by_step) == 1]
+    if kept is None:
+        kept = (min if best.is_lower_better else max)(filter(math.isfinite, history), default=None)
+    return Scores(history, kept)
+
+
+def find_trials(queue: Queue, name: str = "") -> list[Entry]:
+    """Return the trials of the sweep with this name, or of the newest sweep."""
+    trials = [each for each in queue.entries() if each.submission.sweep]
+    if not trials:
+        raise JobError("The queue has no sweep. Start one with: coterie submit --sweep")
+    newest = trials[-1].submission.sweep
+    if found := [each for each in trials if each.submission.sweep == (name or newest)]:
+        return found
+    raise JobError(f"The queue has no sweep {name!r}. Name one such as {newest}.")
+
+
+def ranking(trials: Sequence[Entry]) -> dict[str, Any]:
+    """Return a sweep as JSON values. Only finished trials with a finite score have a rank."""
+    best = metric_of(trials[0])
+    sign = 1 if best.is_lower_better else -1
+    rows = [_row(each, read_scores(each, best)) for each in trials]
+    rows.sort(key=lambda r: (r["state"] != "done", r["score"] is None, sign * (r["score"] or 0)))
+    rows = [row | {"rank": n if row["state"] == "done" else None} for n, row in enumerate(rows, 1)]
+    return {
+        "sweep": trials[0].submission.sweep,
+        **best.model_dump(),
+        "is_complete": all(each.ended_s for each in trials),
+        "best": rows[0]["folder"] if rows[0]["rank"] else None,
+        "trials": rows,
+    }
+
+
+def _row(trial: Entry, scores: Scores) -> dict[str, Any]:
+    row = {key: job_row(trial)[key] for key in ("id", "name", "state", "folder", "reason")}
+    if trial.state == "done" and (scores.has_diverged or scores.best is None):
+        row["state"] = "NaN" if scores.has_diverged else "no score"
+    return row | {"score": scores.best, "settings": trial.submission.settings}
+
+
+def ranking_lines(sweep: Mapping[str, Any]) -> list[str]:
+    """Return the screen of `coterie trials`."""
+    metric = sweep["metric"]
+    trials = sweep["trials"]
+    names = [*max((each["settings"] for each in trials), key=len)]
+    rows = [
+        (
+            *(str(each["rank"] or ""), each["name"], each["state"]),
+            "" if each["score"] is None else f"{shown_value(metric, each['score']):.5g}",
+            *(each["settings"].get(name, "") for name in names),
+        )
+        for each in trials
+    ]
+    lines = [*table_lines(("RANK", "TRIAL", "STATE", shown_name(metric), *names), rows), ""]
+    for each in (each for each in trials if each["state"] == "failed"):
+        reason = printable(each["reason"].partition("\n")[0])
+        if not any(line.endswith(f": {reason}") for line in lines):
+            lines.append(f"{each['name']} has failed: {reason}")
+    scores = [each["score"] for each in trials if each["rank"]]
+    if len(scores) > 1 and len({*scores}) == 1:
+        lines.append("All finished trials have the same score. Check that the settings are used.")
+    if not sweep["best"]:
+        return [*lines, f"No trial has finished with a value of {printable(metric)}."]
+    so_far = "" if sweep["is_complete"] else " so far"
+    return [*lines, f"The best trial{so_far} is the run {shell_words(sweep['best'])}"]
