@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from coterie.errors import EXIT_TERMINATED
-from coterie.runs.folder.requests import write_request
+from coterie.runs.folder.requests import send_request
 from coterie.transport.control.key_files import write_key_files
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
@@ -85,13 +85,11 @@ def test_any_script_runs_to_its_end(desk, text, name, error):
     moves = Moves(desk)
     run = moves.start_script(text)
     moves.join(name)
-    exit_code, _, output = desk.finish(run)
-    assert (exit_code, error in output) == (bool(error), True), output
+    end = desk.finish(run)
+    assert (end.code, error in end.err) == (bool(error), True), end.err
     assert (desk.folder / "out.txt").read_text() == "x" * 200
     assert not moves.logged("warning")
-    assert {each["can_resume"] for each in moves.logged("progress")} == (
-        {False} if text is PLAIN else set()
-    )
+    assert {each["can_resume"] for each in moves.logged("progress")} == {False}
 
 
 def test_the_files_of_a_script_that_moves_end_in_one_folder(desk):
@@ -99,8 +97,8 @@ def test_the_files_of_a_script_that_moves_end_in_one_folder(desk):
     run = moves.start_script(SHARED)
     moves.leave_after(moves.join("other"), 6)
     moves.join("own")
-    exit_code, _, output = desk.finish(run)
-    assert exit_code == 0, output
+    end = desk.finish(run)
+    assert end.code == 0, end.err
     assert {path.name for path in desk.folder.glob("*.pt")} == {f"epoch{n}.pt" for n in range(40)}
     assert not moves.logged("error")
     assert not [*desk.folder.rglob("set-aside")]
@@ -111,12 +109,12 @@ def test_minutes_add_up_across_parking_and_a_resume(desk):
     job = desk.job(until={"minutes": 0.15})
     run = moves.start(job)
     moves.leave_after(moves.join("own"), 1)
-    write_request(desk.runs / "small", "stop")
-    assert desk.finish(run)[0] == 130
+    send_request(desk.runs / "small", "stop")
+    assert desk.finish(run).code == 130
     before_s = moves.logged("progress")[-1]["trained_s"]
     run = moves.start(job, "--continue")
     moves.join("own")
-    assert desk.finish(run)[0] == 0
+    assert desk.finish(run).code == 0
     last = moves.logged("progress")[-1]
     assert last["trained_s"] >= 9
     assert 0 < last["trained_s"] - last["elapsed_s"] <= before_s + 1e-6

@@ -122,6 +122,10 @@ class AgentPool:
         """The agents that wait to be dismissed."""
         return [agent for agent in self.agents.values() if agent.is_leaving]
 
+    def has_left(self, name: str) -> bool:
+        """Return whether the last usable agent of this name has asked to leave."""
+        return name in self._measured and self._measured[name].is_leaving
+
     def dismiss(self, agents: Iterable[RemoteAgent]) -> None:
         """Let agents leave, unless they have been lost in the meantime."""
         for agent in [each for each in agents if not each.is_lost]:
@@ -271,7 +275,7 @@ class AgentPool:
     def absent(self) -> dict[str, str]:
         """Return a sentence for each agent that is set aside, or was usable and has been lost."""
         lost = [name for name in self._measured if name not in self.agents][-MAX_NAMED_LOSSES:]
-        return {name: f"{name} was lost." for name in lost} | {
+        return {n: f"{n} {'has left' if self.has_left(n) else 'was lost'}." for n in lost} | {
             agent.name: f"{agent.name} is set aside: {failure.reason.rstrip('.')}."
             for agent, failure in self._failures.items()
         }

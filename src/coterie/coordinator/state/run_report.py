@@ -36,7 +36,7 @@ def progress_report(run: Run) -> events.Progress:
         predicted_vs_equal=_predicted_vs_equal(run.planning),
         elapsed_s=run.elapsed_s,
         trained_s=run.trained_field(run.elapsed_s),
-        can_resume=True if run.job.script else events.OPTIONAL,
+        can_resume=run.has_begun if run.job.script else events.OPTIONAL,
         at_work_s=dict(run.membership.at_work_s),
         eta_s=run.limits.time_left_s(run.now_s, done),
         fraction=run.limits.fraction(done),

@@ -235,12 +235,15 @@ class SplitLearner:
         An error that occurs twice belongs to the job and not to a machine, so it is raised.
         """
         has_failed = False
-        for _ in range(MAX_LOSSES_IN_A_ROW):
+        num_failures = 0
+        while num_failures < MAX_LOSSES_IN_A_ROW:
+            num_failures += 1
             try:
                 self._pipelines = self._pipelines or await self._restore()
                 return await operation(self._pipelines)
             except CallLost as lost:
                 cause = f"{lost.name} was lost"
+                num_failures -= self._placement.has_left(lost.name)
             except StageFailed as failure:
                 if failure.is_out_of_memory and self._placement.use_less_memory(failure.name):
                     self.split_again(f"{failure.name} ran out of memory")

@@ -159,6 +159,10 @@ class Placement:
                     raise
                 cause = f"{failure.name} failed"
 
+    def has_left(self, name: str) -> bool:
+        """Return whether an agent that is gone had asked to leave."""
+        return self._pool.has_left(name)
+
     def is_working(self, agent: RemoteAgent) -> bool:
         """Return whether an agent holds a stage of the plan that was loaded last."""
         return agent in self._working
