@@ -117,10 +117,10 @@ class FinetuneSettings(RunSettings):
         return {"grpo" if self.rewards else "distillation": given} if given else {}
 
     def _function_keys(self) -> dict[str, Any]:
-        if self.reward_weights is not None and not self.rewards:
+        if self.reward_weights and not self.rewards:
             raise JobError("--reward-weight needs rewards. Add --reward, or remove the weights.")
         keys: dict[str, Any] = {
-            "reward_weights": None if self.reward_weights is None else [*self.reward_weights],
+            "reward_weights": [*self.reward_weights] if self.reward_weights else None,
             "call_timeout_s": self.call_timeout_s,
             "call_threads": self.call_threads,
         }
