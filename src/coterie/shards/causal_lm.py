@@ -163,11 +163,16 @@ class CausalShard:
         return logits
 
     @property
+    def trains_ends(self) -> bool:
+        """Whether any weight outside the blocks, such as that of the head, is trained."""
+        return bool(self._trained_ends)
+
+    @property
     def logit_tokens(self) -> int:
         """The number of tokens whose logits may be in memory at once."""
         if self.device.type == "cpu":
             return max(MIN_CHUNK_TOKENS, CHUNK_LOGITS // self._vocabulary_size)
-        return chunk_tokens(self._vocabulary_size, self.dtype.itemsize, bool(self._trained_ends))
+        return chunk_tokens(self._vocabulary_size, self.dtype.itemsize, self.trains_ends)
 
     def summed_loss(self, hidden: Tensor, positions_L: Tensor, labels_L: Tensor) -> Tensor:
         """Return the summed cross-entropy at some positions, with few logits in memory at once."""

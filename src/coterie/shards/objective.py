@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.llm.training.token_logprobs import token_logprobs, top_logprobs
+from coterie.llm.training.token_logprobs import frozen_head_logprobs, token_logprobs, top_logprobs
 from coterie.llm.training.token_tree import TokenTree
 from coterie.machine.torch_modules import base_model
 from coterie.shards.causal_lm import CausalShard
@@ -95,6 +95,11 @@ class ObjectiveShard:
         shard = self._shard
         tokens_LK = labels.view(len(labels), -1)
         hidden = hidden.to(shard.device)
+        needs_gradient = hidden.requires_grad and torch.is_grad_enabled()
+        if needs_gradient and labels.ndim == 1 and not shard.trains_ends:
+            return frozen_head_logprobs(
+                self._logits, hidden, positions_L, labels, shard.logit_tokens
+            )
         found_LK = token_logprobs(self._logits, hidden, positions_L, tokens_LK, shard.logit_tokens)
         return found_LK.view(labels.shape)
 

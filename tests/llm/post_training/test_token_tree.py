@@ -7,7 +7,7 @@ import torch.nn.functional as F
 
 from coterie.llm.post_training.samples import pack_samples
 from coterie.llm.training import token_tree
-from coterie.llm.training.token_logprobs import token_logprobs, top_logprobs
+from coterie.llm.training.token_logprobs import frozen_head_logprobs, token_logprobs, top_logprobs
 from tests.support.llm.token_trees import CHUNK_TOKENS, NUM_TOKENS, WIDTH, random_samples
 
 
@@ -54,3 +54,21 @@ def test_a_tree_equals_separate_sequences(seed, monkeypatch):
     weights = torch.randn(len(found), generator=generator)
     gradients = [torch.autograd.grad(each @ weights, table) for each in (found, expected)]
     torch.testing.assert_close(*gradients, atol=1e-4, rtol=1e-4)
+
+
+def test_a_frozen_head_computes_the_logits_of_each_distinct_label_once():
+    generator, sizes = torch.Generator().manual_seed(0), []
+    table = torch.randn(NUM_TOKENS, WIDTH, generator=generator)
+    hidden = torch.randn(1, 6, WIDTH, generator=generator, requires_grad=True)
+    places_L, labels_L = torch.tensor([[4, 1, 4, 4, 0, 5], [2, 0, 1, 2, 2, 1]])
+
+    def head(rows):
+        sizes.append(rows.shape[1])
+        return rows @ table.T
+
+    found = frozen_head_logprobs(head, hidden, places_L, labels_L, 2)
+    expected = -F.cross_entropy(hidden[0, places_L] @ table.T, labels_L, reduction="none")
+    weights = torch.randn(6, generator=generator)
+    gradients = [torch.autograd.grad(each @ weights, hidden) for each in (found, expected)]
+    torch.testing.assert_close((found, gradients[0]), (expected, gradients[1]))
+    assert sizes == [2, 2, 1]

@@ -45,8 +45,8 @@ def chunked_loss(
         own = slice(start, start + chunk_tokens)
         chunk = hidden.detach()[:, own].requires_grad_(needs_hidden)
         inputs = [*trained, chunk] if needs_hidden else trained
-        loss, gradients = _loss_and_gradients(head(chunk), labels_L[own], inputs)
-        losses.append(loss)
+        losses_C, gradients = losses_and_gradients(head(chunk), labels_L[own], inputs)
+        losses.append(losses_C.sum())
         if hidden_gradient is not None:
             hidden_gradient[:, own] = gradients.pop()  # type: ignore[assignment]
         sums = [*map(_added, sums, gradients)]
@@ -55,18 +55,21 @@ def chunked_loss(
     return _WithGradients.apply(total, [hidden_gradient, *sums], hidden, *trained)  # type: ignore[no-any-return, no-untyped-call]
 
 
-def _loss_and_gradients(
+def losses_and_gradients(
     logits_1CV: Tensor, labels_C: Tensor, inputs: Sequence[Tensor]
 ) -> tuple[Tensor, list[Tensor | None]]:
-    """Turn the log-probabilities into the gradient in place, which autograd would copy twice."""
+    """Return the cross-entropy of each label, and the gradients of their sum.
+
+    The log-probabilities become the gradient in place, whereas autograd would copy them twice.
+    """
     values_CV = F.log_softmax(logits_1CV.detach()[0], dim=-1, dtype=torch.float32)
     picked_C1 = values_CV.gather(1, labels_C[:, None])
     if not logits_1CV.requires_grad:
-        return -picked_C1.sum(), [None] * len(inputs)
+        return -picked_C1[:, 0], [None] * len(inputs)
     values_CV = values_CV.exp_().scatter_(1, labels_C[:, None], picked_C1.expm1())
     values_CV = values_CV.to(logits_1CV.dtype)
     gradients = torch.autograd.grad(logits_1CV, inputs, values_CV[None], allow_unused=True)
-    return -picked_C1.sum(), [*gradients]
+    return -picked_C1[:, 0], [*gradients]
 
 
 def _added(total: Tensor | None, term: Tensor | None) -> Tensor | None:
