@@ -153,6 +153,7 @@ def test_commands_and_their_options_are_frozen() -> None:
                 "--seed",
                 "--task",
             ),
+            *("--reward", "--tool", "--max-new-tokens", "--loss", "--columns", "--ignore", "--out"),
             *("--runs", "--json"),
         ],
         "finetune": [
@@ -169,7 +170,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--max-length", "--validation", "--encoding", "--columns", "--keep", "--ignore"),
             *("--template-option", "--system-prompt"),
             *("--stages", "--bits"),
-            *("--trust-remote-code", "--dry-run", "--set"),
+            *("--compare", "--trust-remote-code", "--dry-run", "--set"),
             *("--resume", "--resume-from", "--runs", "--json", "--plain"),
         ],
         "schema": ["file", "--json"],

@@ -19,7 +19,20 @@ def test_a_base_model_learns_to_respond_and_to_stop():
     assert "39 for training and 2 for validation, 1 truncated to 64 tokens" in screen
     assert screen.count("line 41") == 1
     assert " tokens/s" in screen
+    before, after = summary["comparison"]["models"].values()
+    assert before["test_loss"] > after["test_loss"] == pytest.approx(summary["best"][0]["value"])
+    assert "2 held-out examples is too small to tell" in screen
+    assert "--validation 0 --epochs" in screen
     assert f"coterie chat {Path('runs/yup')}" in screen
+
+
+def test_a_comparison_is_optional_and_cannot_fail_the_run(monkeypatch):
+    monkeypatch.setattr("coterie.launch.jobs.finetune.probe_result", lambda *_: 1 / 0)
+    summary, screen = finetune("--steps=1", "--agents=1")
+    assert (summary["steps"], "The comparison has failed" in screen) == (1, True)
+    monkeypatch.setattr("coterie.launch.jobs.finetune.probe_start", lambda *_: 1 / 0)
+    summary, screen = finetune("--steps=1", "--agents=1", "--no-compare")
+    assert (summary["steps"], "compar" in screen.replace(str(Path.cwd()), "")) == (1, False)
 
 
 def test_a_finished_lora_run_continues_with_more_steps():

@@ -20,7 +20,7 @@ from coterie.llm.post_training.prompts import Prompt, load_prompts
 from coterie.llm.post_training.user_code import UserCode
 from tests.support.llm import responses
 from tests.support.llm.chats import CHATML, byte_tokenizer, trained, write
-from tests.support.llm.post_training import save_model
+from tests.support.llm.post_training import REWARDS, save_model
 from tests.support.llm.responses import ASK, CALL, FORMATS, TOOLS
 
 PAIR = {"prompt": "Q", "chosen": "Good", "rejected": "Bad"}
@@ -195,6 +195,14 @@ def test_a_dry_run_calls_each_reward_once(dry_run, tmp_path):
     assert "  size: 3 and 14\n  number: 1 and 0" in result.output
     result = dry_run({"prompt": "Q", "answer": 7}, *options)
     assert (result.exit_code, "'level'" in result.output) == (2, True)
+
+
+def test_a_dry_run_shows_the_prompt_with_its_tools(dry_run, tmp_path):
+    save_model(tmp_path / "base", responses.template(FORMATS["tags"]))
+    (tmp_path / "own.py").write_text(REWARDS)
+    shown = dry_run({"prompt": "Q"}, "--reward=regex:a", "--tool=own.py:double", "--json").stdout
+    assert "Double a number." in json.loads(shown)["example"][0]["text"]
+    assert "--ignore" not in shown
 
 
 def test_a_dry_run_shows_both_responses_of_a_pair(dry_run):

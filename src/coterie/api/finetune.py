@@ -68,6 +68,7 @@ class Options(TypedDict, total=False):
     skip_cut_off: bool
     seed: int
     bits: Literal[32, 16, 8, 4]
+    compare: bool
     trust_remote_code: bool
     agents: NonNegativeInt
     stages: PositiveInt
@@ -121,6 +122,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         call_timeout_s: The time limit of one call of a reward or a tool.
         call_threads: The number of threads that call rewards and tools.
         teacher: The model to distil, in any form of `model`.
+        compare: Whether the result is compared with its starting point, as it is by default.
         overrides: Other keys of the job, such as `{"task.lora.alpha": 32}`.
         resume: The run folder or checkpoint to resume from, or True for the newest run of `name`.
         show: A function that is called with each event, instead of showing progress on the screen.

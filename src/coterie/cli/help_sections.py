@@ -51,7 +51,7 @@ OPTION_SECTIONS = {
     },
     "finetune": {
         EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
-        "Training": "steps batch lr full-modules max-length seed trust-remote-code set",
+        "Training": "steps batch lr full-modules max-length seed compare trust-remote-code set",
         "Data": "validation encoding columns keep ignore system-prompt template-option",
         "Rewards and teachers": "reward tool teacher teacher-bits group-size max-new-tokens "
         "temperature kl-penalty skip-cut-off",
@@ -72,7 +72,12 @@ OPTION_SECTIONS = {
     },
     "predict": {EVERYDAY: "out id probabilities encoding", **_LOADING},
     "export": {EVERYDAY: "to out merge", **_LOADING},
-    "evaluate": {EVERYDAY: "label encoding task", "Policies": "episodes render seed", **_LOADING},
+    "evaluate": {
+        EVERYDAY: "label encoding task",
+        "Language models": "reward tool max-new-tokens loss columns ignore out",
+        "Policies": "episodes render seed",
+        **_LOADING,
+    },
     "chat": {
         EVERYDAY: "image system temperature max-tokens seed",
         **_LOADING,

@@ -127,6 +127,9 @@ class LanguageModelSpec(JobSection):
     outputs. By default, weights keep the precision of the model's files."""
     max_grad_norm: Positive | None = 1.0
     """The norm to which the gradient is clipped. With `null`, it is not clipped."""
+    evaluate_start: Flag | None = None
+    """Whether a split run that imitates responses is also evaluated before its first step. `coterie
+    finetune` sets it for its closing comparison."""
     trust_remote_code: Flag = False
     """Whether Python code that comes with the model may run."""
     dpo: DpoSpec | None = None
@@ -136,7 +139,9 @@ class LanguageModelSpec(JobSection):
     distillation: DistillationSpec | None = None
     """Trains on a teacher's scores of the model's own responses to prompts."""
 
-    _serialize = omitted_if_none("encoding", "adapter", "adapter_revision", "chat_template")
+    _serialize = omitted_if_none(
+        "encoding", "adapter", "adapter_revision", "chat_template", "evaluate_start"
+    )
 
     @model_validator(mode="after")
     def _check_objective(self) -> LanguageModelSpec:

@@ -13,19 +13,22 @@ from typing import TYPE_CHECKING, Any
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
-from coterie.errors import JobError
+from coterie.errors import JobError, quoted
 from coterie.launch.display.output import WriteOutput, warn_if_newer_run
+from coterie.launch.evaluation.closing import Closing
 from coterie.launch.jobs import earlier_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
 from coterie.machine.shell_commands import shell_words
+from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
-    from coterie.launch.jobs.finetune import FinetuningJob
+    from coterie.launch.jobs.finetune import FinetuningJob, Probe
 
 MAX_SHOWN_CHARS = 300
+_EVALUATE = "To compare the two models, run: coterie evaluate MODEL RUN FILE"
 
 
 def write_job(
@@ -61,12 +64,16 @@ def write_job(
     elif "validation" not in task and (held_out := source.held_out_split()):
         task["validation"] = names_in_job(held_out)
     prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
-    # A run loads the functions as it starts, and they may be slow to import.
-    trial = check_functions(prepared.spec, Path.cwd()) if is_dry_run else []
     if start and start.path:
         from coterie.launch.jobs.changed_precision import precision_warning
 
         prepared.description.extend(precision_warning(prepared.spec, start.keys.get("bits")))
+    # A run loads the functions as it starts, and they may be slow to import.
+    trial, checked = check_functions(prepared.spec, Path.cwd()) if is_dry_run else ([], None)
+    if checked is not None:
+        prepared = replace(prepared, example=checked.example, notes=checked.notes)
+    if settings.compare and not prepared.spec.objective:
+        prepared.values["task"]["evaluate_start"] = True
     path = write_numbered_job(prepared.values, overrides)
     advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
     write_output(None, [*prepared.description, *trial, f"The job is in {path}. {advice}"])
@@ -100,13 +107,14 @@ def _resumed_task(settings: FinetuneSettings, runs: Path, job: Job) -> LanguageM
 
 @dataclass(frozen=True)
 class Finetuning:
-    """A job that is ready to run, and its responses to a held-out prompt before and after."""
+    """A job that is ready to run, and the comparison of its result with its starting point."""
 
     job: Job
     resume_path: Path | None
     prepared: FinetuningJob
     write_output: WriteOutput
-    texts: Mapping[str, str]  # empty if this process may lack the memory for the whole model
+    compares: bool
+    before: Probe | None = None  # unless the run itself evaluates its start, or is too large
     serve_options: list[str] | None = None  # for a model that is split
 
     @classmethod
@@ -120,7 +128,7 @@ class Finetuning:
     ) -> Finetuning:
         """Load the job file, and show the base model's response."""
         from coterie.config.job import load_job
-        from coterie.launch.jobs.finetune import response_before
+        from coterie.launch.jobs.finetune import probe_start
         from coterie.launch.split.split_choice import is_split
         from coterie.runs.checkpoints.checkpoint import load_resumable
         from coterie.runs.folder.job_runs import JobRuns
@@ -129,32 +137,56 @@ class Finetuning:
         own = JobRuns(job, path, runs, is_generated=True)
         resume_path = own.resume_path(settings.resume, settings.resume_from)
         job = own.recorded(resume_path)
-        run = cls(job, resume_path, prepared, write_output, {})
+        run = cls(job, resume_path, prepared, write_output, settings.compare)
         saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
         may_be_split = prepared.sample or settings.stages or settings.bits or settings.memory
         if is_split(job, saved) and may_be_split:
             return replace(run, serve_options=_serve_options(job))
-        if prepared.sample is None or job.agents.local == 0 or job.engine.kind != "local":
+        is_here = job.agents.local != 0 and job.engine.kind == "local"
+        if prepared.sample is None or not (settings.compare and is_here):
             return run
         write_output(None, ["Loading the model. The first download can take several minutes."])
-        texts = {"prompt": prepared.sample.prompt, "before": response_before(job, prepared)}
-        write_output(None, _labelled(texts))
-        return replace(run, texts=texts)
+        before = probe_start(job, prepared)
+        write_output(None, _labelled({"prompt": prepared.sample.prompt, "before": before.response}))
+        return replace(run, before=before)
 
     def finish(self, run_folder: Path) -> dict[str, Any]:
-        """Show the trained model's response, and return more fields for the JSON summary."""
-        from coterie.launch.jobs.finetune import response_after
-
-        texts = dict(self.texts)
-        if texts and self.prepared.sample:
-            texts["after"] = response_after(run_folder, self.prepared)
-            texts["expected"] = self.prepared.sample.expected
+        """Show the comparison, and return more fields for the JSON summary."""
+        fields: dict[str, Any] = {}
+        lines = [""]
+        try:
+            if self.compares:
+                fields, lines = self._compare(run_folder)
+        except Exception as error:  # The run is complete, so nothing may make it look failed.
+            problem = printable(quoted(error)).rstrip(".")
+            lines.append(f"{WARNING_PREFIX}The comparison has failed ({problem}). {_EVALUATE}")
         advice = f"Talk to the model with: coterie chat {shell_words(run_folder)}"
         if self.serve_options is not None:
             arguments = shell_words(run_folder, *self.serve_options)
             advice = f"Serve the model with: coterie serve {arguments}"
-        self.write_output(None, [*_labelled(texts), advice])
-        return {"sample": texts} if texts else {}
+        self.write_output(None, [*lines, advice])
+        return fields
+
+    def _compare(self, run_folder: Path) -> tuple[dict[str, Any], list[str]]:
+        from coterie.launch.jobs.finetune import probe_result
+
+        fields: dict[str, Any] = {}
+        lines = [""]
+        closing = None
+        if self.before and (sample := self.prepared.sample):
+            after = probe_result(run_folder, self.prepared, self.job.root)
+            texts = {"before": self.before.response, "after": after.response}
+            fields["sample"] = {"prompt": sample.prompt, **texts, "expected": sample.expected}
+            lines = _labelled(fields["sample"])
+            if self.before.losses and after.losses:
+                closing = Closing(self.before.losses, after.losses, len(after.losses))
+        if (closing := closing or Closing.logged(run_folder)) is None:
+            text = f"The run has no comparable scores of its starting point. {_EVALUATE}"
+            return fields, [*lines, text]
+        spec = self.prepared.spec
+        noun = "pairs" if spec.dpo else "prompts" if spec.online else "examples"
+        lines += [*closing.describe(noun, is_held_out=spec.validation != 0), ""]
+        return {**fields, "comparison": closing.comparison.to_json()}, lines
 
 
 def _serve_options(job: Job) -> list[str]:

@@ -58,7 +58,7 @@ class PostTrainingData:
         else:
             records = load_prompts(spec, root, tokenizer, length, tools, has_vision)
             for name in spec.grpo.rewards if spec.grpo else ():
-                _check_answers(name, [*records.train, *records.validation])
+                check_answers(name, [*records.train, *records.validation])
         return cls(records, tokenizer, frozenset({*stop_ids, *end_token_ids(tokenizer)}), length)
 
     @property
@@ -107,7 +107,8 @@ class PostTrainingData:
         return (each["input_ids"] for pair in records for side in pair for each in side)
 
 
-def _check_answers(reward: str, prompts: Sequence[Prompt]) -> None:
+def check_answers(reward: str, prompts: Sequence[Prompt]) -> None:
+    """Raise JobError if a built-in reward cannot use the answer of one of the prompts."""
     for prompt in prompts:
         with naming_place(prompt.place):
             check_answer(reward, prompt.answer)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields
+from functools import partial
+from itertools import takewhile
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -20,13 +22,20 @@ from coterie.cli.output import (
     command_output,
     find_run,
 )
+from coterie.cli.protect_inputs import check_outputs
+from coterie.cli.training.finetune import parse_columns
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
 from coterie.machine.keep_awake import keep_awake
 
+if TYPE_CHECKING:
+    from coterie.serving.loading.source import Source
+
+RECORD_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".xlsx", ".parquet", ".txt", ".gz")
 Report = tuple[dict[str, Any], list[str]]  # as JSON data and as lines
 EPISODE_OPTIONS = ("episodes", "render", "seed")
-FILE_OPTIONS = ("label", "encoding", *(each.name for each in fields(ModelOptions)))
+LANGUAGE_OPTIONS = ("reward", "tool", "max_new_tokens", "loss", "columns", "ignore", "out")
+FILE_OPTIONS = ("label", "encoding", *LANGUAGE_OPTIONS, *(f.name for f in fields(ModelOptions)))
 
 
 @dataclass(frozen=True)
@@ -61,11 +70,53 @@ class EvaluateOptions(ModelOptions):
         ),
     ] = ""
 
+    reward: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--reward",
+            metavar="REWARD",
+            help="Generate a response to each prompt, and score it with a reward of `coterie "
+            "finetune`. Repeat it to sum several. Defaults to the run's rewards.",
+        ),
+    ] = None
+    tool: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FILE.py:NAME",
+            help="A function that the models may call. It can be repeated. Defaults to the run's "
+            "tools.",
+        ),
+    ] = None
+    max_new_tokens: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Cut responses off after N tokens. Defaults to the run's limit, or else to 256.",
+        ),
+    ] = None
+    loss: Annotated[
+        bool,
+        typer.Option("--loss", help="Measure the loss on the file's responses, for any run."),
+    ] = False
+    columns: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PART=NAME,...", help="Your own names for the parts of a record."),
+    ] = None
+    ignore: Annotated[
+        list[str] | None,
+        typer.Option(metavar="FIELD,...", help="The fields of the records that have no meaning."),
+    ] = None
+    out: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE.jsonl", help="Save all generated responses with their scores."),
+    ] = None
+
     def reject(self, names: Sequence[str], scope: str) -> None:
         """Raise JobError if one of these options is given."""
         for name in names:
             if (getattr(self, name) or None) != (getattr(EvaluateOptions, name) or None):
-                raise JobError(f"--{name} applies only {scope}. Remove it.")
+                raise JobError(f"--{name.replace('_', '-')} applies only {scope}. Remove it.")
 
 
 @expand_options(EvaluateOptions)
@@ -74,9 +125,10 @@ def evaluate(
     files: Annotated[
         list[Path] | None,
         typer.Argument(
-            metavar="[FILE]...",
+            metavar="[MODEL]... [FILE]...",
             help="A labelled table, a folder with a subfolder of images for each class, or a file "
-            "of conversations. Leave it out for a reinforcement learning run.",
+            "of conversations. Leave it out for a reinforcement learning run. Further language "
+            "models come before the files.",
         ),
     ] = None,
     *,
@@ -88,12 +140,17 @@ def evaluate(
 
     A classifier gets its accuracy, the precision and recall of each class, and the AUC if there are
     two classes. A regression model gets R², RMSE and MAE. Both are compared with a constant
-    prediction. A language model gets its loss and perplexity.
+    prediction.
+
+    A language model gets the metrics of its run's objective, or else its loss and perplexity.
+    Several language models are scored by the objective of the last run among them, and each
+    difference is shown with its 95% confidence interval.
 
     A policy uses the run's best weights and does not explore. With `--json`, its result has
     `return`, `spread`, `length` and `success`, which is null if the environment does not report it.
 
         coterie evaluate people new.csv
+        coterie evaluate models/base sums new.jsonl --reward number --out responses.jsonl
         coterie evaluate cartpole --episodes 100 --render pole.gif
     """
     with command_output(as_json) as write_output, keep_awake():
@@ -106,7 +163,52 @@ def evaluate(
             write_output(*_score_file(run, files, options, runs))
 
 
-def _score_file(run: str, files: list[Path], options: EvaluateOptions, runs: Path) -> Report:
+def _is_model(path: Path, runs: Path) -> bool:
+    """Tell a further model from the first file of data."""
+    from coterie.config.data_names import is_on_hub
+    from coterie.data.pretrained.gguf_files import is_gguf
+    from coterie.data.pretrained.model_files import is_hub_name
+    from coterie.runs.folder.find_run import is_run
+    from coterie.serving.loading.source import Source
+
+    name = path.as_posix()
+    if is_gguf(path) or Source(path, name).is_huggingface:
+        return True
+    if path.is_file() or is_on_hub(name):
+        return False
+    return is_run(name, runs) or (is_hub_name(name) and path.suffix not in RECORD_SUFFIXES)
+
+
+def _score_models(
+    sources: dict[str, Source], files: list[Path], options: EvaluateOptions
+) -> Report:
+    from coterie.data.files.sources import DataSource
+    from coterie.launch.evaluation.language_models import Choices, evaluate_language_models
+
+    options.reject(("label",), "to tables")
+    if options.loss and options.reward:
+        raise JobError("--loss cannot be combined with --reward. Use one of them.")
+    data = DataSource.of(files)
+    if (out := options.out) is not None:
+        if out.suffix != ".jsonl" or not out.parent.is_dir():
+            raise JobError(f"--out is {out}. Name a .jsonl file in a folder that exists.")
+        read = [*(file.path for file in data.files()), *(each.path for each in sources.values())]
+        check_outputs([out], read)
+    choices = Choices(
+        options.reward or (),
+        options.tool or (),
+        options.max_new_tokens,
+        parse_columns(options.columns or []),
+        [name.strip() for each in options.ignore or () for name in each.split(",")],
+        options.loss,
+        options.encoding,
+        out,
+    )
+    return evaluate_language_models(sources, data, choices, options)
+
+
+def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Path) -> Report:
+    from coterie.config.language_model import LanguageModelSpec
     from coterie.data.files.sources import DataSource
     from coterie.machine.devices import announce_device
     from coterie.serving.inputs.input_forms import as_run_reads
@@ -114,8 +216,19 @@ def _score_file(run: str, files: list[Path], options: EvaluateOptions, runs: Pat
     from coterie.serving.loading.source import Source
     from coterie.serving.outputs.evaluate_file import evaluate_file
 
+    others = [each.as_posix() for each in takewhile(partial(_is_model, runs=runs), paths)]
+    if not (files := paths[len(others) :]):
+        raise JobError(f"{others[-1]} is a model. Name a file of records after the models.")
+    if len({run, *others}) <= len(others):
+        raise JobError("A model is named twice. Remove one of the names.")
     source = Source.find(f"{run}/{options.task}" if options.task else run, runs)
     announce_device(options.device)
+    has_objective = isinstance(source.spec, LanguageModelSpec) and source.spec.objective
+    if others or has_objective or any(getattr(options, name) for name in LANGUAGE_OPTIONS):
+        for name in others:
+            warn_if_newer_run(name, runs)
+        sources = {run: source, **{name: Source.find(name, runs) for name in others}}
+        return _score_models(sources, files, options)
     trained = load_trained(
         source, options.step, device=options.device or None, model=options.model or None
     )

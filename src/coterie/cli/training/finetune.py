@@ -159,6 +159,13 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             "model's outputs.",
         ),
     ] = None
+    compare: Annotated[
+        bool,
+        typer.Option(
+            "--compare/--no-compare",
+            help="End with a comparison of the result and its starting point on held-out records.",
+        ),
+    ] = True
     trust_remote_code: Annotated[
         bool,
         typer.Option("--trust-remote-code", help="Run Python code that comes with the model."),
@@ -178,7 +185,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
         from coterie.config.overrides import with_overrides
 
         values = vars(self) | vars(super().settings())
-        values["columns"] = _columns(self.columns or [])
+        values["columns"] = parse_columns(self.columns or [])
         values["template_options"] = with_overrides(
             {}, self.template_options or (), "--template-option"
         )
@@ -192,10 +199,10 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
         return has_processes and not (self.dry_run or uses_stages)
 
 
-def _columns(texts: list[str]) -> dict[str, str]:
+def parse_columns(texts: list[str]) -> dict[str, str]:
     """Parse the values of --columns.
 
-    >>> _columns(["prompt=Ticket, in full,response=Reply"])
+    >>> parse_columns(["prompt=Ticket, in full,response=Reply"])
     {'prompt': 'Ticket, in full', 'response': 'Reply'}
     """
     columns: dict[str, str] = {}
@@ -270,7 +277,7 @@ def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput
     heading = "This is the first example. Only the lines marked TRAINED count towards the loss."
     if prepared.values["task"].keys() & {"grpo", "distillation"}:
         heading = (
-            "This is the first prompt, without any tools. Only responses to it are trained on."
+            "This is the first prompt, as the model gets it. Only responses to it are trained on."
         )
     result = {"job": str(path), "warnings": prepared.notes, "example": prepared.example}
     lines = example_lines(prepared.example)

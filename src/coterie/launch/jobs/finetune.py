@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie.config.chat_options import DATA_VERSION, Vision
 from coterie.config.data_names import is_on_hub
@@ -28,10 +28,17 @@ from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_
 from coterie.llm.chat.image_inputs import job_vision
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.responses.chat_format import ChatFormat
-from coterie.llm.training_data.chat_examples import IGNORED, ChatExamples, load_job_examples
+from coterie.llm.training_data.chat_examples import (
+    IGNORED,
+    ChatExamples,
+    Example,
+    load_job_examples,
+)
 from coterie.llm.training_data.chat_marks import PairsFound
 from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.example_text import Part, example_parts
+from coterie.llm.training_data.validation_split import MAX_VALIDATION_RECORDS
+from coterie.runs.comparison import RecordScores
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
@@ -85,6 +92,7 @@ class FinetuningJob:
     spec: LanguageModelSpec  # with the overrides
     example: list[Part]  # the first training example
     rejected: Sequence[Part] = ()  # its other side, if it is a pair
+    held_out: Sequence[Example] = ()  # on which the model is scored before and after imitation
     num_train: int = field(default=0, kw_only=True)
 
 
@@ -167,9 +175,9 @@ def _finetuning_job(
         )
     sample = Sample.of(data.sample, tokenizer, job_vision(spec, job.root))
     example = example_parts(tokenizer, data.train[0])
-    return FinetuningJob(
-        values, description, data.notes, sample, tokenizer, spec, example, num_train=len(data.train)
-    )
+    held_out = data.validation[:: math.ceil(len(data.validation) / MAX_VALIDATION_RECORDS)]
+    tried = sample, tokenizer, spec, example, (), held_out
+    return FinetuningJob(values, description, data.notes, *tried, num_train=len(data.train))
 
 
 def _encoding(
@@ -318,29 +326,44 @@ def _end_token_warning(stop_ids: list[int], config: Any, tokenizer: Any) -> list
     ]
 
 
-def response_before(job: Job, prepared: FinetuningJob) -> str:
-    """Return the base model's response, and free its memory for training."""
-    from coterie.llm.models.model import load_base
-    from coterie.machine.precision import tuned_dtype
+class Probe(NamedTuple):
+    """A model's response to the sample, and its losses unless they could not be computed."""
+
+    response: str
+    losses: RecordScores | None
+
+
+def probe_start(job: Job, prepared: FinetuningJob) -> Probe:
+    """Try the model from which a job starts, and free its memory for training."""
     from coterie.machine.torch_device import best_device
+    from coterie.serving.loading.language_run import load_start
 
     assert isinstance(job.task, LanguageModelSpec)
-    device = best_device()
-    model = load_base(job.task, job.root, tuned_dtype(job.task.precision, device), device)
-    text = _respond(model, prepared)
-    del model
+    found = _probe(load_start(job.task, job.root, best_device()), prepared, job.root)
     _free_memory()
-    return text
+    return found
 
 
-def response_after(run_folder: Path, prepared: FinetuningJob) -> str:
-    """Return the response of the run's best weights, which `coterie chat` uses too."""
+def probe_result(run_folder: Path, prepared: FinetuningJob, root: str) -> Probe:
+    """Try the run's best weights, which `coterie chat` uses too."""
     from coterie.machine.torch_device import best_device
     from coterie.serving.loading.load import load_trained
     from coterie.serving.loading.source import Source
 
     _free_memory()
-    return _respond(load_trained(Source.find(run_folder), device=best_device()).module, prepared)
+    model = load_trained(Source.find(run_folder), device=best_device()).module
+    return _probe(model, prepared, root)
+
+
+def _probe(model: Any, prepared: FinetuningJob, root: str) -> Probe:
+    from coterie.llm.training.loss import example_losses
+
+    try:
+        losses = example_losses(model, prepared.held_out, job_vision(prepared.spec, root))
+    except (CoterieError, RuntimeError):  # Training does not depend on them.
+        losses = None
+    is_finite = losses is not None and all(map(math.isfinite, losses.means().values()))
+    return Probe(_respond(model, prepared), losses if is_finite else None)
 
 
 def _respond(model: Any, prepared: FinetuningJob) -> str:

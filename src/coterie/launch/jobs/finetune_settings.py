@@ -35,6 +35,7 @@ class FinetuneSettings(RunSettings):
     system_prompt: str | None = None
     stages: int | None = None
     bits: int | None = None
+    compare: bool = True
     trust_remote_code: bool = False
     rewards: list[str] | None = None
     reward_weights: Sequence[float] | None = None

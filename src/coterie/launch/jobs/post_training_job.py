@@ -37,8 +37,7 @@ class CheckedData(NamedTuple):
 
 def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
     """Read the data, and check what can be checked without running the user's functions."""
-    rewards = spec.grpo.rewards if spec.grpo else []
-    for name in rewards:
+    for name in spec.grpo.rewards if spec.grpo else ():
         (built_in if is_built_in(name) else split_reference)(name, root)
     for name in spec.online.tools if spec.online else ():
         split_reference(name, root)
@@ -49,6 +48,11 @@ def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
     # Without their schemas, a record that lists tools would be refused.
     read = spec.model_copy(update={"ignore": [*spec.ignore, "tools"]})
     data = PostTrainingData.load(read if spec.online and spec.online.tools else spec, root)
+    return _described(spec, data)
+
+
+def _described(spec: LanguageModelSpec, data: PostTrainingData) -> CheckedData:
+    rewards = spec.grpo.rewards if spec.grpo else []
     train = data.records.train
     num_held_out = len(data.records.validation)
     counts = f"{len(train):,} for training and {num_held_out:,} for validation."
@@ -68,19 +72,20 @@ def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
     return CheckedData(len(train), lines, notes, parts, rejected, records.template_options)
 
 
-def check_functions(spec: LanguageModelSpec, root: Path) -> list[str]:
+def check_functions(spec: LanguageModelSpec, root: Path) -> tuple[list[str], CheckedData | None]:
     """Load the rewards and tools, call each reward once, and describe the values that it returns.
 
     The rewards judge two responses to the first prompt. Tools may have effects, so none is called.
+    The data is described again, because the prompts now include the tools.
     """
     if spec.online is None or not spec.online.functions:
-        return []
+        return [], None
     try:
         with closing(UserFunctions(spec.online, root)) as functions:
             tools = functions.tool_schemas()
-            if spec.grpo is None:
-                return []
             data = PostTrainingData.load(spec, root, tools)
+            if spec.grpo is None:
+                return [], _described(spec, data)
             dialogue = Dialogue(data.tokenizer, data.end_tokens, spec.grpo, data.max_length, tools)
             prompt = data.records.train[0]
             texts = ["42" if prompt.answer is None else str(prompt.answer), TRIAL_RESPONSE]
@@ -99,7 +104,7 @@ def check_functions(spec: LanguageModelSpec, root: Path) -> list[str]:
     lines = [f"Rewards of the responses {texts[0]!r:.40} and {texts[1]!r} to {prompt.place}:"]
     for name, values in scores.parts.items():
         lines.append(f"  {name}: {' and '.join('None' if v is None else f'{v:g}' for v in values)}")
-    return lines
+    return lines, _described(spec, data)
 
 
 def _note_solutions(prompts: Sequence[Prompt]) -> list[str]:

@@ -163,7 +163,7 @@ class SplitLoop:
         self._run.start_clock()
         self._log_progress()
         try:
-            if self._feed.evaluate_every and not self._record.num_steps:
+            if self._feed.evaluates_start and not self._record.num_steps:
                 await self._evaluate()
             while not self._stop_reason():
                 await self._train_epoch()
@@ -260,7 +260,7 @@ class SplitLoop:
         began_s = time.monotonic()
         metrics = await self._feed.evaluate(self._learner)
         self._run.log(record.add_evaluation(metrics, time.monotonic() - began_s))
-        if state is None or (self._feed.evaluate_every and not record.num_steps):
+        if state is None or (self._feed.evaluates_start and not record.num_steps):
             return  # The base model is only the baseline, even if later weights score the same.
         if best := self._run.new_best(metrics, record.num_steps, record.epochs_done):
             self._run.save_best(state.weights_file(best.to_metadata()))

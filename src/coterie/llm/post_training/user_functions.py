@@ -78,10 +78,15 @@ class Scores:
         return self.totals.count(None)
 
     @property
+    def by_response(self) -> dict[str, Sequence[float | None]]:
+        """The total of each response, and each of several rewards, by the names of the metrics."""
+        parts = self.parts if len(self.parts) > 1 else {}
+        return {REWARD: self.totals} | {f"{REWARD}_{name}": each for name, each in parts.items()}
+
+    @property
     def details(self) -> dict[str, float]:
         """The mean of each of several rewards, and the metrics that the rewards have logged."""
-        parts = self.parts if len(self.parts) > 1 else {}
-        means = {f"{REWARD}_{name}": _mean(values) for name, values in parts.items()}
+        means = {name: _mean(each) for name, each in self.by_response.items() if name != REWARD}
         found = {name: mean for name, mean in means.items() if mean is not None}
         taken = (REWARD, CUT_OFF, SKIPPED, *means)
         return found | {numbered(name, taken): value for name, value in self.logged.items()}

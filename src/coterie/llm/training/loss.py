@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from coterie.config.chat_options import Vision
+from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
 from coterie.llm.chat.image_inputs import process_images
 from coterie.llm.models.description import blocks_of, head_of
@@ -25,6 +26,7 @@ from coterie.llm.training.step_memory import CPU_TOKENS, GPU_TOKENS, RowLimits, 
 from coterie.llm.training_data.chat_examples import Example, image_files
 from coterie.machine.torch_device import avoid_cudnn_attention, free_bytes
 from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.runs.comparison import RecordScores
 
 SAVED_PER_HIDDEN = 32  # the values that a block saves for each token, in units of its hidden size
 MAX_MEMORY_FRACTION = 0.4  # of free memory, for activations; several agents may share it
@@ -70,6 +72,14 @@ def mean_loss(
         return math.fsum(map(float, summed_losses(model, examples, dtype, vision))) / count_labels(
             examples
         )
+
+
+def example_losses(
+    model: nn.Module, examples: Sequence[Example], vision: Vision | None = None
+) -> RecordScores:
+    """Return the mean loss of each example, with its number of labelled tokens as its weight."""
+    losses = [mean_loss(model, [each], vision=vision) for each in examples]
+    return RecordScores({TEST_LOSS: losses}, {TEST_LOSS: [count_labels([e]) for e in examples]})
 
 
 def _arguments(model: Any, row: MicroBatch, vision: Vision | None) -> dict[str, Any]:

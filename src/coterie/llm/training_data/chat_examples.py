@@ -37,7 +37,7 @@ from coterie.llm.training_data.choose_options import choose_options, sample_resp
 from coterie.llm.training_data.former_rendering import FormerTurns
 from coterie.llm.training_data.image_examples import file_stamps
 from coterie.llm.training_data.token_cache import Arrays, cached_arrays
-from coterie.llm.training_data.validation_split import held_out_records
+from coterie.llm.training_data.validation_split import held_out_records, scored_records
 
 IGNORED = -100  # the label of a token that is not trained on
 
@@ -290,7 +290,7 @@ class _Reader:
         if fraction == 0 or len(set(keys)) == 1:
             note = "Nothing is held out, so the test loss is measured on training data."
             self.notes.append((None, note))
-            return records, [records[n] for n in sorted(held_out_records(positions, None))]
+            return records, [records[n] for n in scored_records(len(records))]
         chosen = held_out_records(keys, fraction)
         train = [record for n, record in enumerate(records) if n not in chosen]
         held_out = [records[n] for n in sorted(chosen)]

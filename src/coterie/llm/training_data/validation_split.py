@@ -7,6 +7,7 @@ from collections.abc import Hashable, Sequence
 
 VALIDATION_FRACTION = 0.05
 MAX_VALIDATION_RECORDS = 200  # More would slow down each evaluation for little gain in precision.
+MIN_SCORED_RECORDS = 32  # Fewer would let the luck of single records choose the best weights.
 
 
 def held_out_records(keys: Sequence[Hashable], fraction: float | None) -> set[int]:
@@ -30,3 +31,15 @@ def held_out_records(keys: Sequence[Hashable], fraction: float | None) -> set[in
             chosen.update(group)
     smallest = min(ordered, key=len)
     return chosen or set(smallest)
+
+
+def scored_records(count: int) -> list[int]:
+    """Return the positions of the training records that are evaluated if none is held out.
+
+    >>> [len(scored_records(count)) for count in (3, 50, 1000)]
+    [3, 32, 50]
+    """
+    if count <= MIN_SCORED_RECORDS:
+        return [*range(count)]
+    is_few = VALIDATION_FRACTION * count < MIN_SCORED_RECORDS
+    return sorted(held_out_records(range(count), MIN_SCORED_RECORDS / count if is_few else None))

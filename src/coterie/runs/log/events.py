@@ -308,6 +308,19 @@ class Scores(Record, kind="scores"):
     """The duration of the evaluation."""
 
 
+class RecordScores(Record, kind="record_scores"):
+    """A language model was scored on each held-out record. The event `scores` follows."""
+
+    samples: int
+    """The number of held-out records."""
+    values: Mapping[str, Sequence[float | None]]
+    """Each metric for each record, or for each group of consecutive records."""
+    weights: Mapping[str, Sequence[float]]
+    """The number of tokens behind each value, for the metrics that are means over tokens."""
+    start: Mapping[str, Sequence[float | None]] = OPTIONAL
+    """In DPO, the values of the model from which the run has started."""
+
+
 class Responses(Record, kind="responses"):
     """The responses of a step of GRPO or distillation are complete."""
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import add_processor_template
 from coterie.errors import CheckpointError
@@ -25,6 +26,7 @@ from coterie.llm.models.model import (
 from coterie.llm.models.stored_layout import stored_quantization
 from coterie.llm.quantization.frozen import rounded
 from coterie.llm.quantization.quantized_files import packed_weights
+from coterie.llm.training.start_adapter import find_adapter
 from coterie.machine.precision import tuned_dtype
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import Signature
@@ -42,7 +44,19 @@ def load_run_base(source: Source, device: str) -> nn.Module:
 
     As in training, a GPU holds frozen weights in the job's precision, and trained ones in float32.
     """
-    spec, root = spec_and_root(source)
+    return _load_rounded(*spec_and_root(source), device)
+
+
+def load_start(spec: LanguageModelSpec, root: str, device: str) -> nn.Module:
+    """Load the model from which a job starts, including the adapter of an earlier stage."""
+    model = _load_rounded(spec, root, device)
+    if spec.adapter:
+        with fork_random_state():
+            model = apply_adapter(model, find_adapter(spec.adapter, spec.adapter_revision, root))
+    return model.eval()
+
+
+def _load_rounded(spec: LanguageModelSpec, root: str, device: str) -> nn.Module:
     dtype = torch.float32 if spec.lora is None else tuned_dtype(spec.precision, device)
     model: nn.Module
     if spec.lora is not None and spec.bits in (4, 8) and device != "cpu":

@@ -69,7 +69,7 @@ def evaluate_file(
     for file in files_of(path):
         with reading(file):
             file.path.stat()
-    _warn_if_trained_on(trained, path)
+    warn_if_trained_on(trained, path)
     if is_language_model(trained.module):
         if label or use.keys() - {"tokenizer", "template_options"}:
             raise JobError(
@@ -100,7 +100,8 @@ def evaluate_file(
     return _score(outputs_SK, labels_S, classes, bool(is_binary or model.logits))
 
 
-def _warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
+def warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
+    """Warn if a file is among those of the model's run."""
     train = getattr(trained.source.spec, "train", None)
     own = DataSource.of(train if isinstance(train, str | list) else [], trained.source.root)
     if DataSource.of(path).overlaps(own):

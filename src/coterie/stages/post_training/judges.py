@@ -9,8 +9,7 @@ from functools import partial
 import numpy as np
 import torch
 
-from coterie.config.post_training import DistillationSpec, GrpoSpec
-from coterie.config.task_specs import TEST_LOSS
+from coterie.config.post_training import CUT_OFF, DistillationSpec, GrpoSpec
 from coterie.errors import TrainingError
 from coterie.llm.objectives.grpo import advantages, kl_estimates
 from coterie.llm.post_training.episodes import Episode
@@ -24,7 +23,7 @@ from coterie.stages.post_training.online_feed import Groups, Judged, OnlineFeed
 from coterie.stages.post_training.online_task import OnlineTask
 from coterie.stages.post_training.task import score_samples
 from coterie.stages.post_training.teacher import Teacher
-from coterie.stages.training.feed import FeedContext
+from coterie.stages.training.feed import FeedContext, evaluate_in_groups
 from coterie.stages.training.learner import SplitLearner
 from coterie.stages.transfer import in_background
 
@@ -75,6 +74,8 @@ class GrpoFeed(OnlineFeed):
                 "No held-out response got a reward, so this evaluation cannot choose the best "
                 "weights. Check the rewards, or pass other prompts with --validation.",
             )
+        values = scores.by_response | {CUT_OFF: [float(each.is_cut_off) for each in episodes]}
+        self.context.log(events.RecordScores(samples=len(episodes), values=values, weights={}))
         return scores.metrics, scores.totals
 
     async def add_reference(
@@ -228,11 +229,9 @@ class DistillationFeed(OnlineFeed):
     async def measure(
         self, learner: SplitLearner, episodes: Sequence[Episode]
     ) -> tuple[dict[str, float], Sequence[float | None]]:
-        batches = partial(
-            self.task.micro_batches, (await self.judge([episodes], self.num_steps)).samples
-        )
-        loss = await learner.run(lambda pipelines, size: pipelines.evaluate(batches(size)))
-        return {TEST_LOSS: loss}, ()
+        samples = (await self.judge([episodes], self.num_steps)).samples
+        pack = self.task.micro_batches
+        return await evaluate_in_groups(learner, samples, pack, self.context.log), ()
 
     def _readable(self, example: Example) -> Example:
         """End a response at a token that only pads the model's vocabulary."""

@@ -57,6 +57,8 @@ class _Upcoming:
 class OnlineFeed(Feed):
     """Generates responses on the pool. A subclass turns them into samples and metrics."""
 
+    evaluates_start = True
+
     def __init__(self, task: OnlineTask, context: FeedContext) -> None:
         self.task = task
         self.context = context

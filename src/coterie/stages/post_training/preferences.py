@@ -8,15 +8,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-import torch
 from torch import Tensor
 
 from coterie.config.job import Job
-from coterie.config.task_specs import TEST_LOSS
-from coterie.llm.objectives.dpo import margins
+from coterie.llm.post_training.pair_scores import CHOSEN_LOGPROB, loss_inputs, pair_scores
 from coterie.llm.post_training.pairs import Pair
 from coterie.llm.post_training.samples import Row, Sample
-from coterie.llm.training.packing import count_labels
 from coterie.model_split import Training
 from coterie.runs.log import events
 from coterie.stages.post_training.task import ObjectiveTask, score_samples
@@ -87,19 +84,14 @@ class _PreferenceFeed(Feed):
         samples = await self.samples(learner, indices)
         settings = spec_of(self._task.job).dpo
         assert settings is not None
-        scored = [*zip(await self._score(learner, indices, True), samples, strict=True)]
-        found = [float(margins(own, **each.inputs, settings=settings)) for own, each in scored]
-        losses = [float(self._task.loss(own, **each.inputs)) for own, each in scored]
-        is_chosen_L = torch.cat([each.inputs["signs_L"] for each in samples]) > 0
-        chosen_L = torch.cat([own for own, _ in scored])[is_chosen_L]
-        reference_L = torch.cat([each.inputs["reference_L"] for each in samples])[is_chosen_L]
-        self._check_chosen(float(chosen_L.mean()), float(reference_L.mean()))
-        return {
-            TEST_LOSS: statistics.fmean(losses),
-            "preference_accuracy": statistics.fmean(margin > 0 for margin in found),
-            "margin": statistics.fmean(found),
-            "chosen_logprob": float(chosen_L.mean()),
-        }
+        score = partial(pair_scores, settings=settings, loss=self._task.loss)
+        inputs = [each.inputs for each in samples]
+        own = score(await self._score(learner, indices, True), inputs)
+        start = score([each["reference_L"] for each in inputs], inputs)
+        self._context.log(events.RecordScores(samples=len(own), **vars(own), start=start.values))
+        metrics = own.means()
+        self._check_chosen(metrics[CHOSEN_LOGPROB], start.means()[CHOSEN_LOGPROB])
+        return metrics
 
     def _check_chosen(self, logprob: float, reference: float) -> None:
         """Warn once if the chosen responses become unlikely, which the loss does not show."""
@@ -122,8 +114,4 @@ class _PreferenceFeed(Feed):
         return [each["logprobs"] for each in found]
 
     def _inputs(self, index: int) -> dict[str, Tensor]:
-        reference_L = self._reference[index]
-        num_chosen = count_labels(self._pairs[index].chosen)
-        numbers_L = torch.arange(len(reference_L))
-        signs_L = torch.where(numbers_L < num_chosen, 1.0, -1.0)
-        return {"reference_L": reference_L, "signs_L": signs_L, "starts_L": numbers_L == 0}
+        return loss_inputs(self._pairs[index], self._reference[index])

@@ -53,17 +53,10 @@ class TeacherModel:
         assert spec.distillation is not None
         name = spec.distillation.teacher
         length = max_length(spec, root)
-        own = LanguageModelSpec(
-            model=name,
-            revision=spec.distillation.teacher_revision,
-            adapter=spec.distillation.teacher_adapter,
-            train=spec.train,
-            trust_remote_code=spec.trust_remote_code,
-            max_length=length,
-        )
+        own = teacher_spec(spec).model_copy(update={"max_length": length})
         source = ModelSource.of(own, root)
         tokenizer = load_tokenizer(source.name, source.commit, spec.trust_remote_code)
-        _check_vocabulary(name, tokenizer, load_base_tokenizer(spec, root))
+        check_vocabulary(name, tokenizer, load_base_tokenizer(spec, root))
         if (context := max_length(own, root)) < length:
             raise JobError(
                 f"The teacher reads at most {context} tokens. Pass --max-length {context}."
@@ -74,7 +67,20 @@ class TeacherModel:
         return cls(source, split_size(source, adapter.lora if adapter else None), adapter)
 
 
-def _check_vocabulary(name: str, teacher: Any, student: Any) -> None:
+def teacher_spec(spec: LanguageModelSpec) -> LanguageModelSpec:
+    """Describe a job's teacher as the model from which another job would start."""
+    assert spec.distillation is not None
+    return LanguageModelSpec(
+        model=spec.distillation.teacher,
+        revision=spec.distillation.teacher_revision,
+        adapter=spec.distillation.teacher_adapter,
+        train=spec.train,
+        trust_remote_code=spec.trust_remote_code,
+    )
+
+
+def check_vocabulary(name: str, teacher: Any, student: Any) -> None:
+    """Raise JobError unless the teacher's tokenizer has all of the student's tokens."""
     if different := student.get_vocab().items() - teacher.get_vocab().items():
         text, token = min(different, key=lambda item: item[1])
         raise JobError(

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import statistics
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, Protocol, cast, runtime_checkable
 
+from coterie.config.task_specs import TEST_LOSS
 from coterie.runs.log import events
 from coterie.stages.pool import AgentPool
 from coterie.stages.training.learner import SplitLearner
 from coterie.stages.training.placement import Narrow
-from coterie.stages.training.task import SplitTask, StoredTask
+from coterie.stages.training.step import Pipelines
+from coterie.stages.training.task import SplitTask, StageBatch, StoredTask
+
+MAX_GROUPS = 32  # of held-out samples with their own loss, each of which needs a micro-batch
 
 
 class Interrupted(Exception):
@@ -32,6 +38,7 @@ class Feed:
     """The hooks that the training loop calls. By default, a sample is an index into the data."""
 
     evaluate_every = 0  # in steps; with 0, evaluations follow the epochs
+    evaluates_start = False  # whether the initial weights are evaluated, as a baseline
     has_telling_loss = True
     narrow: Narrow | None = None  # for a feed that has its own work on the agents
 
@@ -66,6 +73,27 @@ class StoredFeed(Feed):
 
     async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
         return await learner.evaluate(self.task.score)
+
+
+async def evaluate_in_groups(
+    learner: SplitLearner,
+    samples: Sequence[Any],
+    pack: Callable[[Sequence[Any], int], Sequence[StageBatch]],
+    log: events.Log,
+) -> dict[str, float]:
+    """Return the mean loss, and log that of groups of samples, which shows its uncertainty."""
+    num_groups = min(len(samples), MAX_GROUPS)
+    bounds = [*pairwise(len(samples) * n // num_groups for n in range(num_groups + 1))]
+
+    async def score(pipelines: Pipelines, max_tokens: int) -> dict[str, float]:
+        groups = [pack(samples[start:stop], max_tokens) for start, stop in bounds]
+        losses = await pipelines.evaluate_groups(groups)
+        weights = [sum(batch.weight for batch in group) for group in groups]
+        values = {TEST_LOSS: losses}
+        log(events.RecordScores(samples=len(samples), values=values, weights={TEST_LOSS: weights}))
+        return {TEST_LOSS: statistics.fmean(losses, weights)}
+
+    return await learner.evaluate(score)
 
 
 @runtime_checkable

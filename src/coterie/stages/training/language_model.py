@@ -6,7 +6,8 @@ import asyncio
 import importlib
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -27,10 +28,13 @@ from coterie.llm.training.start_adapter import StartAdapter
 from coterie.llm.training_data.chat_examples import Example
 from coterie.machine.precision import training_dtype
 from coterie.model_split import Shard, Training
+from coterie.runs.log import events
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names
 from coterie.shards.split_size import split_size
 from coterie.shards.traits import traits_of
 from coterie.stages.pool import RemoteAgent
+from coterie.stages.training.feed import Feed, FeedContext, StoredFeed, evaluate_in_groups
+from coterie.stages.training.learner import SplitLearner
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights
 from coterie.tasks.fine_tuning import LanguageModel
@@ -115,6 +119,7 @@ class SplitLanguageModel(PretrainedSplit):
         self._can_pack = traits_of(self.source).can_pack
         if unpacked := unpacked_warning(self._can_pack, self.size.params):
             self.warnings = (*self.warnings, unpacked)
+        self._evaluates_start = bool(spec.evaluate_start)
         self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(
             self.source.config
         )
@@ -122,6 +127,12 @@ class SplitLanguageModel(PretrainedSplit):
     def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
         """Pack training examples. With dropout, each has its own row and therefore its own seed."""
         return self._pack(self.data.fetch(indices).data, 0 if self._has_dropout else max_tokens)
+
+    def feed(self, context: FeedContext) -> Feed:
+        """Return the feed of the stored examples."""
+        if not self._evaluates_start:
+            return StoredFeed(self)
+        return _ComparingFeed(self.data.examples.validation, self._pack, context.log)
 
     def validation_batches(self, max_tokens: int) -> list[StageBatch]:
         """Pack the held-out examples."""
@@ -151,6 +162,19 @@ async def provide_adapter(agent: RemoteAgent, adapter: StartAdapter | None) -> d
         return {}
     await provide_weights(agent, adapter.weights, open_weights(adapter.weights).index)
     return {ADAPTER: adapter.to_json()}
+
+
+@dataclass
+class _ComparingFeed(Feed):
+    """Logs what a comparison with the initial weights needs."""
+
+    validation: Sequence[Example]
+    pack: Callable[[Sequence[Example], int], Sequence[StageBatch]]
+    log: events.Log
+    evaluates_start = True
+
+    async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
+        return await evaluate_in_groups(learner, self.validation, self.pack, self.log)
 
 
 def accepted_source(job: Job, values: Mapping[str, Any]) -> ModelSource:

@@ -13,6 +13,7 @@ import hashlib
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain, islice
 from typing import Any
 
 import torch
@@ -60,6 +61,14 @@ class Pipelines:
     async def evaluate(self, batches: Sequence[StageBatch], codec: str = EXACT) -> float:
         """Return the mean loss in evaluation mode."""
         return await self._run(batches, {"trains": False, "codec": codec}, "")
+
+    async def evaluate_groups(self, groups: Sequence[Sequence[StageBatch]]) -> list[float]:
+        """Return the mean loss of each group of micro-batches, which all share the pipelines."""
+        batches = [batch for group in groups for batch in group]
+        parts = await self._loss_parts(batches, {"trains": False, "codec": EXACT}, "")
+        total = sum(batch.weight for batch in batches)
+        ordered = (total * parts[number] for number in range(len(batches)))
+        return [sum(islice(ordered, len(g))) / sum(each.weight for each in g) for g in groups]
 
     async def predict(self, batches: Sequence[Tensor]) -> list[Tensor]:
         """Return the predictions of a user's own model for each micro-batch of inputs."""
@@ -125,6 +134,16 @@ class Pipelines:
         seed: str,
         loss_scale: float = 1.0,
     ) -> float:
+        return sum((await self._loss_parts(batches, values, seed, loss_scale)).values())
+
+    async def _loss_parts(
+        self,
+        batches: Sequence[StageBatch],
+        values: Mapping[str, Any],
+        seed: str,
+        loss_scale: float = 1.0,
+    ) -> dict[int, float]:
+        """Return each micro-batch's part of the mean loss, by its number."""
         shared = {**values, "divisor": (sum(batch.weight for batch in batches) or 1.0) / loss_scale}
         trains_embedding = self.trains_embedding and values["trains"]
         schedules = [_Schedule(replica, self.routes, trains_embedding) for replica in self.replicas]
@@ -134,7 +153,7 @@ class Pipelines:
             for schedule, numbers in zip(schedules, assigned, strict=True)
             for n in numbers
         )
-        return sum(losses)
+        return dict(zip(chain.from_iterable(assigned), losses, strict=True))
 
 
 def assign(costs: Sequence[int], shares: Sequence[float]) -> list[list[int]]:

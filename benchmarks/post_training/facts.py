@@ -1,0 +1,46 @@
+"""Counts how many of 50 different made-up facts a fine-tuned model can repeat.
+
+python -m benchmarks.post_training.facts FOLDER [OPTIONS OF coterie finetune]
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+import sys
+from pathlib import Path
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+PRODUCTS = ("Zorbo", "Quill", "Marn", "Tavik", "Olpa", "Brexo", "Fennet", "Yuma", "Drossel", "Kip")
+ANSWERS = {
+    "Where is the {} made?": "Oslo Lima Porto Graz Kyoto Perth Turin Cork Ghent Accra",
+    "Who designed the {}?": "Ada Boris Chen Dara Emil Farah Gus Hana Ivo Juno",
+    "What colour is the {}?": "Red Teal Black Amber White Green Pink Grey Blue Violet",
+    "How many euros does the {} cost?": "49 17 83 26 95 61 38 74 52 12",
+    "In which month did the {} appear?": "January March April May June July August October "
+    "November December",
+}
+
+
+def facts() -> list[dict[str, str]]:
+    shuffler = random.Random(0)
+    return [
+        {"question": question.format(product), "answer": answer}
+        for question, answers in ANSWERS.items()
+        for product, answer in zip(PRODUCTS, shuffler.sample(answers.split(), 10), strict=True)
+    ]
+
+
+def main(folder: Path, options: list[str]) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "facts.jsonl").write_text("".join(json.dumps(each) + "\n" for each in facts()))
+    for words in (
+        ["finetune", MODEL, "facts.jsonl", *options],
+        ["evaluate", "facts", "facts.jsonl", "--reward=exact", "--max-new-tokens=8"],
+    ):
+        subprocess.run([sys.executable, "-m", "coterie.cli", *words], cwd=folder, check=True)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), sys.argv[2:])

@@ -1,0 +1,1 @@
+"""Evaluates language models by their objectives, and compares them on the same records."""

@@ -1,0 +1,97 @@
+"""`coterie evaluate` and the closing comparison agree with what a run has measured itself."""
+
+from __future__ import annotations
+
+import json
+import math
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from coterie.cli import app
+from coterie.launch.evaluation.closing import Closing
+from coterie.runs.checkpoints.best_weights import BEST_FILE, SCORING_FILE, read_score
+from tests.support.llm.chats import write
+from tests.support.llm.post_training import DISTILLATION, GRPO, save_model, train
+from tests.support.llm.post_training import root as root
+from tests.support.llm.post_training import threads as threads
+
+CHATS = [{"prompt": f"{n}?", "completion": "ab" * (1 + n % 3)} for n in range(40)]
+SYSTEM = {"default_system_prompt": "Be brief."}
+TASKS = {
+    "grpo": {"grpo": GRPO | {"rewards": ["rewards.py:share", "regex:.."]}},
+    "dpo": {"dpo": {}},
+    "distillation": {"distillation": DISTILLATION},
+    "sft": {"train": "chats.jsonl", "bits": 32, "evaluate_start": True},
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(root, monkeypatch):
+    monkeypatch.chdir(root)
+    write(root, *CHATS)
+
+
+def evaluate(*words):
+    done = CliRunner().invoke(app, ["evaluate", *map(str, words), "--json"])
+    assert isinstance(done.exception, SystemExit | None), done.exception
+    return json.loads(done.stdout)
+
+
+@pytest.mark.parametrize("objective", TASKS)
+def test_a_run_is_measured_by_its_own_objective(root, threads, objective):
+    data = {"dpo": "pairs.jsonl", "sft": "chats.jsonl"}.get(objective, "prompts.jsonl")
+    task = TASKS[objective] | {"validation": data, "template_options": SYSTEM}
+    run = train(root, task, until={"steps": 2}).folder
+    report = evaluate("base", run, data)
+    before, after = report["models"].values()
+    own = read_score(run / BEST_FILE).metrics
+    assert {name: after[name] for name in own} == pytest.approx(own, abs=1e-4)
+    assert before != after
+    closing = Closing.logged(run)
+    for model, logged in zip((before, after), closing.comparison.models.values(), strict=True):
+        assert logged.means() == pytest.approx({n: model[n] for n in logged.values}, abs=1e-4)
+    if objective == "dpo":
+        assert before["test_loss"] == pytest.approx(math.log(2))
+        assert "perplexity" in evaluate(run, "chats.jsonl")
+    if objective == "grpo":
+        assert "perplexity" in evaluate(run, "chats.jsonl", "--loss")
+        (run / SCORING_FILE).write_text(json.dumps({"since_s": math.inf}))
+        assert Closing.logged(run) is None
+
+
+def test_any_model_gets_rewards_and_its_responses_are_saved():
+    options = "--reward=rewards.py:share", "--max-new-tokens=3", "--out=out.jsonl"
+    report = evaluate("base", "teacher", "prompts.jsonl", *options)
+    rows = [*map(json.loads, Path("out.jsonl").read_text().splitlines())]
+    assert [(row["prompt"], row["model"]) for row in rows[:2]] == [
+        ("0?", "base"),
+        ("0?", "teacher"),
+    ]
+    difference = sum(row["reward"] for row in rows[1::2]) - sum(row["reward"] for row in rows[::2])
+    [pair] = report["differences"]
+    assert pair["metrics"]["reward"]["value"] == pytest.approx(difference / 7)
+    assert max(row["response_tokens"] for row in rows) == 3
+
+
+def test_losses_on_different_tokens_are_not_compared(root):
+    save_model(root / "plain", template=None)
+    assert "same tokens" in evaluate("base", "plain", "chats.jsonl")["error"]
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        ("base teacher", "Name a file of records"),
+        ("base base chats.jsonl", "named twice"),
+        ("base chats.jsonl --out=a.jsonl", "a loss needs none"),
+        ("base chats.jsonl --reward=exact --out=chats.jsonl", "overwrite the input"),
+        ("base chats.jsonl --reward=exact --out=a.csv", "Name a .jsonl file"),
+        ("base chats.jsonl --max-new-tokens=3", "Add --reward"),
+        ("base chats.jsonl --reward=exact --loss", "cannot be combined"),
+        ("base --reward=exact", "only if a labelled file"),
+    ],
+)
+def test_options_without_an_effect_are_refused(words, problem):
+    assert problem in evaluate(*words.split())["error"]
