@@ -157,8 +157,8 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--runs", "--json"),
         ],
         "finetune": [
-            *("model", "data", *LEARN, "--reward", "--teacher", "--teacher-bits", "--tool"),
-            *("--reward-weight", "--call-timeout", "--call-threads"),
+            *("model", "data", *LEARN, "--reward", "--reward-weight", "--teacher"),
+            *("--teacher-bits", "--tool", "--call-timeout", "--call-threads"),
             *(
                 "--group-size",
                 "--max-new-tokens",

@@ -37,7 +37,7 @@ def main(folder: Path, options: list[str]) -> None:
     (folder / "facts.jsonl").write_text("".join(json.dumps(each) + "\n" for each in facts()))
     for words in (
         ["finetune", MODEL, "facts.jsonl", *options],
-        ["evaluate", "facts", "facts.jsonl", "--reward=exact", "--max-new-tokens=8"],
+        ["evaluate", MODEL, "facts", "facts.jsonl", "--reward=exact", "--max-new-tokens=8"],
     ):
         subprocess.run([sys.executable, "-m", "coterie.cli", *words], cwd=folder, check=True)
 

@@ -39,7 +39,9 @@ def evaluate(*words):
     return json.loads(done.stdout)
 
 
-@pytest.mark.parametrize("objective", TASKS)
+@pytest.mark.parametrize(
+    "objective", ["grpo", *(pytest.param(n, marks=pytest.mark.long) for n in [*TASKS][1:])]
+)
 def test_a_run_is_measured_by_its_own_objective(root, threads, objective):
     data = {"dpo": "pairs.jsonl", "sft": "chats.jsonl"}.get(objective, "prompts.jsonl")
     task = TASKS[objective] | {"validation": data, "template_options": SYSTEM}
@@ -61,6 +63,7 @@ def test_a_run_is_measured_by_its_own_objective(root, threads, objective):
         assert Closing.logged(run) is None
 
 
+@pytest.mark.long
 def test_any_model_gets_rewards_and_its_responses_are_saved():
     options = "--reward=rewards.py:share", "--max-new-tokens=3", "--out=out.jsonl"
     report = evaluate("base", "teacher", "prompts.jsonl", *options)
@@ -75,6 +78,7 @@ def test_any_model_gets_rewards_and_its_responses_are_saved():
     assert max(row["response_tokens"] for row in rows) == 3
 
 
+@pytest.mark.long
 def test_losses_on_different_tokens_are_not_compared(root):
     save_model(root / "plain", template=None)
     assert "same tokens" in evaluate("base", "plain", "chats.jsonl")["error"]

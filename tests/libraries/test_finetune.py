@@ -26,6 +26,7 @@ def test_a_base_model_learns_to_respond_and_to_stop():
     assert f"coterie chat {Path('runs/yup')}" in screen
 
 
+@pytest.mark.long
 def test_a_comparison_is_optional_and_cannot_fail_the_run(monkeypatch):
     monkeypatch.setattr("coterie.launch.jobs.finetune.probe_result", lambda *_: 1 / 0)
     summary, screen = finetune("--steps=1", "--agents=1")

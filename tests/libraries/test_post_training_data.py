@@ -197,6 +197,7 @@ def test_a_dry_run_calls_each_reward_once(dry_run, tmp_path):
     assert (result.exit_code, "'level'" in result.output) == (2, True)
 
 
+@pytest.mark.long
 def test_a_dry_run_shows_the_prompt_with_its_tools(dry_run, tmp_path):
     save_model(tmp_path / "base", responses.template(FORMATS["tags"]))
     (tmp_path / "own.py").write_text(REWARDS)
