@@ -22,7 +22,7 @@ PAGES := docs $(wildcard README.md)
 # The core suite has all tests that no other suite has.
 TRACKER_TESTS := tests/libraries/test_trackers.py
 RAY_TESTS := tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py \
-	tests/e2e/test_spark.py
+	tests/e2e/test_spark.py tests/faults/test_ray_pool.py
 CORE_TESTS := tests $(addprefix --ignore=,tests/libraries tests/gpu tests/clients tests/containers \
 	tests/systems tests/test_flower.py $(RAY_TESTS))
 LIBRARY_TESTS := tests/libraries --ignore=$(TRACKER_TESTS)

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from coterie.config.fields import JobSection, Positive
+from coterie.config.fields import JobSection, Positive, omitted_if_none
 from coterie.errors import JobError
 
 AUTO: Literal["auto"] = "auto"
@@ -39,6 +39,11 @@ class Engine(JobSection):
     """The custom Ray resources that each agent needs."""
     labels: dict[str, str] = Field(default_factory=dict)
     """The labels that a node must have to get an agent."""
+    devices: list[str] | None = None
+    """The only nodes and GPUs that get an agent, by the names of those agents. A pool sets this
+    key."""
+
+    _serialize = omitted_if_none("devices")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Engine:

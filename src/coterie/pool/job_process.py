@@ -20,6 +20,7 @@ from pathlib import Path
 import psutil
 from filelock import FileLock, Timeout
 
+from coterie.config.engine import Engine
 from coterie.errors import CoterieError, TrainingError
 from coterie.machine.addresses import format_host_port
 from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line, start_process
@@ -32,17 +33,20 @@ from coterie.transport.control.key_files import write_key_files
 COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "queued-job")
 OUTPUT_FILE = "output.log"
 KEYS_FOLDER = "keys"
+ENGINE_FILE = "engine.json"  # It lies with the keys, because it also belongs to one start.
 EARLY_STOP = "The search has stopped it."  # begins the reason of such a trial
 MAX_CRASHES = 5  # in a row, without progress in between
 
 
 def start(
-    queue: Queue, entry: Entry, host: str, port: int, num_awaited: int
+    queue: Queue, entry: Entry, host: str, port: int, num_awaited: int, engine: Engine | None = None
 ) -> subprocess.Popen[bytes] | None:
     """Start or resume a queued job with new keys, unless it has just been cancelled."""
     folder = queue.job_folder(entry.id)
     shutil.rmtree(folder / KEYS_FOLDER, ignore_errors=True)
     write_key_files(folder / KEYS_FOLDER)
+    if engine is not None:
+        (folder / KEYS_FOLDER / ENGINE_FILE).write_text(engine.model_dump_json(), "utf-8")
     run_id = secrets.token_hex(8)
     changes = {"run_id": run_id, "port": port, "num_awaited": num_awaited, "pid": 0}
     if not queue.update(
@@ -57,6 +61,19 @@ def start(
     except OSError as error:
         _end(queue, queue.get(entry.id), "failed", f"Cannot start the job: {error}.")
         return None
+
+
+def engine_of(queue: Queue, entry: Entry) -> Engine | None:
+    """Return the Ray cluster and the devices of a job that runs on Ray."""
+    is_running = entry.state == "running"
+    return read_engine(queue.job_folder(entry.id) / KEYS_FOLDER) if is_running else None
+
+
+def read_engine(keys: Path) -> Engine | None:
+    """Return the engine that is stored with the keys of a start, if it has one."""
+    with suppress(FileNotFoundError):
+        return Engine.model_validate_json((keys / ENGINE_FILE).read_bytes())
+    return None
 
 
 def stop(queue: Queue, entry: Entry) -> None:

@@ -66,8 +66,7 @@ def overview_lines(state: Row) -> list[str]:
     if not state["is_running"]:
         return [*lines, "", NO_POOL]
     devices = [
-        (each["name"], each["label"], format_size(each["memory_bytes"], "GB"), _activity(each))
-        for each in state["devices"]
+        (each["name"], each["label"], _memory(each), _activity(each)) for each in state["devices"]
     ]
     lines += ["", *table_lines(("DEVICE", "TYPE", "MEMORY", "WORK"), devices)]
     return lines + ["", f"To add a machine, run this there: {state['join']}"] * bool(state["join"])
@@ -95,6 +94,10 @@ def _progress(job: Row) -> str:
     done = "" if job["fraction"] is None else f"{job['fraction']:.0%}"
     left = "" if job["eta_s"] is None else f"{format_duration(job['eta_s'])} left"
     return ", ".join(filter(None, (done, left)))
+
+
+def _memory(device: Row) -> str:
+    return format_size(device["memory_bytes"], "GB") if device["memory_bytes"] else "unknown"
 
 
 def _activity(device: Row) -> str:

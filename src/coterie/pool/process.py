@@ -7,11 +7,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 
 from filelock import FileLock, Timeout
 
 from coterie.errors import CoterieError, JobError
 from coterie.machine.gpu_use import YIELD_ABOVE
+from coterie.pool import job_process
 from coterie.pool.loop import PoolLoop
 from coterie.pool.port import Machine, PoolPort
 from coterie.pool.queue import Queue
@@ -48,18 +50,30 @@ def run_pool(
             tell("A code works once, within 10 minutes. `coterie queue` shows the current one.")
 
     with (
-        _as_only_pool(queue),
+        as_only_pool(queue),
         closing(PoolPort(listen, queue.folder, assign, tell, show_code, yield_above)) as port,
     ):
         queue.set_fact("endpoint", port.endpoint)
         loop = PoolLoop(queue, RunningJobs(queue, port.endpoint), tell)
+        for entry in queue.active():
+            if job_process.engine_of(queue, entry):  # An earlier pool has started it on Ray.
+                job_process.stop(queue, entry)
         on_ready(port.endpoint)
-        _repeat(loop, port, tell, is_stopped)
+        repeat(loop, partial(_maintain, loop, port), tell, is_stopped)
 
 
-def _repeat(
-    loop: PoolLoop, port: PoolPort, tell: Callable[[str], object], is_stopped: threading.Event
+def _maintain(loop: PoolLoop, port: PoolPort) -> None:
+    port.keep_own_machine()
+    loop.forget_revoked(port.paired_ids)
+
+
+def repeat(
+    loop: PoolLoop,
+    maintain: Callable[[], object],
+    tell: Callable[[str], object],
+    is_stopped: threading.Event,
 ) -> None:
+    """Advance the loop until the event is set, and call `maintain` every few seconds."""
     now_s = maintain_s = 0.0
     problem = ""
     while not is_stopped.is_set():
@@ -68,8 +82,7 @@ def _repeat(
             if now_s >= maintain_s:
                 maintain_s = now_s + MAINTAIN_S
                 mark_alive()
-                port.keep_own_machine()
-                loop.forget_revoked(port.paired_ids)
+                maintain()
             loop.tick(now_s)
             problem = ""
         except (CoterieError, OSError) as error:  # A full disk may pass, and the jobs continue.
@@ -80,7 +93,8 @@ def _repeat(
 
 
 @contextmanager
-def _as_only_pool(queue: Queue) -> Iterator[None]:
+def as_only_pool(queue: Queue) -> Iterator[None]:
+    """Hold the queue's lock until the block ends, or raise JobError if another pool has it."""
     queue.fact("python")  # This creates the folder, or says why it cannot.
     lock = FileLock(queue.lock_path, timeout=1.0)  # Commands hold it to look for a pool.
     try:
@@ -89,6 +103,7 @@ def _as_only_pool(queue: Queue) -> Iterator[None]:
         raise JobError("A pool is already running here. Show it with: coterie queue") from None
     try:
         queue.set_fact("join", "")
+        queue.set_fact("engine", "local")
         queue.set_fact("python", sys.prefix)
         yield
     finally:

@@ -123,6 +123,10 @@ class Queue:
             return False
         return True
 
+    def is_on_ray(self) -> bool:
+        """Return whether a pool is running that starts its jobs on a Ray cluster."""
+        return self.path.exists() and self.fact("engine") == "ray" and self.has_pool()
+
     @contextmanager
     def connect(self) -> Iterator[sqlite3.Connection]:
         """Yield a connection, whose changes are committed together when the block ends."""

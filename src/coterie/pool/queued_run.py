@@ -10,6 +10,7 @@ from coterie.config.job import Job, dump_job, load_job, parse_job
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
 from coterie.launch.start.choose_trainer import launch
+from coterie.pool.job_process import read_engine
 from coterie.pool.queue import Entry
 from coterie.pool.run_claim import renew_claim
 from coterie.pool.submission import in_pool
@@ -34,6 +35,9 @@ def train(entry: Entry, listen: str, keys: Path) -> tuple[int, str]:
         return 0, ""
     job = in_pool(submitted, entry.num_awaited)
     job = job.model_copy(update={"listen": listen, "keys_folder": str(keys)})
+    if engine := read_engine(keys):  # The job starts its agents itself.
+        agents = job.agents.model_copy(update={"local": entry.num_awaited, "remote": 0})
+        job = job.model_copy(update={"agents": agents, "engine": engine, "keys_folder": None})
     try:
         result = launch(job, folder.parent, _prepare(entry), lambda event: None, reserved=folder)
     finally:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from coterie.config.engine import Engine
 from coterie.errors import CoterieError
 from coterie.machine.addresses import (
     MAX_PORT,
@@ -72,7 +73,12 @@ class RunningJobs:
         is_ending = bool(entry.is_stopping or has_finished)
         return Start(entry.id, bool(self.key_of(entry)), is_ending, entry.submission.is_server)
 
-    def start(self, starting: Sequence[tuple[Entry, int]], taken_ports: Collection[int]) -> None:
+    def start(
+        self,
+        starting: Sequence[tuple[Entry, int]],
+        taken_ports: Collection[int],
+        engines: Mapping[int, Engine] | None = None,
+    ) -> None:
         """Start jobs, each with the number of agents that it waits for."""
         host, own_port = split_host_port(self.endpoint)
         ports = range(own_port + 1, min(own_port + NUM_PORTS, MAX_PORT) + 1)
@@ -80,7 +86,8 @@ class RunningJobs:
         for entry, num_awaited in starting:
             port = next(filter(None, free), 0) or _free_port(host, 0)
             self._steps[entry.id] = self.measured(entry).steps
-            if child := job_process.start(self.queue, entry, host, port, num_awaited):
+            engine = (engines or {}).get(entry.id)
+            if child := job_process.start(self.queue, entry, host, port, num_awaited, engine):
                 self._children[entry.id] = child
 
     def _watch(self, entry: Entry) -> RunWatch:

@@ -7,6 +7,8 @@ from urllib.parse import urlsplit
 import pytest
 
 from coterie.monitor.dashboard.catalog import RunCatalog
+from coterie.pool.dashboard import DashboardQueue
+from coterie.pool.queue import Queue, Submission
 from coterie.runs.folder.run_lock import exclusive_use
 from tests.support.dashboard import TOKEN, append, dashboard_of, event, stored_run, unequal_run
 
@@ -127,6 +129,36 @@ def test_best_score_learning_rate_settings_and_runs_are_shown(page, url, tmp_pat
     see(page, "#runs [data-show]", "<em>b").click()
     see(page, "#summary", "learning rate 0.02")
     assert page.locator("em").count() == 0
+
+
+def test_the_queue_links_to_runs_of_other_projects_and_stop_cancels_a_job(page, tmp_path):
+    queue = Queue(tmp_path / "pool")
+    projects = [tmp_path / name for name in ("here", "<em>there")]
+    submissions = [
+        Submission(words=["train", "s3cret"], folder=str(each), run_folder="runs/net")
+        for each in projects
+    ]
+    queue.add(submissions, 0)
+    queue.update(2, {}, reason="It waits for <em>net</em>.")
+    catalog = RunCatalog(runs=projects[0] / "runs", pool=DashboardQueue(queue))
+    with dashboard_of(catalog) as url:
+        page.goto(f"{url}#token={TOKEN}")
+        see(page, "#queue", "It waits for <em>net</em>.")
+        see(page, "#queue", "No pool is running")
+        for project, loss in zip(projects, (0.25, 0.75), strict=True):
+            append(project / "runs/net", event("run"), event("progress", 2, steps=9, loss=loss))
+        for job in (1, 2):
+            queue.record_turns({"<em>pi": job})
+        see(page, "#queue tr:has-text('<em>pi') .turns i:nth-child(2)", "net")
+        see(page, "#queue tr:has-text('It waits') button").click()
+        see(page, "#summary", "0.75")
+        page.click("#stop")
+        see(page, "dialog", "cancels its job")
+        page.click("#confirm")
+        see(page, "#queue .pill", "cancelled")
+        assert page.locator("em").count() == 0
+    assert [each.state for each in queue.entries()] == ["queued", "cancelled"]
+    assert "s3cret" not in json.dumps(catalog.queue())
 
 
 def test_a_phone_asks_for_the_token_and_shows_a_server_in_both_themes(page, url, tmp_path):

@@ -84,14 +84,17 @@ def dashboard(
 ) -> None:
     """Show running and finished runs in a browser.
 
+    If there is a pool, the page includes its queue.
     The dashboard also serves Prometheus metrics at `/metrics`. Stop it with Ctrl-C or SIGTERM.
 
         coterie dashboard
         coterie dashboard digits digits-2
     """
     with command_output(as_json) as write_output, suppress(KeyboardInterrupt):
+        from coterie.pool.dashboard import DashboardQueue
+
         folders = [find_run(name, runs) for name in names or ()]
-        catalog = open_catalog(folders, None if folders else runs)
+        catalog = open_catalog(folders, None if folders else runs, DashboardQueue())
         with serving_dashboard(catalog, options) as url:
             signal.signal(signal.SIGTERM, signal.default_int_handler)
             empty = [] if catalog.folders() else [f"There are no runs in {runs} yet."]

@@ -40,8 +40,15 @@ def pause(
         coterie pause --end
     """
     with command_output(as_json) as write_output:
+        from coterie.pool.queue import Queue
+
         if end and duration is not None:
             raise JobError("--end cannot be combined with --for. Remove one of them.")
+        if not end and Queue().is_on_ray():
+            raise JobError(
+                "The pool here runs its jobs on Ray, whose agents cannot be paused. Cancel the "
+                "jobs with coterie cancel, or take a node out of the cluster with ray stop."
+            )
         until_s = math.inf if duration is None else time.time() + parse_duration_s(duration)
         was_paused = bool(describe_pause())
         try:

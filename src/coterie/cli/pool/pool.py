@@ -5,15 +5,20 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from coterie.cli.machines.machine_options import YieldAbove
-from coterie.cli.output import AsJson, command_output
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, ENGINE_KINDS, AsJson, command_output
+from coterie.errors import JobError
 from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.machine.terminal import outliving_terminal
+
+if TYPE_CHECKING:
+    from coterie.pool.queue import Queue
 
 
 @outliving_terminal()
@@ -27,6 +32,23 @@ def pool(
         ),
     ] = "*:7391",
     yield_above: YieldAbove = YIELD_ABOVE,
+    engine: Annotated[
+        str,
+        typer.Option(
+            metavar="local|ray",
+            help="Run jobs on this machine and those that join, or on the nodes of a Ray cluster.",
+        ),
+    ] = "local",
+    ray_address: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="The address of the Ray cluster. Defaults to that of this machine.",
+        ),
+    ] = "",
+    dashboard: Annotated[
+        bool, typer.Option("--dashboard", help="Show the queue and its runs in a browser.")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Run the queued jobs on this machine and on those that join.
@@ -36,30 +58,52 @@ def pool(
 
         coterie pool
     """
-    with command_output(as_json) as write_output:
+    with command_output(as_json) as write_output, ExitStack() as stack:
         from coterie.machine.interfaces import reachable_endpoint
         from coterie.pool.process import run_pool
         from coterie.pool.queue import Queue
 
         def on_ready(endpoint: str) -> None:
-            address = reachable_endpoint(endpoint)
-            line = f"The pool is running at {address}. Add jobs with: coterie submit"
+            address = reachable_endpoint(endpoint) if engine == "local" else endpoint
+            place = "at" if engine == "local" else "on the Ray cluster at"
+            line = f"The pool is running {place} {address}. Add jobs with: coterie submit"
             write_output({"endpoint": address, "folder": str(queue.folder)}, [line])
 
+        def tell(text: str) -> None:
+            write_output(None, [text])
+
+        _check_engine(engine, ray_address, yield_above)
         queue = Queue()
+        if dashboard:
+            tell(f"Dashboard: {stack.enter_context(_serving_dashboard(queue))}")
         is_stopped = threading.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: is_stopped.set())
-        run_pool(
-            queue,
-            listen,
-            lambda text: write_output(None, [text]),
-            on_ready,
-            is_stopped,
-            yield_above,
-        )
+        if engine == "ray":
+            from coterie.pool.on_ray import run_ray_pool
+
+            run_ray_pool(queue, ray_address or "auto", listen, tell, on_ready, is_stopped)
+        else:
+            run_pool(queue, listen, tell, on_ready, is_stopped, yield_above)
         if any(each.state == "running" for each in queue.active()):
             write_output(None, ["Running jobs continue. To end one, use: coterie cancel JOB"])
+
+
+def _check_engine(engine: str, ray_address: str, yield_above: float) -> None:
+    if engine not in ENGINE_KINDS:
+        raise JobError(f"There is no engine {engine!r}. Use local or ray.")
+    if ray_address and engine != "ray":
+        raise JobError("--ray-address applies only to a pool on Ray. Add --engine ray.")
+    if engine == "ray" and yield_above != YIELD_ABOVE:
+        raise JobError("Ray does not report the memory in use on GPUs. Remove --yield-above.")
+
+
+def _serving_dashboard(queue: Queue) -> AbstractContextManager[str]:
+    from coterie.launch.display.screens import DashboardSettings, open_catalog, serving_dashboard
+    from coterie.pool.dashboard import DashboardQueue
+
+    catalog = open_catalog([], DEFAULT_RUNS_FOLDER, DashboardQueue(queue))
+    return serving_dashboard(catalog, DashboardSettings(), is_beside=True)
 
 
 def queued_job(

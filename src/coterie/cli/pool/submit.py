@@ -220,9 +220,13 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
     from coterie.cli.models.serve import check_serve_options
     from coterie.config.support import unsupported
     from coterie.machine.addresses import is_loopback
+    from coterie.pool.on_ray import NO_SERVERS
+    from coterie.pool.queue import Queue
     from coterie.pool.submission import submit_server
     from coterie.serving.loading.source import find_sources
 
+    if Queue().is_on_ray():
+        raise JobError(NO_SERVERS)
     options = _options(ServeOptions, given)
     check_serve_options(options, len(given["source"]))
     if len(given["source"]) > 1 or options.engine != "local":

@@ -254,7 +254,7 @@ def place_agents(run_folder: str, endpoint: str, parent_pid: str) -> None:
 
 
 def main(command: str, *arguments: str) -> int:
-    """Run one of the commands check ADDRESS, count ADDRESS and place RUN ENDPOINT PID."""
+    """Run check ADDRESS, count ADDRESS, watch ADDRESS or place RUN ENDPOINT PID."""
     if command == "check":
         try:
             print(check_access(*arguments))
@@ -264,6 +264,11 @@ def main(command: str, *arguments: str) -> int:
     elif command == "count":
         connect(*arguments)
         print(json.dumps(ray.nodes(), default=str))
+    elif command == "watch":  # Printing fails once its reader has ended.
+        connect(*arguments)
+        while True:
+            print(json.dumps(ray.nodes(), default=str), flush=True)
+            time.sleep(NODE_CHECK_S)
     else:
         place_agents(*arguments)
     return 0

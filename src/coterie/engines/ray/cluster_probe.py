@@ -13,12 +13,15 @@ import secrets
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
 from coterie.config.engine import ALL, AUTO, LOCAL, Engine
+from coterie.config.installed import require_package
 from coterie.config.job import Job, parse_job
 from coterie.engines.processes.activity import read_to_end
 from coterie.engines.ray.placement import (
@@ -47,6 +50,7 @@ DIAL_TIMEOUT_S = 2.0
 # These limit silence, because Ray's client takes a long time to load on a busy machine.
 ACCESS_TIMEOUT_S = 8.0
 COUNT_TIMEOUT_S = 45.0
+RECONNECT_S = 10.0
 AUTH_MODE_VAR = "RAY_AUTH_MODE"
 AUTH_TOKEN_VAR = "RAY_AUTH_TOKEN"
 AUTH_TOKEN_PATH_VAR = "RAY_AUTH_TOKEN_PATH"
@@ -96,6 +100,53 @@ def resolve_ray_job(job: Job) -> Job:
     return parse_job(
         {**data, "agents": agent_settings, "engine": engine_settings, "listen": listen}
     )
+
+
+def reach_cluster(address: str) -> str:
+    """Return the address of a running cluster that several jobs can share, or raise an error."""
+    require_package("ray", "--engine ray")
+    try:
+        address = find_cluster(Engine(kind="ray", address=address).address, os.environ)
+    except (JobError, ValueError):
+        address = LOCAL
+    if address == LOCAL:
+        raise JobError(
+            "The pool needs a Ray cluster that is already running. Start one with ray start "
+            "--head, or name its HOST:PORT with --ray-address."
+        )
+    verify_access(address)
+    return address
+
+
+@contextmanager
+def watching_nodes(
+    address: str, tell: Callable[[str], object]
+) -> Iterator[Callable[[], Sequence[Node]]]:
+    """Yield a function that returns the living nodes, or none while the cluster is away."""
+    nodes: Sequence[Node] = ()
+    client = _start_client("watch", address, {})
+    is_over = threading.Event()
+
+    def follow() -> None:
+        nonlocal nodes, client
+        while True:
+            with client:
+                for line in client.stdout or ():
+                    with suppress(ValueError, TypeError, AttributeError):  # Ray prints too.
+                        nodes = parse_node_table(json.loads(line))
+            if nodes and not is_over.is_set():
+                tell(f"warning: The Ray cluster at {address} is away. Check it with ray status.")
+            nodes = ()
+            if is_over.wait(RECONNECT_S):
+                return
+            client = _start_client("watch", address, {})
+
+    threading.Thread(target=follow, name="ray-nodes", daemon=True).start()
+    try:
+        yield lambda: nodes
+    finally:
+        is_over.set()
+        client.kill()
 
 
 def _fit_on_this_machine(engine: Engine, num_agents: int | Literal["auto"]) -> int:

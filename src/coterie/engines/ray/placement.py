@@ -186,6 +186,8 @@ def plan_placements(
     num_kept = 0
     free_slots = list[AgentSlot]()
     for slot in agent_slots(nodes, engine, held_names):
+        if engine.devices is not None and slot.name not in engine.devices:
+            continue
         agent_placement = placements.get(slot.name)
         if (
             agent_placement is None

@@ -19,7 +19,7 @@ from coterie.machine.addresses import MAX_PORT
 from coterie.runs.log.event_text import EventCallback
 
 if TYPE_CHECKING:
-    from coterie.monitor.dashboard.catalog import RunCatalog
+    from coterie.monitor.dashboard.catalog import Pool, RunCatalog
     from coterie.serving.http.endpoint import Endpoint
 
 SCREEN_HEADER = "screen header"  # the kind of an event that is shown but never logged
@@ -118,14 +118,14 @@ def _variable(name: str) -> str:
     return os.environ.get(VARIABLES + name, "").strip()
 
 
-def open_catalog(folders: list[Path], runs: Path | None) -> RunCatalog:
+def open_catalog(folders: list[Path], runs: Path | None, pool: Pool | None = None) -> RunCatalog:
     from coterie.config.installed import require_package
 
     for package in PACKAGES:
         require_package(package, "the dashboard")
     from coterie.monitor.dashboard.catalog import RunCatalog
 
-    return RunCatalog(folders, runs)
+    return RunCatalog(folders, runs, pool)
 
 
 @contextmanager

@@ -108,9 +108,13 @@ class Dashboard:
 
     async def _ask(self, wanted: RunRequest, request: Request) -> Response:
         run = await self._named_run(request)
-        if run.state != "running":
-            raise HTTPException(409, f"The run is not running. Its state is: {run.state}.")
+        pool = self._catalog.pool if wanted == "stop" else None
         try:
+            # A pool would resume a run that has only been stopped.
+            if pool and await asyncio.to_thread(pool.cancel, run.log.folder):
+                return Response(status_code=202)
+            if run.state != "running":
+                raise HTTPException(409, f"The run is not running. Its state is: {run.state}.")
             send_request(run.log.folder, wanted)
         except CoterieError as error:
             raise HTTPException(403, str(error), HEADERS) from None
@@ -124,9 +128,10 @@ class Dashboard:
         """Yield server-sent events with all sections first, and then with those that changed."""
         sent: dict[str, dict[str, bytes]] = {}
         is_last = False
-        table = None
+        table = queue = None
         while not is_last:
             is_last = self.closing.is_set()
+            old_queue, queue = queue, await asyncio.to_thread(self._catalog.queue)
             runs = self._catalog.watch(names) or self._catalog.watch(self._catalog.first_names())
             names = list(runs)
             limit_s = UPDATE_S if sent else FIRST_READ_S
@@ -138,6 +143,7 @@ class Dashboard:
                 "shown": [(name, _changes(before.get(name, {}), sent[name])) for name in names],
                 "table": None if table == old_table else table,
                 "is_last": is_last,
+                **({} if queue == old_queue else {"queue": queue}),
             }
             yield b"data: %b\n\n" % orjson.dumps(update)
             with suppress(TimeoutError):

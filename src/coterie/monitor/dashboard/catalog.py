@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import orjson
 
@@ -24,6 +25,17 @@ from coterie.runs.log.event_text import json_numbers, number_of, printable
 from coterie.runs.log.shown_metrics import shown_metrics
 
 MAX_TABLE_ROWS = 200  # The table of runs lists the newest ones.
+POOL_READ_S = 0.5  # for which a description of the pool is used again
+
+
+class Pool(Protocol):
+    """The queue of a pool, which the command supplies."""
+
+    def describe(self) -> dict[str, Any] | None:
+        """Return the section of the page, in which each of the `jobs` has a `folder`."""
+
+    def cancel(self, run_folder: Path) -> bool:
+        """Cancel the job that has this run, and return whether there is one."""
 
 
 class WatchedRun:
@@ -90,11 +102,20 @@ def _table_row(folder: Path) -> dict[str, Any]:
 
 
 class RunCatalog:
-    """The given runs, or else all runs in a folder, including those that start later."""
+    """The given runs, or else all runs in a folder, including those that start later.
 
-    def __init__(self, folders: Iterable[Path] = (), runs: Path | None = None) -> None:
+    Unless runs are given, the catalog also has those of the pool's jobs, in whichever project.
+    """
+
+    def __init__(
+        self, folders: Iterable[Path] = (), runs: Path | None = None, pool: Pool | None = None
+    ) -> None:
         self._folders = list(dict.fromkeys(f.resolve() for f in folders))
         self._runs = runs
+        self.pool = pool
+        self._lists_jobs = not self._folders
+        self._described: dict[str, Any] | None = None
+        self._described_s = -math.inf
         self._num_compared = max(1, len(self._folders))
         self._watched: dict[Path, WatchedRun] = {}
         self._rows: dict[Path, dict[str, Any]] = {}
@@ -109,9 +130,33 @@ class RunCatalog:
             with suppress(OSError):  # A run was deleted during the listing.
                 self._folders = runs_in(self._runs)
         named: dict[str, Path] = {}
-        for folder in self._folders:
+        for folder in (*self._folders, *self._job_folders()):
             named[printable(folder if folder.name in named else folder.name)] = folder
         return named
+
+    def queue(self) -> dict[str, Any] | None:
+        """Return the pool's section, in which each job names its run if that is in the catalog."""
+        if (described := self._describe_pool()) is None:
+            return None
+        names = {folder.resolve(): name for name, folder in self.folders().items()}
+        jobs = [j | {"run": names.get(Path(j["folder"]).resolve())} for j in described["jobs"]]
+        return described | {"jobs": jobs}
+
+    def _describe_pool(self) -> dict[str, Any] | None:
+        if self.pool is not None and time.monotonic() > self._described_s + POOL_READ_S:
+            try:
+                self._described = self.pool.describe()
+            except (CoterieError, OSError) as error:
+                self._described = {"error": str(error), "jobs": []}
+            self._described_s = time.monotonic()
+        return self._described
+
+    def _job_folders(self) -> list[Path]:
+        if not (self._lists_jobs and (described := self._describe_pool())):
+            return []
+        known = {folder.resolve() for folder in self._folders}
+        folders = dict.fromkeys(Path(job["folder"]).resolve() for job in described["jobs"])
+        return [f for f in folders if f not in known and os.path.isfile(f / EVENTS_FILE)]
 
     def table(self) -> list[dict[str, Any]]:
         """Return a row for each run. Only the ends of running or changed logs are read."""

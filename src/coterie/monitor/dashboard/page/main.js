@@ -6,6 +6,7 @@ import { chartsOf } from "./curves.js";
 import { $, html, pill, update } from "./dom.js";
 import { counted, number, percent, sentence } from "./format.js";
 import { knowledge } from "./knowledge.js";
+import { queue } from "./queue.js";
 import * as sections from "./sections.js";
 
 const MESSAGE_MS = 6000;
@@ -18,6 +19,7 @@ const state = {
   link: "opening",
   names: [], // the names of all runs
   table: [], // the rows of the table of runs
+  pool: null, // the queue and the devices of a pool
   runs: [], // the run that is shown, followed by the runs that it is compared with
   axis: "step",
   isLog: false,
@@ -29,6 +31,7 @@ let connection, query, messageTimer;
 
 const shownNames = () => state.runs.map((run) => run.name);
 const linkedNames = () => new URLSearchParams(location.search).getAll("run");
+const jobOf = (run) => state.pool?.jobs.find((job) => run && job.run === run.name && !job.ended_s);
 const option = (name) => html("option", { value: name }, name);
 
 function change(changes) {
@@ -39,6 +42,8 @@ function change(changes) {
   $("#sections").hidden = $("#run").hidden = !run;
   update($("#notice"), notice(run));
   drawHeader(run);
+  $("#queue").hidden = !state.pool || state.link === "refused";
+  update($("#queue .body"), state.pool && queue(state.pool));
   if (!run) return;
   drawControls();
   drawSections(run);
@@ -64,7 +69,7 @@ function drawHeader(run) {
   const shown = run?.status.state === "running" && state.link !== "open" ? "offline" : run?.status.state;
   document.title = run ? `${run.name} · ${shown} · Coterie` : "Coterie";
   update($("#state"), shown && pill(shown));
-  $("#stop").hidden = shown !== "running";
+  $("#stop").hidden = shown !== "running" && !(jobOf(run) && state.link === "open");
   $("#save").hidden = shown !== "running" || !run.summary.can_save;
 }
 
@@ -148,7 +153,9 @@ $("#confirm").onclick = () => request("stop");
 $("#stop").onclick = () => {
   const [{ name, summary }] = state.runs;
   update($("#question"), `Stop ${name}?`);
-  update($("#consequence"), summary.url ? "The server finishes the open requests and exits." : "The run saves a checkpoint and stops, as it does with Ctrl-C. You can resume it later.");
+  update($("#consequence"),
+    summary.url ? "The server finishes the open requests and exits." : "The run saves a checkpoint and stops, as it does with Ctrl-C. You can resume it later.",
+    jobOf({ name }) && " This also cancels its job in the queue.");
   $("dialog").showModal();
 };
 $("#theme").onclick = () => {
@@ -161,12 +168,13 @@ $("#login").onsubmit = (event) => {
   setToken($("#token").value);
   connect();
 };
-$("#sections").onclick = ({ target }) => {
+$("#sections").onclick = $("#queue").onclick = ({ target }) => {
   const { axis, remove, task, show, compare } = target.closest("button, [data-task]")?.dataset ?? {};
   if (axis) change({ axis });
   if (show) {
     showRuns([show]);
-    scrollTo(0, 0);
+    if (state.pool) $("#sections").scrollIntoView();
+    else scrollTo(0, 0);
   }
   if (compare) showRuns([...shownNames(), compare]);
   if (remove) showRuns(shownNames().filter((name) => name !== remove));

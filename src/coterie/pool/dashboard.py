@@ -1,0 +1,63 @@
+"""Lets the dashboard show a queue and cancel its jobs."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from coterie.config.hidden_secrets import hide_secrets
+from coterie.pool import job_process
+from coterie.pool.overview import overview
+from coterie.pool.queue import Queue
+
+HISTORY_S = 86_400.0
+NUM_ENDED = 50
+MAX_TURNS = 2000
+JOB_KEYS = ("id", "name", "state", "priority", "folder", "devices", "fraction", "eta_s", "ended_s")
+
+
+@dataclass(frozen=True)
+class DashboardQueue:
+    """A queue, which need not exist yet. Looking at it does not create it."""
+
+    queue: Queue = field(default_factory=Queue)
+
+    def describe(self) -> dict[str, Any] | None:
+        """Return the jobs, devices and turns, or None if the queue has not been in use lately.
+
+        The invitation code and the jobs' command lines are left out, since they may grant access.
+        """
+        if not self.queue.path.exists():
+            return None
+        now_s = time.time()
+        state = overview(self.queue, NUM_ENDED)
+        since_s = now_s - HISTORY_S
+        if not state["is_running"] and all(
+            (j["ended_s"] or now_s) < since_s for j in state["jobs"]
+        ):
+            return None
+        entries = {each.id: each for each in self.queue.entries()}
+        turns = [
+            turn
+            | {"name": job.name, "from_s": max(turn["from_s"], since_s)}
+            | {"to_s": turn["to_s"] or job.ended_s or int(now_s) + 1}
+            for turn in self.queue.turns(since_s)[-MAX_TURNS:]
+            if (job := entries.get(turn["job"]))
+        ]
+        jobs = [
+            {key: job[key] for key in JOB_KEYS}
+            | {"reason": hide_secrets(job["reason"]).partition("\n")[0]}
+            for job in state["jobs"]
+        ]
+        shown = {key: state[key] for key in ("is_running", "devices")}
+        return shown | {"jobs": jobs, "turns": [t for t in turns if t["to_s"] > t["from_s"]]}
+
+    def cancel(self, run_folder: Path) -> bool:
+        """Cancel the job that has this run, and return whether there is one."""
+        for entry in self.queue.active() if self.queue.path.exists() else ():
+            if entry.submission.run_path.resolve() == run_folder.resolve():
+                job_process.cancel(self.queue, entry)
+                return True
+        return False
