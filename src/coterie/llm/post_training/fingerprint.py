@@ -1,12 +1,14 @@
 """Hashes a function with the code and values that it uses, so that a resume notices a change.
 
 The hash may change although the function's results do not. It does not cover the files and
-services that a function reads when it is called, or the inner state of a library's objects.
+services that a function reads when it is called, or large arrays such as a model's weights.
 """
 
 from __future__ import annotations
 
+import dis
 import hashlib
+import math
 import numbers
 import re
 import sys
@@ -19,6 +21,7 @@ from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespac
 from typing import Any
 
 MAX_DEPTH = 40
+MAX_ARRAY_VALUES = 100_000
 _STANDARD_LIBRARY = (sysconfig.get_path("stdlib"), str(Path(numbers.__file__).parent))
 _PLAIN = (str, bytes, numbers.Number, PurePath, range, type(None))
 
@@ -51,7 +54,7 @@ class _Hasher:
             with suppress(Exception):  # The attributes of the user's objects may raise anything.
                 for each in self._parts(value):
                     parts.append(self.digest(each, depth + 1))
-            text = ",".join(sorted(parts) if isinstance(value, set | frozenset) else parts)
+            text = ",".join(sorted(parts) if isinstance(value, set | frozenset | dict) else parts)
             self._known[id(value)] = value, hashlib.sha256(text.encode()).hexdigest()
         return self._known.get(id(value), (None, "deep"))[1]
 
@@ -61,7 +64,7 @@ class _Hasher:
             case list() | tuple() | set() | frozenset():
                 yield from value
             case dict():
-                yield from (part for item in value.items() for part in item)
+                yield from value.items()
             case re.Pattern():
                 yield from (value.pattern, int(value.flags))
             case CodeType():
@@ -72,13 +75,14 @@ class _Hasher:
                 yield from (value.__func__, value.__self__)
             case staticmethod() | classmethod() | property():
                 yield value.fget if isinstance(value, property) else value.__func__
-            case FunctionType() if self._is_followed(value.__module__):
-                yield from (value.__code__, value.__defaults__, value.__kwdefaults__)
-                yield from self._globals(value)
+            case FunctionType():
+                is_followed = self._is_followed(value.__module__)
+                yield from self._code(value) if is_followed else (value.__name__,)
+                yield from (value.__defaults__, value.__kwdefaults__)
                 yield from (cell.cell_contents for cell in value.__closure__ or ())
             case type() if self._is_followed(value.__module__):
                 yield from (value.__bases__, _without_special(vars(value)))
-            case FunctionType() | type() | ModuleType():
+            case type() | ModuleType():
                 yield value.__name__
             case SimpleNamespace():
                 yield vars(value)
@@ -86,17 +90,20 @@ class _Hasher:
                 yield type(value)
                 yield object.__getstate__(value)  # It includes slots.
             case _:
-                yield from (getattr(value, name, None) for name in ("__name__", "__wrapped__"))
+                yield from _settings_of(value)
 
-    def _globals(self, function: FunctionType) -> Iterator[object]:
-        names = [*dict.fromkeys(_names(function.__code__))]
+    def _code(self, function: FunctionType) -> Iterator[object]:
+        yield function.__code__
+        named = [*_named(function.__code__)]
         folder = Path(function.__code__.co_filename).parent
-        for name in names:
-            yield (value := function.__globals__.get(name))
-            if isinstance(value, ModuleType) and self._is_followed(value.__name__):
-                yield from map(vars(value).get, names)
-            elif name not in function.__globals__ and (file := folder / f"{name}.py").is_file():
-                yield file.read_bytes()  # The function may import it when it is called.
+        for operation, name in named:
+            if operation == "LOAD_GLOBAL":
+                yield (value := function.__globals__.get(name))
+                if isinstance(value, ModuleType) and self._is_followed(value.__name__):
+                    yield from (vars(value).get(each) for _, each in named)
+            elif operation == "IMPORT_NAME":
+                file = folder / f"{name.replace('.', '/')}.py"
+                yield file.read_bytes() if file.is_file() else None
 
     def _is_followed(self, module: str | None) -> bool:
         file = getattr(sys.modules.get(module or ""), "__file__", None) or ""
@@ -109,10 +116,22 @@ def _package(module: str | None) -> str:
     return (module or "").partition(".")[0]
 
 
-def _names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for each in code.co_consts:
-        yield from _names(each) if isinstance(each, CodeType) else ()
+def _named(code: CodeType) -> Iterator[tuple[str, str]]:
+    """Yield each operation that refers to a global, an attribute or a module, with that name."""
+    for each in dis.get_instructions(code):
+        if each.opcode in dis.hasname:
+            yield each.opname, each.argval
+        elif isinstance(each.argval, CodeType):
+            yield from _named(each.argval)
+
+
+def _settings_of(value: Any) -> Iterator[object]:
+    """Yield the parts of a library's object that are likely to be the same in each process."""
+    yield from (getattr(value, name, None) for name in ("__name__", "__wrapped__"))
+    attributes = getattr(value, "__dict__", {}).items()
+    yield {k: v for k, v in attributes if isinstance(v, _PLAIN) and not k.startswith("_")}
+    if hasattr(value, "tolist") and math.prod(value.shape) <= MAX_ARRAY_VALUES:
+        yield value.tolist()
 
 
 def _without_special(attributes: Mapping[str, Any]) -> dict[str, Any]:

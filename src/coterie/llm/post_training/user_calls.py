@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import inspect
 import math
 import threading
@@ -10,12 +11,14 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from typing import Any, NamedTuple
 
 from coterie.machine.signals import INTERRUPT_INTERVAL_S, Overdue, call_until
 
 Call = Callable[[], Any]
+
+_LOOP_LOCK = threading.Lock()
 
 
 class Outcome(NamedTuple):
@@ -57,9 +60,11 @@ class CallRunner:
         if self._abandoned.is_set():
             return Outcome(error=Overdue())
         end_s = time.monotonic() + (self.timeout_s or math.inf)
-        return _outcome(
-            partial(call_until, call, lambda: self._abandoned.is_set() or time.monotonic() > end_s)
-        )
+        is_abandoned = self._abandoned.is_set
+        try:
+            return Outcome(call_until(call, lambda: is_abandoned() or time.monotonic() > end_s))
+        except (Exception, SystemExit, Overdue) as error:
+            return Outcome(error=error)
 
     async def _call_in_thread(self, call: Call, slots: asyncio.Semaphore) -> Outcome:
         async with slots:
@@ -79,13 +84,22 @@ class CallRunner:
     def _gather(self, coroutines: Sequence[Any]) -> list[Outcome]:
         async def gather() -> list[Outcome]:
             tasks = [*map(asyncio.ensure_future, coroutines)]
-            while not (self._abandoned.is_set() or all(each.done() for each in tasks)):
+            while not all(each.done() for each in tasks):
                 await asyncio.wait(tasks, timeout=INTERRUPT_INTERVAL_S)
+                if self._abandoned.is_set():
+                    break
             return [Outcome(error=Overdue()) if each.cancel() else each.result() for each in tasks]
 
-        run = partial(_event_loop().run_until_complete, gather())
-        # A notebook's main thread already runs a loop, so it cannot run ours.
-        outcome = _in_thread(run).result() if _has_running_loop() else Outcome(run())
+        def run() -> list[Outcome]:
+            with _LOOP_LOCK:
+                return _event_loop().run_until_complete(gather())
+
+        try:
+            # A notebook's main thread already runs a loop, so it cannot run ours.
+            outcome = _in_thread(run).result() if _has_running_loop() else Outcome(run())
+        except KeyboardInterrupt:
+            self._abandoned.set()
+            raise
         if outcome.error:
             raise outcome.error
         return list(outcome.value)
@@ -94,20 +108,15 @@ class CallRunner:
 @cache
 def _event_loop() -> asyncio.AbstractEventLoop:
     """Return the loop of all asynchronous functions, whose clients cannot change their loop."""
-    return asyncio.new_event_loop()
+    loop = asyncio.new_event_loop()
+    atexit.register(lambda: loop.is_running() or loop.close())
+    return loop
 
 
 def _has_running_loop() -> bool:
     with suppress(RuntimeError):
         return asyncio.get_running_loop().is_running()
     return False
-
-
-def _outcome(call: Call) -> Outcome:
-    try:
-        return Outcome(call())
-    except (Exception, SystemExit, Overdue) as error:
-        return Outcome(error=error)
 
 
 def _in_thread(call: Call) -> Future[Outcome]:

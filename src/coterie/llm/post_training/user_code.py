@@ -123,7 +123,10 @@ class UserCode:
     def _tool_result(self, name: str, outcome: Outcome) -> tuple[str, str]:
         value, error = outcome
         if error is None:
-            return str(value), ""
+            try:
+                return str(value), ""
+            except Exception as failure:
+                error = failure
         if isinstance(error, Overdue):
             text = f"The tool {name} exceeded the time limit of {self._runner.timeout_s or 0:g} s."
             return _error_result(text), text
@@ -196,18 +199,21 @@ def _add_to_path(folder: str) -> None:
 
 def _as_function(tool: Any) -> Any:
     """Return a function that describes a callable, without the arguments that are already bound."""
-    if inspect.isroutine(tool):
+    if inspect.isroutine(tool) or inspect.isclass(tool):
         return tool
     inner = tool
     while isinstance(inner, partial):
         inner = inner.func
-    described = inner if inspect.isroutine(inner) else type(inner).__call__
+    described = inner if hasattr(inner, "__name__") else type(inner).__call__
     signature = inspect.signature(tool)
     bound = tool.keywords if isinstance(tool, partial) else {}
     free = {name: each for name, each in signature.parameters.items() if name not in bound}
-    function: Any = lambda: None  # noqa: E731
-    function.__signature__ = signature.replace(parameters=[*free.values()])
-    function.__annotations__ = {k: v for k, v in get_type_hints(described).items() if k in free}
+    hints = get_type_hints(described)
+
+    def function() -> None: ...
+
+    vars(function)["__signature__"] = signature.replace(parameters=[*free.values()])
+    function.__annotations__ = {k: v for k, v in hints.items() if k in (*free, "return")}
     function.__doc__ = described.__doc__ or inner.__doc__
     return function
 

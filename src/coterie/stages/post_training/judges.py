@@ -165,23 +165,20 @@ class GrpoFeed(OnlineFeed):
             )
         if scores.late or not places:
             return
-        if self._num_skipped == self._num_prompts >= self._max_skipped:
+        limit = min(MAX_SKIPPED_PROMPTS, self.task.data.num_train)
+        if self._num_skipped == self._num_prompts >= limit:
             raise RewardError(
                 f"Every reward is None for all {self._num_prompts} prompts so far, so the model "
                 "cannot learn. Correct the rewards or the data, and resume the run."
             )
         self.warn_once("skipped", f"Every reward is None for {places[0]}, so it is skipped.")
 
-    @property
-    def _max_skipped(self) -> int:
-        return min(MAX_SKIPPED_PROMPTS, self.task.data.num_train)
-
     async def close(self) -> None:
         if self._num_skipped:
             self.warn_once(
                 "all skipped",
-                f"The run has skipped {self._num_skipped:,} of {self._num_prompts:,} prompts, "
-                "because none of their responses got a reward.",
+                f"Skipped {self._num_skipped:,} of {self._num_prompts:,} prompts, because none of "
+                "their responses got a reward.",
             )
         await super().close()
 
