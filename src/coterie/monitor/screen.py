@@ -107,6 +107,8 @@ def loss_and_metrics(state: ScreenState) -> list[str]:
     if (reward := number_of(state.latest_event("responses"), "reward")) is not None:
         texts.append(f"train reward {format_number(reward)}")
     for name, value in shown_metrics(state.metrics).items():
+        if name.startswith("reward_") and "reward" in state.metrics and name not in until:
+            continue  # A line has no room for each of several rewards. The summary lists them.
         target = f" (target {format_number(until[name])})" if name in until else ""
         texts.append(f"{name} {format_number(value)}{target}")
     return texts

@@ -1,6 +1,7 @@
 """Any callable can be a reward or a tool, and calls overlap, end in time and show changes."""
 
 import asyncio
+import importlib
 import json
 import signal
 import sys
@@ -97,6 +98,18 @@ def test_a_function_of_the_caller_is_missing_after_its_call():
         UserFunctions(settings, ".")
     with pytest.raises(JobError, match="neither a function nor"), offering([[0.5]]):
         pass
+
+
+def test_a_package_that_only_the_caller_finds_runs_there(tmp_path, monkeypatch):
+    (package := tmp_path / "own_package").mkdir()
+    (package / "__init__.py").write_text("def f(): pass")
+    monkeypatch.syspath_prepend(tmp_path)
+    reward = importlib.import_module("own_package").f
+    for folder, name in (package, "this.process:f"), (tmp_path, "own_package:f"):
+        monkeypatch.chdir(folder)
+        with offering(reward) as (names, _):
+            assert names == [name]
+    del sys.modules["own_package"]
 
 
 def test_the_caller_reads_an_edited_file_again(tmp_path, monkeypatch):

@@ -5,7 +5,9 @@ A job names such a function `this.process:NAME`. It is never copied to another p
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,6 +18,11 @@ from typing import Any, NamedTuple
 from coterie.config.named_code import THIS_PROCESS
 from coterie.errors import JobError
 from coterie.llm.post_training.fingerprint import fingerprint
+
+_FIND_PACKAGE = (
+    "import importlib.util, os, sys; sys.path.append(os.getcwd()); "
+    "print(ascii(importlib.util.find_spec(sys.argv[1]).origin))"
+)
 
 
 class Offered(NamedTuple):
@@ -102,7 +109,18 @@ def _import_path(function: object) -> str:
         return ""
     if vars(module).get(name) is not function:
         return ""
-    return f"{module.__name__ if module.__package__ else file}:{name}"
+    if not module.__package__ and file.endswith(".py"):
+        return f"{file}:{name}" if os.path.isfile(file) else ""
+    package = module.__name__.partition(".")[0]
+    return f"{module.__name__}:{name}" if _is_found_by_others(package) else ""
+
+
+def _is_found_by_others(package: str) -> bool:
+    """Ask a new interpreter for a package, because this one may have extended `sys.path`."""
+    command = [sys.executable, "-P", "-c", _FIND_PACKAGE, package]
+    found = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True).stdout
+    own = getattr(sys.modules.get(package), "__file__", None)
+    return found.strip().decode(errors="replace") == ascii(own)
 
 
 def _own_name(function: object) -> str:
