@@ -246,6 +246,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--yes", "--wait", "--edge", "--runs", "--accept-code", "--memory"),
             *("--all-gpus", "--at", "--stay", "--yield-above", "--pause-when", "--only"),
         ],
+        "pause": ["--for", "--end", "--json"],
         "pairings": ["--revoke", "--json"],
         "cache": ["--json"],
         "federate": [

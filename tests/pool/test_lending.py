@@ -100,9 +100,10 @@ class Setup:
     def code(self):
         return self.commands[-1].split()[2]
 
-    def lend(self, *arguments, code=None, at=None):
+    def lend(self, *arguments, code=None, at=None, **rules):
         at = at or self.pool.endpoint
-        join_code.pair(code or self.code, at, "laptop", False, ["--name=laptop", *arguments])
+        arguments = ["--name=laptop", *arguments]
+        join_code.pair(code or self.code, at, "laptop", False, arguments, **rules)
         self.machine = stay.StayingMachine(PairingStore(), self.told.append)
         self.stack.callback(self.machine.close)
 
@@ -332,6 +333,36 @@ def test_each_gpu_has_an_agent_and_yields_to_other_programs(setup, monkeypatch):
     others_mib.update(a=300, b=0)
     setup.until_ended(starts[0])
     assert setup.starts(2)[1]["gpus"] == "0"
+
+
+@pytest.mark.processes
+def test_a_command_pauses_the_machine_while_it_succeeds(setup):
+    game = setup.folder / "game"
+    setup.assignments = [job("a")]
+    setup.lend(pause_when=f"test -e '{game}'")
+    (start,) = setup.starts(1)
+    game.touch()
+    setup.until_ended(start)
+    setup.until(lambda: setup.device.held == "paused by --pause-when")
+    game.unlink()
+    setup.starts(2)
+
+
+@pytest.mark.processes
+def test_only_a_pools_own_machine_follows_its_paths(setup, monkeypatch):
+    grant = port.PoolPort._grant
+    paths = {"folder": "/project", "root": "/code"}
+
+    def grant_with_paths(*arguments):
+        return grant(*arguments).model_copy(update={"assignments": [job("a", **paths)]})
+
+    setup.pool.close()
+    monkeypatch.setattr(port.PoolPort, "_grant", grant_with_paths)
+    setup.open_pool()
+    setup.lend()
+    (start,) = setup.starts(1)
+    assert json.loads(start["loan"])["folder"] == str(Path.cwd())
+    assert not any(each.startswith(("--root", "--allow")) for each in start["arguments"])
 
 
 def test_a_gpu_is_claimed_without_flapping():
