@@ -27,6 +27,7 @@ RESPONSES = [
 ]
 NUMBERS = {
     **dict.fromkeys(["22", "22.0", "7 + 15 = 22.", "It is **22**", "22 apples", "$22", "22%"], 22),
+    "2x11 = 22": 22,
     **dict.fromkeys([r"\boxed{22} in 2 steps", r"\boxed{x = 22}", r"\boxed{22^\circ}"], 22),
     **dict.fromkeys([r"\boxed{\text{22 cm}}", r"\boxed{1} or \boxed{\$22}", r"\(22\)"], 22),
     **dict.fromkeys(
@@ -42,7 +43,7 @@ NUMBERS = {
     **dict.fromkeys(["1万2000円", "\uff11\uff12\uff0c\uff10\uff10\uff10"], 12_000),
 }
 FORMULAS = [r"\sqrt{2}", r"2\pi", "x^2", r"\frac{\sqrt{3}}{2}", r"1\frac{1}{2}", "2x", "x + 2"]
-FORMULAS += ["是x+2", "2x个"]
+FORMULAS += ["是x+2", "2x个", "2k"]
 FORMULAS += ["x-2", "x/2", "3, 4, 2", "(1, 2)", "x = 1 or x = 2", "x < 2", "1:2", "1/0", "two", ""]
 
 
@@ -82,7 +83,12 @@ def test_a_formula_is_no_number(text):
 
 
 def test_only_a_response_counts_by_its_last_number():
-    for text, last in ("She has 18 eggs after 3 days.", 3), ("5-7", 7), ("1.234,56", 56):
+    for text, last in (
+        ("She has 18 eggs after 3 days.", 3),
+        ("5-7", 7),
+        ("1.234,56", 56),
+        ("5x - 7y = 0", 0),
+    ):
         assert final_number(text) == last
         with pytest.raises(JobError, match="not a single number"):
             expected_number(text)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
 from itertools import accumulate
 from pathlib import Path
@@ -34,12 +34,16 @@ _DECORATION = re.compile(
 )
 _FORMULA = re.compile(
     r"[\\^√π²³·<>±\N{MULTIPLICATION SIGN}]"
-    r"|\d[xyzin]\b|\b[a-z][-+/]\d"  # variables
+    r"|\d[xyzikn]\b|\b[a-z][-+/]\d"  # variables
     r"|[-+/]\s|[\w)][+/]\D"  # operators
     r"|\d-(?!\w)|\(\d+\)"  # the negative numbers of accountants
 )
+_EQUATION = re.compile(
+    r"(?!.*[a-zA-Z]{2})[^=]*(?:\d[xyz](?! ?\d)|[xyz]\^)[^=]*=[^=]*"
+)  # 5x - 7y = 0
 _RESULT = re.compile(r"=|(?i:answer(?: is)?:|answer is)|答案[是为為:]+|答えは")
 _DECIMAL_COMMA = re.compile(r"-?(0,\d+|\d+,(\d\d?|\d{4,}))")
+_DECIMAL_POINT = re.compile(r"-?(0\.\d+|\d+\.(\d\d?|\d{4,}))")
 _ONE_SEPARATOR = re.compile(r"-?[1-9]\d{0,2}[,.]\d{3}")
 # The full-width comma stays, because it usually ends a clause.
 _SPELLINGS = str.maketrans(
@@ -129,6 +133,18 @@ def is_symbolic(answer: Any) -> bool:
     return False
 
 
+def possible_lists(answers: Sequence[Any]) -> set[str]:
+    """Return the answers such as -2,1, if others show that a comma may separate two numbers.
+
+    >>> possible_lists(["-2,1", "0.25", "3, 5, 7"]), possible_lists(["-2,1", "3, 5, 7"])
+    ({'-2,1'}, set())
+    """
+    texts = [str(each).strip() for each in answers]
+    has_points = any(_DECIMAL_POINT.fullmatch(text) for text in texts)
+    has_lists = has_points and any("," in text and is_symbolic(text) for text in texts)
+    return {*filter(_DECIMAL_COMMA.fullmatch, texts)} if has_lists else set()
+
+
 def check_separators(answers: Mapping[str, Any]) -> None:
     """Refuse answers such as 1,125 if others have a decimal comma. The keys are their places."""
     texts = {place: expected_text(answer) for place, answer in answers.items()}
@@ -185,7 +201,8 @@ def expected_number(answer: Any) -> Fraction:
     if _DECIMAL_COMMA.fullmatch(text):
         text = text.replace(",", ".")
     boxed = _last_boxed(text)
-    if (number := _only_number(text if boxed is None else boxed)) is None:
+    result = text if boxed is None else boxed
+    if (number := _only_number(result)) is None or _EQUATION.fullmatch(result):
         raise JobError(
             f"The answer {text[-60:]!r} is not a single number, which the reward `number` needs. "
             "Correct it, remove the record, or use your own reward function."

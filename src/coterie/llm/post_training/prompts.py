@@ -24,7 +24,12 @@ from coterie.llm.chat.chat_template import (
 from coterie.llm.chat.escaped_text import encode
 from coterie.llm.chat.markers import Markers
 from coterie.llm.chat.template_options import bind_options, check_options, describe
-from coterie.llm.post_training.built_in_rewards import WITH_ANSWER, is_built_in, is_symbolic
+from coterie.llm.post_training.built_in_rewards import (
+    WITH_ANSWER,
+    is_built_in,
+    is_symbolic,
+    possible_lists,
+)
 from coterie.llm.post_training.prompt_forms import Question, parse_questions, prompt_headers
 from coterie.llm.post_training.records import UNUSED, Files, RecordReader
 from coterie.llm.responses.chat_format import ChatFormat
@@ -196,21 +201,27 @@ def _judged(reader: RecordReader[Any], file: DataFile, prompts: list[Prompt]) ->
     rewards = {*reader.spec.grpo.rewards} if reader.spec.grpo else set()
     if "number" not in rewards:
         return prompts
-    places = [
-        each.place.removesuffix(f" of {file}") for each in prompts if is_symbolic(each.answer)
-    ]
-    is_alone = rewards == {"number"}
-    if places and len(places) == len(prompts) and is_alone:
+
+    def note(text: str, found: Sequence[Prompt]) -> None:
+        places = [each.place.removesuffix(f" of {file}") for each in found]
+        reader.note(file, note_places(text.format(f"{len(found):,} of {total:,} prompts"), places))
+
+    total = len(prompts)
+    lists = possible_lists([each.answer for each in prompts])
+    unclear = [each for each in prompts if str(each.answer).strip() in lists]
+    note("Skipped {}, whose answer may be two numbers or one with a decimal comma", unclear)
+    prompts = [each for each in prompts if str(each.answer).strip() not in lists]
+    symbolic = [each for each in prompts if is_symbolic(each.answer)]
+    if rewards != {"number"}:
+        note("The reward `number` does not judge {}, whose answer is not a single number", symbolic)
+        return prompts
+    if symbolic and len(symbolic) == len(prompts):
         raise JobError(
             f"The reward `number` needs answers that are single numbers, but {file} has only "
             f"answers such as {str(prompts[0].answer)[-60:]!r}. Use your own reward function."
         )
-    verb = "Skipped" if is_alone else "The reward `number` does not judge"
-    text = (
-        f"{verb} {len(places):,} of {len(prompts):,} prompts, whose answer is not a single number"
-    )
-    reader.note(file, note_places(text, places))
-    return [each for each in prompts if not (is_alone and is_symbolic(each.answer))]
+    note("Skipped {}, whose answer is not a single number", symbolic)
+    return [each for each in prompts if not is_symbolic(each.answer)]
 
 
 class _Parser:
