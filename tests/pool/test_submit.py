@@ -81,6 +81,13 @@ def test_a_bad_job_is_refused_at_once_and_leaves_nothing(project, words, message
     assert not Path("runs").exists()
 
 
+def test_options_reach_a_queued_job_as_they_reach_its_command(project):
+    rows = [f"{day:02}/03/2024,{day % 2}" for day in range(1, 13)] * 5
+    Path("days.csv").write_text("\n".join(["day,label", *rows]))
+    command("submit", "train", "days.csv", "--label", "label", "--date-order", "dmy")
+    assert "dmy" in Queue().get(1).submission.job
+
+
 def test_a_script_keeps_the_world_size_that_its_agents_give_it(project):
     command("submit", "run", "--agents", "3", "shop.py")
     submission = Queue().get(1).submission

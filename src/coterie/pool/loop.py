@@ -133,7 +133,7 @@ class PoolLoop:
             job=entry.name,
             port=entry.port,
             key=self._jobs.key_of(entry),
-            is_language_model=submission.words[0] == "finetune",
+            is_language_model=submission.is_language_model,
             **paths,
         )
 

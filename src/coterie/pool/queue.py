@@ -58,6 +58,7 @@ class Submission(BaseModel):
     job: str = ""  # the text of the job file, which a server lacks
     root: str = ""  # the folder of the code
     is_script: bool = False
+    is_language_model: bool = False
     has_ranks: bool = False  # whether it has several real ranks, which must start together
     min_devices: int = 1
     max_devices: int | None = None

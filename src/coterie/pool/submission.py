@@ -85,6 +85,7 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
         "folder": os.getcwd(),
         "run_folder": "",
         "is_script": job.script is not None,
+        "is_language_model": isinstance(job.task, LanguageModelSpec),
         "has_ranks": (checked.ranks or 1) > 1,
         "memory_bytes": least_whole_bytes(checked) if is_whole_model else 0,
     }

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, fields
+from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
+from coterie.cli.help_screen import Command
+from coterie.cli.models.serve import check_serve_options, serve
 from coterie.cli.models.serve_options import ServeOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import AsJson, WriteOutput, command_output, parse_overrides, reject_option
 from coterie.cli.training import train
-from coterie.cli.training.finetune import FinetuneOptions
+from coterie.cli.training.finetune import FinetuneOptions, finetune
 from coterie.errors import JobError
 from coterie.runs.log.event_log import WARNING_PREFIX
 
@@ -25,7 +28,12 @@ if TYPE_CHECKING:
     from coterie.pool.queue import Entry, Queue, Submission
     from coterie.pool.submission import Request
 
-COMMANDS = ("train", "finetune", "run", "serve")
+COMMANDS: dict[str, Callable[..., None]] = {
+    "train": train.train,
+    "finetune": finetune,
+    "run": train.run,
+    "serve": serve,
+}
 # The pool makes these choices itself, or nobody is there to see their result.
 REFUSED_OPTIONS = {
     *("--invite", "--dashboard", "--alone", "--dry-run", "--continue", "--keys", "--listen"),
@@ -115,7 +123,7 @@ def submit(
         queue = Queue()
         priority = priority_of(options.priority)
         queue.fact("python")  # A queue that cannot be used must not leave folders behind.
-        request = Request(words, Path(given["runs"]), options.min_devices, options.max_devices)
+        request = Request(words, given["runs"], options.min_devices, options.max_devices)
         if options.sweep or options.trials:
             submissions = _sweep(given, options, request, queue, write_output)
         elif words[0] == "serve":
@@ -135,9 +143,18 @@ def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
             f"Name one of the commands {', '.join(COMMANDS)} before {words[0]}, as in: coterie "
             "submit train job.yaml"
         )
+
+    @wraps(COMMANDS[words[0]])
+    def collect(**given: Any) -> dict[str, Any]:
+        return given
+
+    # Typer converts values, such as paths and choices, only when it calls a command.
+    app = typer.Typer(add_completion=False, rich_markup_mode="markdown")
+    settings = train.RUN_SETTINGS if words[0] == "run" else None
+    app.command(cls=Command, context_settings=settings)(collect)
+    command: Any = typer.main.get_command(app)
     root: Any = context.find_root()
-    command = root.command.get_command(root, words[0])
-    given: dict[str, Any] = command.make_context(words[0], [*words[1:]], root).params
+    given: dict[str, Any] = command.invoke(command.make_context(words[0], [*words[1:]], root))
     for each in command.params:
         if each.opts[0] in REFUSED_OPTIONS and given.get(each.name):
             raise JobError(f"Queued jobs do not support {each.opts[0]}. Remove it.")
@@ -173,13 +190,13 @@ def _training_job(
         overrides = [*options.overrides(), *parse_overrides(given["changed_keys"] or ())]
         if isinstance(options, train.TrainOptions):
             with ExitStack() as stack:
-                paths = [*map(Path, given["paths"])]
+                paths = given["paths"]
                 job, path = train.load_job_or_data(paths, options, overrides, write_output, stack)
         else:
             path = Path(given["words"][0])
             job = script_job(path, given["words"][1:], {}, overrides)
     own = JobRuns(job, path, request.runs, is_generated=command == "finetune")
-    resumed = own.resume_path(given["resume"], given["resume_from"] and Path(given["resume_from"]))
+    resumed = own.resume_path(given["resume"], given["resume_from"])
     return own.recorded(resumed), resumed, num_train
 
 
@@ -217,7 +234,7 @@ def _check_not_queued(queue: Queue, resumed: Path | None) -> None:
 
 
 def _server(given: Mapping[str, Any], request: Request) -> Submission:
-    from coterie.cli.models.serve import check_serve_options
+    from coterie.config.language_model import LanguageModelSpec
     from coterie.config.support import unsupported
     from coterie.machine.addresses import is_loopback
     from coterie.pool.on_ray import NO_SERVERS
@@ -246,7 +263,9 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
         )
     num_devices = max(options.replicas, options.agents or 1, options.num_stages or 1)
     job = source.job and source.job.model_copy(update={"root": source.root})
-    return submit_server(options.name or source.name, job, num_devices, request)
+    submission = submit_server(options.name or source.name, job, num_devices, request)
+    is_language_model = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
+    return submission.model_copy(update={"is_language_model": is_language_model})
 
 
 def _describe(queue: Queue, entries: Sequence[Entry]) -> list[str]:
