@@ -11,9 +11,11 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.launch.evaluation.closing import Closing
+from coterie.llm.generation.request import Output
 from coterie.runs.checkpoints.best_weights import BEST_FILE, SCORING_FILE, read_score
+from coterie.serving.models.language_model import LanguageModel
 from tests.support.llm.chats import write
-from tests.support.llm.post_training import DISTILLATION, GRPO, save_model, train
+from tests.support.llm.post_training import DISTILLATION, GRPO, WITH_TOOLS, save_model, train
 from tests.support.llm.post_training import root as root
 from tests.support.llm.post_training import threads as threads
 
@@ -76,6 +78,36 @@ def test_any_model_gets_rewards_and_its_responses_are_saved():
     [pair] = report["differences"]
     assert pair["metrics"]["reward"]["value"] == pytest.approx(difference / 7)
     assert max(row["response_tokens"] for row in rows) == 3
+
+
+@pytest.mark.long
+def test_a_later_stage_is_compared_with_the_one_before_it(threads):
+    def stage(model, data, name, *more):
+        options = f"--name={name}", "--steps=1", "--agents=1", f"--validation={data}", "--lr=0.02"
+        done = CliRunner().invoke(app, ["finetune", model, data, *options, *more, "--json"])
+        return json.loads(done.stdout)["comparison"]["models"]
+
+    first = stage("base", "chats.jsonl", "first")
+    assert stage("first", "chats.jsonl", "again")["before"] == pytest.approx(first["after"])
+    second = stage("first", "pairs.jsonl", "second")
+    models = evaluate("first", "second", "pairs.jsonl")["models"]
+    assert models["first"]["test_loss"] == pytest.approx(math.log(2), abs=1e-5)
+    assert models["second"] == pytest.approx(second["after"], abs=1e-4)
+
+
+@pytest.mark.long
+def test_a_model_may_call_tools(root, monkeypatch):
+    save_model(root / "agent", WITH_TOOLS)
+    call = '<tool_call>{"name": "double", "arguments": {"number": 21}}</tool_call><end>'
+
+    def scripted(model, requests):
+        texts = (model.tokenizer.decode(each.prompt) for each in requests)
+        turns = ("Done<end>" if "42" in text else call for text in texts)
+        return [[Output(n, "") for n in model.tokenizer(turn)["input_ids"]] for turn in turns]
+
+    monkeypatch.setattr(LanguageModel, "run_requests", scripted)
+    options = "--reward=rewards.py:turns", "--tool=rewards.py:double"
+    assert evaluate("agent", "prompts.jsonl", *options)["reward"] == 3
 
 
 @pytest.mark.long

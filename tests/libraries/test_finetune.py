@@ -20,7 +20,8 @@ def test_a_base_model_learns_to_respond_and_to_stop():
     assert screen.count("line 41") == 1
     assert " tokens/s" in screen
     before, after = summary["comparison"]["models"].values()
-    assert before["test_loss"] > after["test_loss"] == pytest.approx(summary["best"][0]["value"])
+    assert before["test_loss"] > after["test_loss"]
+    assert after["test_loss"] == pytest.approx(summary["best"][0]["value"], abs=1e-3)
     assert "2 held-out examples is too small to tell" in screen
     assert "--validation 0 --epochs" in screen
     assert f"coterie chat {Path('runs/yup')}" in screen

@@ -359,6 +359,13 @@ def test_a_full_disk_is_noticed_before_the_conversion(monkeypatch):
         Source.find(extracted())
 
 
+@pytest.mark.long
+def test_a_file_is_evaluated_with_a_reward():
+    Path("asked.csv").write_text("prompt\nHi\n")
+    words = [str(extracted()), "asked.csv", "--reward=regex:.*", "--max-new-tokens=2", "--json"]
+    assert '"reward": 1.0' in CliRunner().invoke(app, ["evaluate", *words]).stdout
+
+
 def test_commands_use_the_file_or_name_a_remedy():
     def run(command):
         return " ".join(CliRunner().invoke(app, command.split()).output.split())

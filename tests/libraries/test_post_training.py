@@ -29,12 +29,13 @@ from coterie.stages.post_training.judges import grpo_sample
 from coterie.stages.post_training.preferences import PreferenceTask
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.sharded_state import trained_tensors
-from tests.support.llm.chats import CHATML, byte_tokenizer, transformers
+from tests.support.llm.chats import byte_tokenizer, transformers
 from tests.support.llm.post_training import (
     DISTILLATION,
     GRPO,
     LR,
     NUM_STEPS,
+    WITH_TOOLS,
     dpo_loss,
     grpo_loss,
     job_of,
@@ -49,12 +50,6 @@ from tests.support.llm.post_training import root as root
 from tests.support.llm.post_training import threads as threads
 from tests.support.llm.split_training import events_of
 from tests.support.refusals import refusal
-
-WITH_TOOLS = "{{ tools | tojson if tools else '' }}" + CHATML.replace(
-    "<end>",
-    "{% for c in m.tool_calls %}<tool_call>{{ {'name': c.function.name, 'arguments': "
-    "c.function.arguments} | tojson }}</tool_call>{% endfor %}<end>",
-)
 
 
 def assert_like_plain_loop(root, result, steps, loss_of, name="base", has_adapter=True):

@@ -89,6 +89,13 @@ def test_a_validation_file_keeps_the_conditions_that_it_has_fields_for(notes, tm
     assert "excludes (1 in all): line 1" in notes("grpo", {"stars": 5, "year": 5}, **keys)
 
 
+def test_a_table_in_a_code_block_has_no_extra_prompt(tmp_path):
+    (tmp_path / "a.csv").write_text("```csv\nprompt,answer\nQ,A\nR,B\n```\n")
+    spec = spec_of("grpo").model_copy(update={"train": "a.csv"})
+    prompts = load_prompts(spec, tmp_path, byte_tokenizer(), 999).train
+    assert [each.text for each in prompts] == ["Q", "R"]
+
+
 def test_a_second_answer_is_reported(notes):
     assert "not used for training: output." in notes("grpo", {"output": "B"})
 

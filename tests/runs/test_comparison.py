@@ -44,6 +44,10 @@ def test_only_a_difference_beyond_chance_has_a_winner(before, after, metric, ver
     assert ("too small" in comparison.conclusion("a", "b", "9 prompts")) == (verdict == "unclear")
 
 
+def test_equal_differences_are_still_uncertain():
+    assert str(Difference.of([1] * 30, [1] * 30)) == "+1 ± 0.095"
+
+
 def test_a_record_counts_only_if_every_model_has_its_score():
     table = compared([1, 0, None], [None, 1, 0]).table()
     assert [line.split() for line in table] == [

@@ -69,6 +69,8 @@ class Difference:
         if num_changed < MIN_CHANGED:
             return cls(mean, None, num_changed)
         num = len(pairs)
+        if len({*differences}) == 1:  # This bounds the share of records that may not change.
+            return cls(mean, abs(mean) * (1 - (1 - CONFIDENCE) ** (1 / num)), num_changed)
         squares = math.fsum((weight * (each - mean)) ** 2 for each, weight in pairs)
         error = math.sqrt(squares * num / (num - 1)) / sum(weights)
         return cls(mean, float(stdtrit(num - 1, (1 + CONFIDENCE) / 2)) * error, num_changed)

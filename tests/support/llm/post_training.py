@@ -22,6 +22,11 @@ LR, NUM_STEPS = 0.5, 4
 FAST = replace(SLOW, flops_per_s=1e9)
 GRPO = {"rewards": ["rewards.py:share"], "group_size": 4, "max_new_tokens": 6}
 DISTILLATION = {"teacher": "teacher", "max_new_tokens": 6, "top_k": 1000, "group_size": 2}
+WITH_TOOLS = "{{ tools | tojson if tools else '' }}" + CHATML.replace(
+    "<end>",
+    "{% for c in m.tool_calls %}<tool_call>{{ {'name': c.function.name, 'arguments': "
+    "c.function.arguments} | tojson }}</tool_call>{% endfor %}<end>",
+)
 REWARDS = """
 import os, signal
 

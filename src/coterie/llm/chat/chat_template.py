@@ -305,7 +305,11 @@ def _content(content: object, name: str) -> dict[str, Any]:
 
 def _text_of(part: object, name: str) -> str:
     if not isinstance(part, Mapping) or part.get("type") != "text":
-        raise JobError(f"{name} has a part that is neither a text nor an image. Remove that part.")
+        kind = quoted_json(part.get("type") if isinstance(part, Mapping) else None)
+        raise JobError(
+            f"{name} has a part that is neither a text nor an image, because its `type` is {kind}. "
+            "Correct or remove that part."
+        )
     if "text" not in part:
         raise JobError(f"{name} has a part with no field `text`. Put its text into that field.")
     return check_text(part["text"], f"A part of {name.lower()}")

@@ -26,6 +26,7 @@ from coterie.llm.training_data.chat_forms import (
     field_name,
 )
 
+FENCE = "```"
 _LIST_SEPARATOR = re.compile(r"[\s,]*")
 
 Forms = Sequence[Sequence[str]]
@@ -127,6 +128,8 @@ def _table_records(text: str, forms: Forms, is_sheet: bool = False) -> tuple[Rec
             f"The table starts with {first_line!r:.80}, but needs a header with the columns "
             f"{needed}. {NAME_COLUMNS}"
         )
+    if text.lstrip().startswith(FENCE):  # The end of a Markdown code block is not a record.
+        text = text.rstrip().removesuffix(f"\n{FENCE}") + "\n"
     table = parse_csv(text, wanted, texts=[*wanted, *PROMPTS, *CONTEXTS, *SYSTEM_PROMPTS])
     names = [name or f"column {number}" for number, name in enumerate(table.names, start=1)]
     if repeated := [name for name in names if names.count(name) > 1]:
