@@ -118,3 +118,21 @@ def test_minutes_add_up_across_parking_and_a_resume(desk):
     last = moves.logged("progress")[-1]
     assert last["trained_s"] >= 9
     assert 0 < last["trained_s"] - last["elapsed_s"] <= before_s + 1e-6
+
+
+@pytest.mark.parametrize("is_script", [False, True], ids=["task", "script"])
+def test_a_run_that_was_stopped_at_its_last_step_finishes(desk, is_script):
+    moves = Moves(desk)
+    (desk.folder / "small.py").write_text(SHARED)
+    path = "small.py" if is_script else desk.job(until={"minutes": 10})
+    run = moves.start(path)
+    moves.join("own")
+    desk.await_event(lambda event: event["kind"] == "progress" and event["steps"] > 2)
+    run.terminate()
+    assert desk.finish(run).code == 130
+    num_steps = moves.logged("summary")[-1]["steps"]
+    run = moves.start(path, "--continue", "--set", f"until.steps={num_steps}")
+    moves.join("own")
+    end = desk.finish(run)
+    assert end.code == 0, end.err
+    assert moves.logged("summary")[-1]["steps"] == num_steps
