@@ -248,8 +248,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "pool": ["--listen", "--yield-above", "--engine", "--ray-address", "--dashboard", "--json"],
         "submit": [
-            *("words", "--priority", "--min-devices", "--max-devices", "--sweep", "--trials"),
-            "--json",
+            *("words", "--priority", "--min-devices", "--min-replicas", "--max-devices"),
+            *("--max-replicas", "--sweep", "--trials", "--json"),
         ],
         "queue": ["--all", "--json"],
         "trials": ["name", "--json"],
