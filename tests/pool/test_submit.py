@@ -12,8 +12,9 @@ from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.config.user_code import read_sources
 from coterie.config.yaml_io import read_yaml
+from coterie.pool.code_copy import copy_code
 from coterie.pool.queue import Queue
-from tests.conftest import TASK
+from tests.conftest import JOB, TASK
 
 
 @pytest.fixture
@@ -57,6 +58,21 @@ def test_the_copy_of_the_code_has_the_layout_of_the_project(project):
     assert Path(job.root, "../data/行.csv").read_text() == "new"
     assert Path(job.root, "../.venv").is_symlink()
     assert not [*Path(job.root, "../runs").iterdir()]
+
+
+def test_rewards_are_copied_and_paths_above_the_project_still_work(project, monkeypatch):
+    for name in ("inner/judge.py", "common/tools.py", "data/sums.jsonl", "other/big.py"):
+        Path(name).parent.mkdir()
+        Path(name).write_text("old = 1")
+    monkeypatch.chdir("inner")
+    grpo = {"rewards": ["number", "judge.py:score"], "tools": ["../common/tools.py:add"]}
+    task = {"kind": "language_model", "model": "a/b", "train": "../data/sums.jsonl", "lora": {}}
+    job = parse_job({**JOB, "task": task | {"grpo": grpo}, "strategy": "auto"})
+    root = copy_code(job, Path("runs"), "sums")
+    for name in ("judge.py", "../common/tools.py", "../data/sums.jsonl"):
+        Path(name).write_text("new")
+        assert (root / name).read_text() == ("new" if name.endswith("jsonl") else "old = 1")
+    assert (root / "../other").is_symlink()
 
 
 @pytest.mark.parametrize(

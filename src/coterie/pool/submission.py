@@ -17,7 +17,7 @@ from coterie.config.named_code import check_named_code
 from coterie.errors import JobError
 from coterie.launch.jobs.open_job import can_ship
 from coterie.launch.start.choose_trainer import check_launch
-from coterie.pool.code_copy import copy_code
+from coterie.pool.code_copy import code_files, copy_code
 from coterie.pool.queue import Submission
 from coterie.pool.run_claim import reserve_run
 from coterie.runs.folder.backup_job import portable_job
@@ -45,6 +45,7 @@ class Request:
 def submit_training(job: Job, request: Request, resumed: Path | None = None) -> Submission:
     """Check a job as far as that is possible without running it, and copy its code."""
     job, needs = check_training(job, request, resumed)
+    try_rewards(job)
     run_folder, claim = reserve_run(request.runs, job.name, resumed)
     root = str(copy_code(job, request.runs, run_folder.name))
     text = dump_job(job.model_copy(update={"root": root}))
@@ -68,6 +69,7 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
     """Return the job as it is queued, and a submission that still lacks its run and its code."""
     _check_keys(job)
     _check_data(job)
+    code_files(job)
     check_named_code(job)
     if resumed is not None and not (resumed / EVENTS_FILE).is_file():
         raise JobError(
@@ -123,6 +125,14 @@ def _check_keys(job: Job) -> None:
             f"Queued jobs do not support `{key}`, because the pool provides their agents. Remove "
             "it from the job."
         )
+
+
+def try_rewards(job: Job) -> None:
+    """Load a job's rewards and tools, and call each reward once, as `--dry-run` does."""
+    if isinstance(job.task, LanguageModelSpec) and job.task.online:
+        from coterie.launch.jobs.post_training_job import check_functions
+
+        check_functions(job.task, Path(job.root))
 
 
 def _check_data(job: Job) -> None:

@@ -15,7 +15,7 @@ from coterie.errors import JobError
 from coterie.pool.code_copy import copy_code
 from coterie.pool.queue import Submission
 from coterie.pool.run_claim import reserve_run
-from coterie.pool.submission import Request, check_training
+from coterie.pool.submission import Request, check_training, try_rewards
 from coterie.pool.sweeps.comparable import check_comparable, ranking_metric
 from coterie.pool.sweeps.space import Space
 
@@ -37,6 +37,7 @@ def submit_sweep(
     base = _pinned(job, space, request)
     trials = [space.trial_job(base, settings) for settings in all_settings]
     checked = [check_training(trial, request, None) for trial in trials]
+    try_rewards(trials[0])
     if space.num_searched:
         needs = max((needs for _, needs in checked), key=lambda each: each.memory_bytes)
         needs = needs.model_copy(update={"search": space.model_dump_json()})
