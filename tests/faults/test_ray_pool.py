@@ -25,6 +25,18 @@ pytestmark = [
     pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed"),
 ]
 PATIENCE_S = 400
+# On a busy machine, a node may give up waiting for its helpers to choose these ports.
+AGENT_PORTS = (
+    "metrics-export",
+    "dashboard-agent-grpc",
+    "dashboard-agent-listen",
+    "runtime-env-agent",
+)
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return free.getsockname()[1]
 
 
 @pytest.fixture
@@ -43,8 +55,7 @@ def cluster(desk, monkeypatch):
     }
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     address = f"127.0.0.2:{port}"
     start = [sys.executable, "-m", "ray.scripts.scripts", "start", "--disable-usage-stats"]
     start += ["--num-cpus=1", "--object-store-memory=80000000"]
@@ -52,10 +63,11 @@ def cluster(desk, monkeypatch):
     try:
         for number, options in enumerate((head, [f"--address={address}", "--node-name=bob"]), 2):
             host = f"--node-ip-address=127.0.0.{number}"
-            subprocess.run([*start, host, *options], check=True, timeout=PATIENCE_S)
+            ports = [f"--{name}-port={free_port()}" for name in AGENT_PORTS]
+            subprocess.run([*start, host, *ports, *options], check=True, timeout=PATIENCE_S)
         yield address
     finally:
-        print(*(log.read_text()[-1500:] for log in home.glob("ray/session_latest/logs/raylet*")))
+        print(*(log.read_text()[:3000] for log in home.glob("ray/session_latest/logs/raylet.err")))
         for process in psutil.process_iter():  # Only those of this test have its token.
             with suppress(psutil.Error):
                 token = process.environ().get("RAY_AUTH_TOKEN")
