@@ -25,13 +25,6 @@ pytestmark = [
     pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed"),
 ]
 PATIENCE_S = 400
-# On a busy machine, a node may give up waiting for its helpers to choose these ports.
-AGENT_PORTS = (
-    "metrics-export",
-    "dashboard-agent-grpc",
-    "dashboard-agent-listen",
-    "runtime-env-agent",
-)
 
 
 def free_port():
@@ -51,7 +44,7 @@ def cluster(desk, monkeypatch):
         "RAY_AUTH_TOKEN": secrets.token_hex(32),
         "RES_OPTIONS": "timeout:1 attempts:1",  # There is no name server.
         "RAY_USAGE_STATS_ENABLED": "0",
-        "RAY_raylet_start_wait_time_s": "120",
+        "RAY_raylet_start_wait_time_s": "40",
     }
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -63,11 +56,12 @@ def cluster(desk, monkeypatch):
     try:
         for number, options in enumerate((head, [f"--address={address}", "--node-name=bob"]), 2):
             host = f"--node-ip-address=127.0.0.{number}"
-            ports = [f"--{name}-port={free_port()}" for name in AGENT_PORTS]
-            subprocess.run([*start, host, *ports, *options], check=True, timeout=PATIENCE_S)
+            subprocess.run(
+                [*start, host, *options], check=True, start_new_session=True, timeout=PATIENCE_S
+            )
         yield address
     finally:
-        print(*(log.read_text()[:3000] for log in home.glob("ray/session_latest/logs/raylet.err")))
+        print(*(log.read_text()[:500] for log in home.glob("ray/session_latest/logs/raylet.err")))
         for process in psutil.process_iter():  # Only those of this test have its token.
             with suppress(psutil.Error):
                 token = process.environ().get("RAY_AUTH_TOKEN")

@@ -180,6 +180,7 @@ def test_a_sweep_ends_when_its_script_turns_out_to_report_no_metric():
     assert "without reporting `f1`" in trials[1]["reason"]
 
 
+@pytest.mark.long
 def test_a_search_survives_restarts_and_closes_in_on_the_best_value():
     command(SEARCH.format(16))
     errors = []

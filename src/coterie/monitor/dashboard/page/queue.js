@@ -24,7 +24,7 @@ function jobs(pool) {
     ["Job", "name", ({ name, run }) => (run ? html("button", { "data-show": run, class: "link", title: run }, name) : name)],
     ["State", null, (job) => pill(job.state)],
     ["ID", "number muted", (job) => `${job.id}`],
-    ["Priority", null, (job) => job.priority],
+    ["Priority", "number", (job) => job.priority],
     ["Progress", "share", (job) => job.fraction != null && progress(job)],
     ["Devices", "text", (job) => job.devices.join(", ")],
     ["Reason", "text", (job) => job.reason],
