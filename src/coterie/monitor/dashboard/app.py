@@ -111,7 +111,7 @@ class Dashboard:
         pool = self._catalog.pool if wanted == "stop" else None
         try:
             # A pool would resume a run that has only been stopped.
-            if pool and await asyncio.to_thread(pool.cancel, run.log.folder):
+            if pool is not None and await asyncio.to_thread(pool.cancel, run.log.folder):
                 return Response(status_code=202)
             if run.state != "running":
                 raise HTTPException(409, f"The run is not running. Its state is: {run.state}.")
