@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 import signal
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from coterie.agents.files import models
 from coterie.config.images_spec import ImagesSpec
@@ -130,6 +132,32 @@ def test_the_last_checkpoint_is_copied(hosts, options):
     assert "copy of the run at step 7" in laptop.run("join", run.await_output(CODE)[1])
     assert run.wait() == 0
     assert "laptop has a copy of step 7" in run.output
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize("options", [[], ["--stages=2"]], ids=["whole", "split"])
+def test_a_joined_machine_and_its_backup_get_the_adapter_of_the_last_stage(hosts, options):
+    (desk, laptop), peft = hosts, pytest.importorskip("peft")
+    base = save_model(desk.folder / "base")
+    base.name_or_path = "base"
+    tuned = peft.get_peft_model(base, peft.LoraConfig(init_lora_weights=False))
+    tuned.save_pretrained(desk.folder / "tuned", save_embedding_layers=False)
+    words = [
+        "tuned",
+        "chats.jsonl",
+        "--steps=3",
+        "--lr=1e-12",
+        f"--agents={len(options)}",
+        *options,
+    ]
+    run = desk.start("finetune", *words, "--invite", "--backup-on=laptop")
+    laptop.run("join", run.await_output(CODE)[1])
+    assert run.wait() == 0
+    best = load_file(desk.folder / "runs/chats/best.safetensors")
+    torch.testing.assert_close(best, {name: tuned.get_parameter(name) for name in best})
+    resume = shlex.split(re.search(r"To resume there: coterie (train .*)", run.output)[1])
+    assert "chosen anew" not in laptop.run(*resume, "--set=until.steps=4")
 
 
 @pytest.mark.processes

@@ -129,7 +129,11 @@ def _check_local_files(job: Job, options: KubernetesOptions) -> None:
         return
     from coterie.data.files.sources import DataSource
 
-    named = {"model": [job.task.model], **data_paths(job)}
+    named = {
+        "model": [job.task.model],
+        "adapter": [*filter(None, [job.task.adapter])],
+        **data_paths(job),
+    }
     for key, path in ((key, path) for key, paths in named.items() for path in paths):
         is_relative = not is_on_hub(path) and not Path(path).is_absolute()
         if is_relative and DataSource.of(path, job.root).exists():
