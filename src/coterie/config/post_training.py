@@ -108,6 +108,8 @@ class DistillationSpec(OnlineSpec):
     SHA-256 of a folder's weights."""
     teacher_adapter: Name | None = None
     """The folder of a LoRA adapter for the teacher, which `teacher_bits` does not round."""
+    teacher_adapter_bits: Literal[8, 4] | None = None
+    """The `bits` with which that adapter was trained. The teacher then keeps their format."""
     teacher_bits: Literal[32, 16, 8, 4] | None = None
     """The bits in which the teacher's weights are stored. The default is that of its files."""
     teacher_stages: Count | None = None
@@ -119,4 +121,4 @@ class DistillationSpec(OnlineSpec):
     divergence: Literal["forward", "reverse"] = "forward"
     """`forward` minimises KL(teacher ‖ model), and `reverse` minimises KL(model ‖ teacher)."""
 
-    _serialize = omitted_if_none("teacher_revision", "teacher_adapter")
+    _serialize = omitted_if_none("teacher_revision", "teacher_adapter", "teacher_adapter_bits")

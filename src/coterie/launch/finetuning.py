@@ -64,10 +64,10 @@ def write_job(
     elif "validation" not in task and (held_out := source.held_out_split()):
         task["validation"] = names_in_job(held_out)
     prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
-    if start and start.path:
+    if start and start.source:
         from coterie.launch.jobs.changed_precision import precision_warning
 
-        prepared.description.extend(precision_warning(prepared.spec, start.keys.get("bits")))
+        prepared.description.extend(precision_warning(prepared.spec, start))
     # A run loads the functions as it starts, and they may be slow to import.
     trial, checked = check_functions(prepared.spec, Path.cwd()) if is_dry_run else ([], None)
     if checked is not None:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.weights import ModelSource
+from coterie.errors import JobError
+from coterie.launch.jobs.earlier_run import EarlierModel
 from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.training.start_adapter import StartAdapter
 from coterie.llm.training_data.chat_examples import Example, load_job_examples
 from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.serving.loading.source import Source
 from coterie.shards.piecewise_loss import piecewise_loss
 from coterie.tasks.fine_tuning import max_length
 from coterie.tasks.post_training import PostTrainingData
@@ -17,34 +22,41 @@ from coterie.tasks.post_training import PostTrainingData
 NUM_EXAMPLES = 8
 
 
-def precision_warning(spec: LanguageModelSpec, trained_bits: int | None) -> list[str]:
-    """Return a warning with the held-out loss before and after the change, if there is one."""
-    if spec.bits in (None, trained_bits):
+def precision_warning(spec: LanguageModelSpec, start: EarlierModel) -> list[str]:
+    """Return a warning with the loss before and after the change, if the job makes one."""
+    trained_bits = start.keys.get("bits")
+    if spec.bits == trained_bits or spec.lora is None:
         return []
     source = ModelSource.of(spec, ".")
     stored_bits = 16 if "16" in str(source.config.get("dtype")) else 32
-    if min(spec.bits or 32, stored_bits) == min(trained_bits or 32, stored_bits):
+    old_bits, new_bits = (min(each or 32, stored_bits) for each in (trained_bits, spec.bits))
+    if old_bits == new_bits:
         return []
-    examples = _held_out(spec)
-    if any("images" in each for each in examples):  # The run refuses them with `bits`.
+    examples = _earlier_examples(start.source) or _validation_examples(spec, ".")
+    if not examples:
         return []
     adapter = StartAdapter.of(spec, ".")
-    before, after = (
-        piecewise_loss(source, adapter, b, examples) for b in (trained_bits, spec.bits)
-    )
+    before, after = (piecewise_loss(source, adapter, b, examples) for b in (old_bits, new_bits))
     return [
-        f"{WARNING_PREFIX}--bits {spec.bits} changes the model from which training starts. Its "
-        f"loss on {len(examples)} held-out examples goes from {before:.4f} to {after:.4f}. Remove "
-        "--bits to start exactly where it ended."
+        f"{WARNING_PREFIX}Holding the starting point in {new_bits} instead of {old_bits} bits "
+        f"changes it. Its loss on {len(examples)} validation examples goes from {before:.4f} to "
+        f"{after:.4f}. Remove --bits to start exactly where it ended."
     ]
 
 
-def _held_out(spec: LanguageModelSpec) -> Sequence[Example]:
+def _earlier_examples(run: Source | None) -> Sequence[Example]:
+    """Return examples of the earlier run if its data is still there. They show what it learned."""
+    if run and run.job and isinstance(run.spec, LanguageModelSpec) and not run.spec.online:
+        with suppress(JobError):
+            return _validation_examples(run.spec, run.job.root)
+    return ()
+
+
+def _validation_examples(spec: LanguageModelSpec, root: str) -> Sequence[Example]:
+    if spec.online and spec.online.tools:  # Without their schemas, such records are refused.
+        spec = spec.model_copy(update={"ignore": [*spec.ignore, "tools"]})
     if spec.objective:
-        read = spec.model_copy(update={"ignore": [*spec.ignore, "tools"]})
-        has_tools = spec.online and spec.online.tools
-        return PostTrainingData.load(read if has_tools else spec, ".").held_out_examples(
-            NUM_EXAMPLES
-        )
-    data = load_job_examples(spec, ".", load_base_tokenizer(spec, "."), max_length(spec, "."))
-    return [data.validation[n] for n in range(min(NUM_EXAMPLES, len(data.validation)))]
+        return PostTrainingData.load(spec, root).held_out_examples(NUM_EXAMPLES)
+    data = load_job_examples(spec, root, load_base_tokenizer(spec, root), max_length(spec, root))
+    texts = (each for each in data.validation if "images" not in each)  # Shards read no images.
+    return [*islice(texts, NUM_EXAMPLES)]

@@ -45,6 +45,7 @@ TEACHER_KEYS = {
     "adapter": "teacher_adapter",
     "bits": "teacher_bits",
     "revision": "teacher_revision",
+    "adapter_bits": "teacher_adapter_bits",
 }
 
 
@@ -54,7 +55,7 @@ class EarlierModel:
 
     keys: dict[str, Any] = field(default_factory=dict)
     lora: LoraSpec | None = None  # if it has an adapter
-    path: Path | None = None  # of its source, unless a resumed run already has the copy
+    source: Source | None = None  # unless a resumed run already has the copy
 
     def start_keys(self, settings: FinetuneSettings) -> dict[str, Any]:
         """Return the keys with which training continues this model in the chosen settings."""
@@ -75,13 +76,15 @@ class EarlierModel:
     def teacher_keys(self, bits: int | None) -> dict[str, Any]:
         """Return the keys that make this model a teacher."""
         keys = self.keys | ({"bits": bits} if bits else {})
+        if self.source and self.keys.get("bits") in (4, 8):
+            keys["adapter_bits"] = self.keys["bits"]
         return {TEACHER_KEYS[key]: value for key, value in keys.items() if key in TEACHER_KEYS}
 
     def teacher_warning(self, settings: FinetuneSettings) -> list[str]:
         """Warn if the teacher gets other weights than those that it was trained with."""
         bits = settings.teacher_bits
         trained = self.keys.get("bits")
-        if self.path is None or bits in (None, trained) or not {bits, trained} & {4, 8}:
+        if self.source is None or bits in (None, trained) or not {bits, trained} & {4, 8}:
             return []
         return [
             f"{WARNING_PREFIX}The teacher was not trained in {bits} bits, so --teacher-bits {bits} "
@@ -90,14 +93,13 @@ class EarlierModel:
 
     def describe(self, role: str) -> list[str]:
         """Say where the copy of this model is."""
-        if self.path is None:
+        if self.source is None:
             return []
+        path = self.source.path
         if "adapter" not in self.keys:
-            return [f"The {role} is {self.path}, saved in {self.keys['model']}."]
+            return [f"The {role} is {path}, saved in {self.keys['model']}."]
         bits = f" It was trained in {self.keys['bits']} bits." if "bits" in self.keys else ""
-        return [
-            f"The {role} is {self.path}, whose adapter is saved in {self.keys['adapter']}.{bits}"
-        ]
+        return [f"The {role} is {path}, whose adapter is saved in {self.keys['adapter']}.{bits}"]
 
 
 def find_earlier_run(model: str, runs: Path) -> Source | None:
@@ -168,7 +170,7 @@ def _exact_model(source: Source, carried: EarlierModel | None, bits: int | None)
     # In 32 bits, only a merged model has the rounded weights that the adapter has corrected.
     if carried and not (bits == 32 and carried.keys.get("bits") in (4, 8)):
         return carried
-    return EarlierModel({"model": merged_model(source).as_posix()}, path=source.path)
+    return EarlierModel({"model": merged_model(source).as_posix()}, source=source)
 
 
 def _resumed_model(model: str, folders: Sequence[Path], is_teacher: bool) -> EarlierModel | None:
@@ -224,7 +226,7 @@ def _carried(source: Source) -> EarlierModel | None:
         keys["adapter"] = _saved(source, write).as_posix()
     except NotLora:
         return None
-    return EarlierModel(keys, found[0].lora, source.path)
+    return EarlierModel(keys, found[0].lora, source)
 
 
 def _run_base(source: Source) -> tuple[dict[str, Any], Any]:

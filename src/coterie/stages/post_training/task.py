@@ -65,16 +65,23 @@ class ObjectiveTask(PretrainedSplit):
             return ObjectiveShard(trained, objective_loss(spec, job.root), spec.temperature)
         source = accepted_source(job, values["source"])
         adapter = StartAdapter.from_json(values[ADAPTER]) if ADAPTER in values else None
-        return ObjectiveShard(_frozen_shard(source, adapter, shard, bits, device), None)
+        # An adapter has learned to correct the weights in the format that it was trained with.
+        uses_integers = not getattr(spec_of(job).distillation, "teacher_adapter_bits", None)
+        frozen = _frozen_shard(source, adapter, shard, bits, device, uses_integers)
+        return ObjectiveShard(frozen, None)
 
 
 def _frozen_shard(
-    source: ModelSource, adapter: StartAdapter | None, shard: Shard, bits: int, device: str
+    source: ModelSource,
+    adapter: StartAdapter | None,
+    shard: Shard,
+    bits: int,
+    device: str,
+    uses_integers: bool,
 ) -> Any:
     dtype = torch.float32 if device == "cpu" else generation_dtype(source, bits, device)
-    # An adapter may have learned to correct weights in the formats of bitsandbytes.
     lora = adapter.lora if adapter else None
-    options = ShardOptions(bits, lora, device=device, dtype=dtype, uses_integers=lora is None)
+    options = ShardOptions(bits, lora, device=device, dtype=dtype, uses_integers=uses_integers)
     built = build_shard(source, shard, open_weights(source), options)
     if adapter:
         adapter.load_into(built.model, adapter.lora)
