@@ -39,7 +39,6 @@ USERS = {
         "sync.parser",
     },
     "bytecode": {
-        "llm.post_training.fingerprint",
         "scripts.adapters.lightning_strategy",
         "scripts.ranks.restore.loops",
         "scripts.user_loop.state.carried_variables",

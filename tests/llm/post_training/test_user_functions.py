@@ -1,4 +1,4 @@
-"""Any callable can be a reward or a tool, and calls overlap, end in time and show changes."""
+"""Any callable can be a reward or a tool, and calls overlap and end in time."""
 
 import asyncio
 import importlib
@@ -18,7 +18,6 @@ from coterie.llm.objectives.grpo import advantages
 from coterie.llm.post_training.built_in_rewards import built_in
 from coterie.llm.post_training.caller_functions import offering
 from coterie.llm.post_training.episodes import Episode
-from coterie.llm.post_training.fingerprint import fingerprint
 from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.post_training.user_calls import CallRunner
 from coterie.llm.post_training.user_functions import Progress, UserFunctions
@@ -184,69 +183,3 @@ def test_a_call_ends_when_nobody_needs_its_result(wait):
     abandoned = threading.Event()
     [outcome] = CallRunner(abandoned=abandoned).run([lambda: abandoned.set() or wait(LONG_S)])
     assert isinstance(outcome.error, Overdue)
-
-
-SOURCE = """
-import re, numpy
-from functools import lru_cache, partial
-from textwrap import TextWrapper
-
-LIMITS, WORDS, PATTERN, FACTORS = {"a": 1}, {"x", "y"}, re.compile("b+"), numpy.array([1, 2])
-WRAPPER = TextWrapper(width=70)
-search = "unrelated"
-
-@lru_cache
-def helper(text):
-    return helper(text[1:]) + 1 if text else 0
-
-class Judge:
-    def __init__(self, bonus):
-        self.bonus = bonus
-
-    def __call__(self, text):
-        return self.bonus * 2
-
-def make(judge):
-    def reward(completions, scale, offset=5):
-        uses = LIMITS, WORDS, FACTORS, WRAPPER
-        return [judge(c) + helper(c) + bool(PATTERN.search(c)) for c in completions]
-    return reward
-
-reward = partial(make(Judge(3)), scale=4)
-"""
-EDITS = [
-    *(('"a": 1', '"a": 2'), ('"y"', '"z"'), ("b+", "b*"), ("[1, 2]", "[1, 3]"), ("=70", "=71")),
-    *(("+ 1 if", "+ 2 if"), ("* 2", "/ 2"), ("=5", "=6"), ("(3)", "(4)"), ("=4", "=5")),
-    ("+ helper(c)", "- helper(c)"),
-]
-
-
-def test_a_fingerprint_follows_what_a_reward_uses():
-    def of(source):
-        exec(source, names := {"__name__": "__main__"})
-        return fingerprint(names["reward"])
-
-    assert of(SOURCE) == of("# A comment\n" + SOURCE.replace("unrelated", "other"))
-    assert len({of(SOURCE), *(of(SOURCE.replace(*edit)) for edit in EDITS)}) == 1 + len(EDITS)
-
-
-def test_a_fingerprint_includes_weights_and_lazy_imports_but_not_calls(tmp_path, monkeypatch):
-    def of(weight):
-        with functions_of([counter, "lazy_reward.py:f"], root=tmp_path, **weight) as functions:
-            before = functions.fingerprint()
-            functions.score(EPISODES)
-            assert functions.fingerprint() == before
-            calls.clear()
-            return before
-
-    calls = []
-    counter = lambda level: calls.append(1) or level  # noqa: E731
-    monkeypatch.setattr(sys, "path", [*sys.path])
-    (tmp_path / "lazy_reward.py").write_text("def f(level):\n import lazy_helper\n return level")
-    (tmp_path / "lazy_helper.py").write_text("A = 1")
-    first = of({})
-    assert of({"reward_weights": [1.0, 1.0]}) == first != of({"reward_weights": [1.0, 2.0]})
-    (tmp_path / "lazy_helper.py").write_text("A = 2")
-    assert of({}) != first
-    for name in "lazy_reward", "lazy_reward_0", "lazy_helper":
-        del sys.modules[name]

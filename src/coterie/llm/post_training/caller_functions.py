@@ -13,26 +13,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from coterie.config.named_code import THIS_PROCESS
 from coterie.errors import JobError
-from coterie.llm.post_training.fingerprint import fingerprint
 
 _FIND_PACKAGE = (
     "import importlib.util, os, sys; sys.path.append(os.getcwd()); "
     "print(ascii(importlib.util.find_spec(sys.argv[1]).origin))"
 )
 
-
-class Offered(NamedTuple):
-    """A function of the caller, with the fingerprint that it had before its first call."""
-
-    function: Callable[..., Any]
-    fingerprint: str
-
-
-_OFFERED = ContextVar[Mapping[str, Offered]]("offered")
+_OFFERED = ContextVar[Mapping[str, Callable[..., Any]]]("offered")
 
 
 @contextmanager
@@ -41,7 +32,7 @@ def offering(rewards: Any, tools: Any = None) -> Iterator[tuple[list[str], list[
 
     Each argument is a name, a callable, a list of these, or None.
     """
-    found: dict[str, Offered] = {}
+    found: dict[str, Callable[..., Any]] = {}
 
     def name_of(function: Any, is_tool: bool) -> str:
         if isinstance(function, str):
@@ -57,7 +48,7 @@ def offering(rewards: Any, tools: Any = None) -> Iterator[tuple[list[str], list[
         if is_tool and name in found:
             raise JobError("Two tools have the same name. Rename or remove one of them.")
         name = numbered(name, found)
-        found[name] = Offered(function, fingerprint(function))
+        found[name] = function
         return name
 
     tool_names = [name_of(each, True) for each in _listed(tools)]  # The model sees these names.
@@ -74,9 +65,9 @@ def needs_caller(names: Iterable[str]) -> bool:
     return any(name.startswith(f"{THIS_PROCESS}:") for name in names)
 
 
-def offered(name: str) -> Offered:
+def offered(name: str) -> Callable[..., Any]:
     """Return the function `this.process:NAME`, or raise JobError if this process lacks it."""
-    if found := _OFFERED.get({}).get(name):
+    if (found := _OFFERED.get({}).get(name)) is not None:
         return found
     raise JobError(
         f"The function `{name.partition(':')[2]}` existed only in the Python program that passed "

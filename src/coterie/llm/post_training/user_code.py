@@ -22,7 +22,6 @@ from coterie.config.named_code import import_failure_text, missing_name_text
 from coterie.errors import JobError, quoted
 from coterie.llm.post_training.built_in_rewards import built_in, is_built_in
 from coterie.llm.post_training.caller_functions import needs_caller, offered
-from coterie.llm.post_training.fingerprint import fingerprint
 from coterie.llm.post_training.user_calls import CallRunner, Outcome
 from coterie.machine.signals import Overdue
 from coterie.tracebacks import describe_error
@@ -75,19 +74,6 @@ class UserCode:
         self._tools = {name.rpartition(":")[2]: self._load(name) for name in tools}
         if len(self._tools) < len(tools):
             raise JobError("Two tools have the same name. Rename or remove one of them.")
-        functions = [*self._rewards, *zip(tools, self._tools.values(), strict=True)]
-        self._fingerprints = [self._fingerprint(*each) for each in functions]
-
-    def fingerprints(self) -> list[str]:
-        """Return a hash of each reward and tool, as it was before its first call."""
-        return self._fingerprints
-
-    def _fingerprint(self, name: str, function: Any) -> str:
-        if name.startswith("schema:"):
-            return fingerprint([(self._root / name.partition(":")[2]).read_bytes()])
-        if is_built_in(name):
-            return name
-        return offered(name).fingerprint if needs_caller([name]) else fingerprint(function)
 
     def tool_schemas(self) -> list[dict[str, Any]]:
         """Describe the tools from their type hints and docstrings, as transformers does."""
@@ -161,7 +147,7 @@ class UserCode:
 
     def _load(self, name: str) -> Callable[..., Any]:
         if needs_caller([name]):
-            return offered(name).function
+            return offered(name)
         source, attribute = split_reference(name, self._root)
         _add_to_path(str(self._root))
         try:

@@ -14,7 +14,6 @@ from coterie.config.post_training import CUT_OFF, REWARD, SKIPPED, GrpoSpec, Onl
 from coterie.llm.post_training.built_in_rewards import is_built_in
 from coterie.llm.post_training.caller_functions import needs_caller, numbered
 from coterie.llm.post_training.episodes import Episode
-from coterie.llm.post_training.fingerprint import fingerprint
 from coterie.llm.post_training.user_process import UserChannel, UserProcess, channel_to_caller
 
 
@@ -145,10 +144,6 @@ class UserFunctions:
             parts[short] = values or [None] * len(episodes)
             late += [short] if values is None else []
         return Scores.of(parts, self._weights, logged, late)
-
-    def fingerprint(self) -> str:
-        """Return a hash that changes with the rewards, their weights or the tools."""
-        return fingerprint([self._channel.call("fingerprints"), self._weights])
 
     def tool_schemas(self) -> list[dict[str, Any]]:
         """Return the descriptions of the tools for the chat template."""
