@@ -1,0 +1,118 @@
+"""Writes the jobs of the pool's benchmarks, and reads their logs."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any, TypeVar
+
+import yaml
+
+from benchmarks.pool.simulation import CORES
+from benchmarks.testbed import Host, IsolatedBed, Program, isolated_bed
+
+FIRST = next(iter(CORES))
+GAINING_BATCH = 64
+NUM_EPOCHS = 2
+POLL_S = 0.1
+Event = dict[str, Any]
+Found = TypeVar("Found")
+
+
+class Failure(Exception):
+    """A command has failed, or something has not happened in time."""
+
+
+def measure_step_s(batch: int, num_steps: int = 9) -> float:
+    """Return the time of a step of plain PyTorch on the fastest host."""
+    import torch
+
+    from benchmarks.pool import pool_task
+
+    torch.set_num_threads(1)
+    model = pool_task.model(batch)
+    x_BF, y_B = pool_task.samples(batch).tensors
+    cpu_s = []
+    for _ in range(num_steps):
+        began_s = time.process_time()
+        torch.nn.functional.cross_entropy(model(x_BF), y_B).backward()
+        cpu_s.append(time.process_time() - began_s)
+    return median(cpu_s) / CORES[FIRST]
+
+
+def batch_of(gain: float) -> int:
+    return GAINING_BATCH if gain else 1
+
+
+class Cluster:
+    """The three hosts, which share one folder for jobs, runs and the output of commands."""
+
+    def __init__(self, bed: IsolatedBed, folder: Path) -> None:
+        self.bed = bed
+        self.folder = folder
+        shutil.copy(Path(__file__).with_name("pool_task.py"), folder)
+
+    def write_job(self, name: str, batch: int, num_steps: int) -> None:
+        def call(function: str, **arguments: int) -> dict[str, Any]:
+            return {"call": f"pool_task:{function}", "with": arguments}
+
+        task = {
+            "model": call("model", batch=batch),
+            "train": call("samples", num_samples=batch * max(1, round(num_steps / NUM_EPOCHS))),
+            "test": call("samples", num_samples=1),
+        }
+        optimizer = {"call": "torch.optim:SGD", "with": {"lr": 0.05}}
+        # With `exact`, a job takes the same steps on any number of hosts.
+        job = {"name": name, "task": task, "optimizer": optimizer, "batch": batch, "exact": True}
+        job["until"] = {"epochs": NUM_EPOCHS}
+        (self.folder / f"{name}.yaml").write_text(yaml.safe_dump(job))
+
+    def start(self, host: str, line: str, env: Mapping[str, str] | None = None) -> Program:
+        """Start a command in the shared folder, within the limits of a host."""
+        variables = {"COLUMNS": "300", **(env or {})}
+        return self.bed.start(host, f"env -C {self.folder} {line}", variables)
+
+    def run(self, host: str, line: str, env: Mapping[str, str] | None = None) -> str:
+        program = self.start(host, line, env)
+        program.expect("(?!)", timeout_s=90)
+        if program.process.poll() is None:
+            wait_for(lambda: program.process.poll() is not None, 5, f"the end of `{line}`")
+        if program.process.returncode:
+            raise Failure(f"`{line}` has failed: {program.text()[-500:]}")
+        return program.text()
+
+    def events(self, name: str) -> list[Event]:
+        path = self.folder / "runs" / name / "events.jsonl"
+        lines = path.read_bytes().splitlines(keepends=True) if path.exists() else []
+        return [json.loads(line) for line in lines if line.endswith(b"\n")]
+
+
+@contextmanager
+def cluster(keep: Path | None = None) -> Iterator[Cluster]:
+    """Create the hosts. Their shared folder is copied to `keep` at the end."""
+    with TemporaryDirectory(prefix="coterie-pool-") as name:
+        try:
+            with isolated_bed([Host(host, cores) for host, cores in CORES.items()]) as bed:
+                for host in CORES:
+                    bed.favour(host)
+                yield Cluster(bed, Path(name))
+        finally:
+            if keep is not None:
+                ignored = shutil.ignore_patterns("*.key", "*.socket", "state", "spool-*")
+                shutil.rmtree(keep, ignore_errors=True)
+                shutil.copytree(name, keep, ignore=ignored)
+
+
+def wait_for(find: Callable[[], Found | None], limit_s: float, what: str) -> Found:
+    deadline_s = time.monotonic() + limit_s
+    while not (found := find()):
+        if time.monotonic() > deadline_s:
+            raise Failure(f"The benchmark has waited {limit_s:.0f} s in vain for {what}.")
+        time.sleep(POLL_S)
+    return found
