@@ -70,7 +70,7 @@ class Cluster:
         optimizer = {"call": "torch.optim:SGD", "with": {"lr": 0.05}}
         # With `exact`, a job takes the same steps on any number of hosts.
         job = {"name": name, "task": task, "optimizer": optimizer, "batch": batch, "exact": True}
-        job["until"] = {"epochs": NUM_EPOCHS}
+        job |= {"until": {"epochs": NUM_EPOCHS}, "share_data": False}  # Every host has the data.
         (self.folder / f"{name}.yaml").write_text(yaml.safe_dump(job))
 
     def start(self, host: str, line: str, env: Mapping[str, str] | None = None) -> Program:

@@ -1,8 +1,7 @@
-"""A model of 80 kB whose step takes about a fifth of a second, however large its batch is.
+"""A model of 80 kB, which evaluates a small network at many points for each sample.
 
-The model evaluates a small network at many points for each sample. A job that gains has many
-samples with few points each. A job that does not gain has a batch of one sample, which agents
-cannot divide.
+A job that gains from further hosts has 64 samples in a step of about half a second. A job that
+does not gain has one sample in a step of about a tenth of a second, which agents cannot divide.
 """
 
 import torch
@@ -10,7 +9,6 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 NUM_FEATURES, WIDTH, DEPTH = 16, 96, 6
-POINTS_PER_STEP = 6144
 CHUNK_POINTS = 256  # With chunks that fit into the cache, each point costs the same in any batch.
 
 
@@ -36,7 +34,7 @@ class PointModel(nn.Module):
 
 
 def model(batch):
-    return PointModel(POINTS_PER_STEP // batch)
+    return PointModel(3072 if batch == 1 else 256)
 
 
 def samples(num_samples):

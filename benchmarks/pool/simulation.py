@@ -137,7 +137,7 @@ class Pool:
                 eta_s=job.left_s,
                 timed_on=("fast",),
                 start_s=self._costs.join_s,
-                join_s=self._costs.join_s,
+                join_s={"fast": self._costs.join_s},
                 gain=job.arrival.gain if len(job.tried) > 1 else None,
             )
         arrival = job.arrival

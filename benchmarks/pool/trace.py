@@ -22,12 +22,20 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from statistics import fmean, quantiles
+from statistics import fmean, median, quantiles
 from typing import Any
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from benchmarks.pool import sides, simulation
-from benchmarks.pool.jobs import POLL_S, Cluster, Event, batch_of, cluster, measure_step_s
+from benchmarks.pool.jobs import (
+    GAINING_BATCH,
+    POLL_S,
+    Cluster,
+    Event,
+    batch_of,
+    cluster,
+    measure_step_s,
+)
 from benchmarks.pool.simulation import CORES, Arrival, Costs, Slurm
 from coterie.runs.log.audit import audit
 
@@ -52,21 +60,36 @@ def replay(side: sides.Side, trace: Sequence[Arrival], deadline_s: float) -> dic
     return arrived_s
 
 
-def describe_job(events: Sequence[Event], arrived_s: float | None) -> dict[str, Any]:
+def describe_job(events: Sequence[Event], arrived_s: float | None, work_s: float) -> dict[str, Any]:
     ends_s = [e["time_s"] for e in events if e["kind"] == "stopped" and e["ok"]]
     if not ends_s or arrived_s is None:
         return {"completion_s": None}
     steps = [e for e in events if e["kind"] in ("progress", "epoch") and e["steps"]]
     plans = [e["chosen"]["shares"] for e in events if e["kind"] == "decision"]
     found = audit(events)
+    num_steps = max(e["steps"] for e in steps)
+    per_s = steps_per_s_on_all_hosts(events)
     return {
         "completion_s": ends_s[0] - arrived_s,
         "first_step_s": steps[0]["time_s"] - arrived_s,
-        "steps": max(e["steps"] for e in steps),
+        "steps": num_steps,
+        "speed_on_all_hosts": per_s and per_s * work_s / num_steps,
         "starts": sum(e["kind"] == "run" for e in events),
         "most_hosts": max(map(len, plans), default=1),
         "audit_passes": found.is_exact and bool(found.epochs) and len(ends_s) == 1,
     }
+
+
+def steps_per_s_on_all_hosts(events: Sequence[Event]) -> float | None:
+    """Return a job's speed while it had all hosts, which shows how much it really gains."""
+    num_hosts = 0
+    speeds = []
+    for event in events:
+        if event["kind"] == "decision":
+            num_hosts = len(event["chosen"]["shares"])
+        elif event["kind"] == "progress" and event["per_s"] and num_hosts == len(CORES):
+            speeds.append(event["per_s"] / GAINING_BATCH)
+    return median(speeds) if speeds else None
 
 
 def start_side(name: str, hosts: Cluster, slurm: Slurm) -> sides.Side:
@@ -92,7 +115,7 @@ def measure_side(
         cpu_s = {f"{host}_cpu_s": hosts.bed.cpu_seconds(host) - used_s[host] for host in CORES}
         rows: list[Row] = [{"side": name, "job": None, "busy_s": time.time() - began_s, **cpu_s}]
         for n, arrival in enumerate(trace):
-            described = describe_job(hosts.events(f"job-{n}"), arrived_s.get(n))
+            described = describe_job(hosts.events(f"job-{n}"), arrived_s.get(n), arrival.work_s)
             rows.append({"side": name, "job": n, **asdict(arrival), **described})
         return rows
 
@@ -137,6 +160,9 @@ def print_results(measured: Mapping[str, Any]) -> None:
         )
     print_table("Means, and ratios over the jobs that both sides have finished", summary, "side")
     print_table("Jobs", rows, "side", ["first_step_s", "starts", "most_hosts"])
+    shared = [row for row in rows if row.get("speed_on_all_hosts")]
+    title = "Speed on all hosts, relative to the fastest one (a gain of 0.7 gives 1.53)"
+    print_table(title, shared, "side", ["speed_on_all_hosts"])
     totals = select(measured["rows"], job=None)
     print_table("Hosts", totals, "side", ["busy_s", *(f"{host}_cpu_s" for host in CORES)])
     print(f"\nThe configuration of Slurm is {measured['plan']['slurm']}.")

@@ -72,6 +72,15 @@ def test_an_idle_agent_is_reclaimed_but_can_replace_the_preferred_one():
     assert given([demand], pool(None, None, 1)[1:]) == {1: "bc"}
 
 
+def test_a_job_that_is_still_starting_moves_to_a_much_faster_idle_device():
+    assert given([job(1)], pool(None, None, 1, assigned_s=5)) == {1: "a"}
+
+
+def test_a_slow_start_on_a_slow_device_does_not_keep_a_job_there():
+    demand = job(1, 20, {"timed_on": ("c",), "join_s": {"c": 20}, "gain": 0.0})
+    assert "a" in given([demand], pool(None, None, 1))[1]
+
+
 def test_a_job_shrinks_for_a_new_one():
     assert all(given([job(1, 600), job(2)], pool(1, 1, 1)).values())
 

@@ -62,7 +62,7 @@ def rebuilt(run):
 def test_the_remaining_time_and_the_gain_follow_the_present_agents(run):
     run.train(3)
     assert run.measured.eta_s == pytest.approx(97)
-    assert (run.measured.join_s, run.measured.start_s) == (4, 5)
+    assert (run.measured.join_s, run.measured.start_s) == ({"a": 4}, 5)
     assert run.measured.solo_per_s == pytest.approx({"a": 100, "b": 50})
     run.plan({"a": 7, "b": 3}, 140)
     assert run.measured.gain == pytest.approx(0.8)

@@ -21,6 +21,7 @@ from coterie.machine.pause import describe_pause, lending_folder
 from coterie.machine.signals import send_signal
 
 LOAN_VARIABLE = "COTERIE_LOAN"
+OWN_MACHINE_VARIABLE = "COTERIE_ON_POOL_MACHINE"  # Such an agent reads the data itself.
 OWNER_DEADLINE_S = 5.0  # for an agent to save when the machine's owner wants its device
 CLEAN_UP_S = 1.0  # for the processes that an agent leaves behind
 KILL_TIMEOUT_S = 60.0

@@ -170,6 +170,7 @@ class PoolLoop:
         present = {name: each for name, each in self._reports.items() if self._is_present(each)}
         inputs = (
             [(each.id, each.priority, each.refused_by) for each in demands],
+            [(each.measured.timed_on, each.measured.replicas) for each in demands],
             [(name, each.state.held) for name, each in present.items()],
         )
         if inputs == self._inputs and self._now_s < self._decided_s + DECIDE_S:

@@ -42,7 +42,8 @@ class DataSourceProcess:
 
     def offer(self, job: Job, broker: FetchBroker) -> None:
         """Provide the job's samples."""
-        if job.script is None:  # A script is run only once an agent asks for one of its datasets.
+        # A script is run only once an agent asks for its data, and a pool may have one machine.
+        if job.script is None and not job.agents.in_pool:
             self._start()
         broker.provide(SAMPLES_SERVICE, self.respond)
 

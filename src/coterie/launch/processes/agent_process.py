@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import json
+import os
 import sys
 import tempfile
 from collections.abc import Callable
@@ -57,6 +58,7 @@ from coterie.launch.processes.full_disk import is_disk_full, wait_for_space
 from coterie.machine.addresses import address_towards, format_host_port
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.keep_awake import keep_awake
+from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.open_files import flush_open_files
 from coterie.machine.parent_process import ProcessWatchdog
@@ -290,7 +292,8 @@ def _train(
         executor = presence.watching(AgentEffectExecutor(name, client, joined.transports, rest_s))
         connect = partial(FetchClient, settings.endpoint, joined.key, name)
         data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
-        with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
+        has_data = not forwarder or OWN_MACHINE_VARIABLE in os.environ
+        with errors_on_screen(client.send), nullcontext(executor) if has_data else data as execute:
             return _run_job(job, joined, execute, learner)
 
 

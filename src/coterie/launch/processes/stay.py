@@ -24,7 +24,7 @@ from coterie.launch.lending.lent_process import ForkServers, LentProcess
 from coterie.launch.processes.gpu_agents import agent_names
 from coterie.machine.addresses import format_host_port, split_host_port
 from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE, describe_exit
-from coterie.machine.lent_agents import OWNER_DEADLINE_S
+from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE, OWNER_DEADLINE_S
 from coterie.machine.memory_limit import own_limit_bytes, parse_size, share_bytes
 from coterie.machine.pause import describe_pause, lending_folder
 from coterie.machine.resources import granted_cores
@@ -402,6 +402,7 @@ class StayingMachine:
             folder = assignment.folder or folder
             arguments += [f"--root={assignment.root or folder}", "--allow=*"]
         variables = {**environment_for([device]), RELAUNCH_KEY_VARIABLE: assignment.key}
+        variables |= {OWN_MACHINE_VARIABLE: "1"} if self._is_own else {}
         title = f"the job {assignment.job} as {name}"
         log = self._folder / f"agent-{self._devices.index(device)}.log"
         server = self._servers.get(assignment.is_language_model)

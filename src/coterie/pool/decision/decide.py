@@ -258,7 +258,7 @@ class _Division:
             for job in self.order
             if job.is_enough(self.given[job])
             and not job.job.is_server
-            and (not self.before[job] or (job.is_measured and not self._is_fixed(job)))
+            and not (self.before[job] and self._is_fixed(job))
         ]
         for name in self.names:
             if name not in movable:
@@ -296,7 +296,8 @@ class _Division:
             if may_add and (can_spare or (holder and self._yields(holder, job, name))):
                 moves.append((surplus * speed * job.gain(name), job, ""))
             slowest = min(names, key=job.speeds.__getitem__)
-            is_upgrade = slowest in movable and speed > MARGIN * job.speeds[slowest]
+            may_return = slowest in movable or not (holder or job.is_measured)
+            is_upgrade = may_return and speed > MARGIN * job.speeds[slowest]
             if is_upgrade and (holder or not may_add):
                 moves.append((surplus * (speed - job.speeds[slowest]), job, slowest))
         moves = [move for move in moves if move[1].can_use(self.devices[name])]

@@ -14,7 +14,7 @@ PRIOR_GAIN = 0.7  # of a further device's speed, until the job has tried one
 TRAFFIC_SAVING = 10  # that a run gets from compression or local steps if its links are slow
 STATE_VALUES = 3  # that a newcomer receives for each parameter, with those of the optimizer
 NEW_JOB_S = 30.0  # A job that has more than this left is interrupted to measure a new one.
-PROCESS_S = 3.0  # that pass before a new process appears in a log
+PROCESS_S = 2.0  # that pass before a new process appears in a log
 PAUSE_S = 0.5  # for which a run stands still when an agent comes or goes
 MIN_SPLIT_S = 30.0  # that it takes to rearrange a split model
 OWN_MACHINE_BONUS = 1.1  # A script's files are there, so another device must be clearly faster.
@@ -143,8 +143,19 @@ class Forecast:
     def join_s(self, name: str) -> float:
         """Return the time until a device that the job gets now works for it."""
         measured = self.job.measured
-        join_s = PROCESS_S + measured.join_s + STATE_VALUES * self._transfer_s(name)
+        join_s = measured.join_s.get(name)
+        if join_s is None:
+            others_s = (s * self._slowness(name, other) for other, s in measured.join_s.items())
+            join_s = min(others_s, default=0.0)
+        join_s += PROCESS_S + STATE_VALUES * self._transfer_s(name)
         return max(join_s, self.start_s, MIN_SPLIT_S) if measured.num_stages else join_s
+
+    def _slowness(self, name: str, other: str) -> float:
+        """Return how much longer an agent starts on one device than on another."""
+        devices = self._hardware.devices
+        if other not in devices or not devices[name].kind == devices[other].kind == "cpu":
+            return 1.0  # The speed of a GPU says little about its start.
+        return self.speeds[other] / self.speeds[name]
 
     def work(self, before: Collection[str], after: Collection[str], horizon_s: float) -> float:
         """Return the work that the job does within a time, if its devices change now."""

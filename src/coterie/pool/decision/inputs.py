@@ -30,7 +30,8 @@ class Measurements:
     timed_on: tuple[str, ...] = ()  # It is empty until the run has been timed.
     worked_s: float = 0.0  # for how long it has trained, over all its starts
     start_s: float = 0.0  # from its start until its first step
-    join_s: float = 0.0  # from an agent's arrival until it has work
+    # The time from each agent's arrival until it had work.
+    join_s: Mapping[str, float] = field(default_factory=dict)
     solo_per_s: Mapping[str, float] = field(default_factory=dict)  # samples, on each device alone
     link_bytes_per_s: Mapping[str, float] = field(default_factory=dict)  # each device's best link
     num_parameters: float = 0.0

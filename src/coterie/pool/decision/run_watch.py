@@ -190,7 +190,8 @@ class _Run:
         for name in workers:
             self._idle_s.pop(name, None)
             if name in self._joined_s:
-                self._set(join_s=max(0.0, self._now_s - self._joined_s.pop(name)))
+                join_s = max(0.0, self._now_s - self._joined_s.pop(name))
+                self._set(join_s={**self.measured.join_s, name: join_s})
         self._set(declined={n: by for n, by in self.measured.declined.items() if n not in workers})
 
     def _add_plan(self, event: Event) -> None:
