@@ -6,7 +6,9 @@ import json
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
+from multiprocessing import get_context
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -21,6 +23,7 @@ FIRST = next(iter(CORES))
 GAINING_BATCH = 64
 NUM_EPOCHS = 2
 POLL_S = 0.1
+CALIBRATION_S = 3.0
 Event = dict[str, Any]
 Found = TypeVar("Found")
 
@@ -29,8 +32,15 @@ class Failure(Exception):
     """A command has failed, or something has not happened in time."""
 
 
-def measure_step_s(batch: int, num_steps: int = 9) -> float:
-    """Return the time of a step of plain PyTorch on the fastest host."""
+def measure_steps_s() -> dict[int, float]:
+    """Return the time of a step of plain PyTorch on the fastest host, by batch size."""
+    batches = (1, GAINING_BATCH)
+    # Both run at once, because a core is slower while its neighbour works, as it will in a side.
+    with ProcessPoolExecutor(len(batches), get_context("spawn")) as processes:
+        return dict(zip(batches, processes.map(_measure_step_s, batches), strict=True))
+
+
+def _measure_step_s(batch: int) -> float:
     import torch
 
     from benchmarks.pool import pool_task
@@ -38,8 +48,8 @@ def measure_step_s(batch: int, num_steps: int = 9) -> float:
     torch.set_num_threads(1)
     model = pool_task.model(batch)
     x_BF, y_B = pool_task.samples(batch).tensors
-    cpu_s = []
-    for _ in range(num_steps):
+    cpu_s: list[float] = []
+    while sum(cpu_s) < CALIBRATION_S:
         began_s = time.process_time()
         torch.nn.functional.cross_entropy(model(x_BF), y_B).backward()
         cpu_s.append(time.process_time() - began_s)

@@ -16,18 +16,16 @@ from coterie.transport.control.key_files import write_key_files
 POOL_PORT = 7391
 SET_UP_S = 120.0
 ALONE = "coterie train {name}.yaml --agents 1 --plain --continue"
-# The first host begins to train at once, and the others join when they have started.
-LEADING = (
-    "coterie up --agents 1 --wait 0 --listen {address}:{port} --keys keys --plain --continue "
-    "{name}.yaml"
-)
+# Training begins when the first agent is ready, and the others join when they have started.
+LEADING = "coterie up --agents 0 --listen {address}:{port} --keys keys --continue {name}.yaml"
 JOINING = "coterie join {address}:{port} --key keys/join.key --root . --allow pool_task --wait"
 BATCH_SCRIPT = """#!/bin/bash
+export HOME=$PWD TMPDIR=$PWD
 # Slurm sends SIGTERM to every process of a preempted job, which then saves.
 if ((SLURM_JOB_NUM_NODES == 1)); then exec {alone}; fi
 address=$(scontrol show node "$SLURMD_NODENAME" | sed -n 's/.*NodeAddr=\\([^ ]*\\).*/\\1/p')
-others=$((SLURM_JOB_NUM_NODES - 1))
-srun --nodes=$others --ntasks=$others --exclude="$SLURMD_NODENAME" {joining} &
+export address
+srun --ntasks-per-node=1 bash -c 'exec {joining} --name $SLURMD_NODENAME' &
 exec {leading}
 """
 # The hosts have no route out, so Slurm needs no authentication.
@@ -123,13 +121,14 @@ class AllAtOnce(Side):
         place = {"address": self.hosts.bed.address_of(FIRST), "port": self._port(name)}
         self._jobs[name] = list(CORES)
         self.programs[name] = self.hosts.start(FIRST, LEADING.format(name=name, **place))
-        for host in list(CORES)[1:]:
+        for host in CORES:
             self.programs[f"{name}-{host}"] = self.hosts.start(host, JOINING.format(**place))
 
     def is_empty(self) -> bool:
         for name in [name for name in self._jobs if not self._is_running(name)]:
-            for host in self._jobs.pop(name)[1:]:  # It may have been too slow to join.
-                self.programs[f"{name}-{host}"].process.terminate()
+            for host in self._jobs.pop(name):
+                if agent := self.programs.get(f"{name}-{host}"):
+                    agent.process.terminate()  # It may have been too slow to join.
         return not self._jobs
 
 

@@ -38,9 +38,9 @@ class Arrival:
 class Costs:
     """Times on the fastest host."""
 
-    start_s: float = 3.0  # until a job's first step on one host
+    start_s: float = 4.5  # until a job's first step on one host
     group_s: float = 3.0  # that a coordinator adds
-    join_s: float = 2.0  # until a host works for a run that exists
+    join_s: float = 2.5  # until a host works for a run that exists
 
 
 @dataclass(eq=False)

@@ -34,7 +34,7 @@ from benchmarks.pool.jobs import (
     Event,
     batch_of,
     cluster,
-    measure_step_s,
+    measure_steps_s,
 )
 from benchmarks.pool.simulation import CORES, Arrival, Costs, Slurm
 from coterie.runs.log.audit import audit
@@ -170,7 +170,7 @@ def print_results(measured: Mapping[str, Any]) -> None:
 
 def make_plan(trace: Sequence[Arrival], args: argparse.Namespace) -> dict[str, Any]:
     """Choose the number of steps of each job, and the configuration of Slurm."""
-    step_s = {batch: measure_step_s(batch) for batch in {batch_of(job.gain) for job in trace}}
+    step_s = measure_steps_s()
     given = {key: value for key in vars(Slurm()) if (value := getattr(args, key)) is not None}
     return {
         "num_steps": [round(job.work_s / step_s[batch_of(job.gain)]) for job in trace],
