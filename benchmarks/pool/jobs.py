@@ -6,11 +6,8 @@ import json
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
-from multiprocessing import get_context
 from pathlib import Path
-from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
@@ -21,43 +18,16 @@ from benchmarks.testbed import Host, IsolatedBed, Program, isolated_bed
 
 FIRST = next(iter(CORES))
 GAINING_BATCH = 64
+# On the fastest host, by batch size. Agents cannot divide a batch of one, so that job gains nothing.
+STEP_S = {GAINING_BATCH: 0.4, 1: 0.1}
 NUM_EPOCHS = 2
 POLL_S = 0.1
-CALIBRATION_S = 3.0
 Event = dict[str, Any]
 Found = TypeVar("Found")
 
 
 class Failure(Exception):
     """A command has failed, or something has not happened in time."""
-
-
-def measure_steps_s() -> dict[int, float]:
-    """Return the time of a step of plain PyTorch on the fastest host, by batch size."""
-    batches = (1, GAINING_BATCH)
-    # Both run at once, because a core is slower while its neighbour works, as it will in a side.
-    with ProcessPoolExecutor(len(batches), get_context("spawn")) as processes:
-        return dict(zip(batches, processes.map(_measure_step_s, batches), strict=True))
-
-
-def _measure_step_s(batch: int) -> float:
-    import torch
-
-    from benchmarks.pool import pool_task
-
-    torch.set_num_threads(1)
-    model = pool_task.model(batch)
-    x_BF, y_B = pool_task.samples(batch).tensors
-    cpu_s: list[float] = []
-    while sum(cpu_s) < CALIBRATION_S:
-        began_s = time.process_time()
-        torch.nn.functional.cross_entropy(model(x_BF), y_B).backward()
-        cpu_s.append(time.process_time() - began_s)
-    return median(cpu_s) / CORES[FIRST]
-
-
-def batch_of(gain: float) -> int:
-    return GAINING_BATCH if gain else 1
 
 
 class Cluster:
@@ -68,12 +38,15 @@ class Cluster:
         self.folder = folder
         shutil.copy(Path(__file__).with_name("pool_task.py"), folder)
 
-    def write_job(self, name: str, batch: int, num_steps: int) -> None:
-        def call(function: str, **arguments: int) -> dict[str, Any]:
+    def write_job(self, name: str, work_s: float, gains: bool = False) -> None:
+        batch = GAINING_BATCH if gains else 1
+        num_steps = work_s / STEP_S[batch]
+
+        def call(function: str, **arguments: float) -> dict[str, Any]:
             return {"call": f"pool_task:{function}", "with": arguments}
 
         task = {
-            "model": call("model", batch=batch),
+            "model": call("PaddedModel", sample_cpu_s=STEP_S[batch] * CORES[FIRST] / batch),
             "train": call("samples", num_samples=batch * max(1, round(num_steps / NUM_EPOCHS))),
             "test": call("samples", num_samples=1),
         }

@@ -63,11 +63,11 @@ class Scenario:
         self.hosts = hosts
         self._end_s = end_s
         for name in ("served", "urgent"):
-            hosts.write_job(name, batch=1, num_steps=2)
+            hosts.write_job(name, work_s=0.2)
         hosts.run(FIRST, "coterie train served.yaml --agents 1")
         self.side = PoolSide(hosts)
         for name in LONG_JOBS:
-            hosts.write_job(name, batch=1, num_steps=100_000)
+            hosts.write_job(name, work_s=3600)
             self.side.submit(name, Arrival(0, 0, 0))
         self._await_training(len(CORES))
 
@@ -103,7 +103,7 @@ class Scenario:
         yield "an urgent job's first step (goal 15 s)", stepped_s - began_s
 
     def _request(self) -> bool:
-        body = json.dumps({"instances": [[0.5] * NUM_FEATURES] * 4})
+        body = json.dumps({"instances": [[0.5] * NUM_FEATURES]})
         connection = http.client.HTTPConnection("127.0.0.1", PORT, timeout=30)
         headers = {"Content-Type": "application/json"}
         with suppress(OSError, http.client.HTTPException), closing(connection):
@@ -111,7 +111,7 @@ class Scenario:
                 connection.connect()
             connection.request("POST", "/v1/models/served:predict", body, headers)
             response = connection.getresponse()
-            return response.status == 200 and len(json.load(response)["predictions"]) == 4
+            return response.status == 200 and len(json.load(response)["predictions"]) == 1
         return False
 
     def burst(self) -> Iterator[tuple[str, object]]:

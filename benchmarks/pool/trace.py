@@ -1,7 +1,8 @@
 """Compares the completion times of a trace of jobs under the pool and under three baselines.
 
-Twelve real jobs arrive at three hosts of 0.8, 0.4 and 0.2 cores. Every process of a side runs
-within these limits. A job's time lasts from its arrival until its run logs its end.
+Twelve training jobs arrive at three hosts of 0.8, 0.4 and 0.2 cores. Every process of a side runs
+within these limits. Each sample is padded to a fixed CPU time, and every host has the data. A job's
+time lasts from its arrival until its run logs its end.
 
 - `pool` gets each job with `coterie submit`, and is told neither its length nor its gain.
 - `fifo` gives each job the fastest free host, on which it trains in one process.
@@ -32,9 +33,7 @@ from benchmarks.pool.jobs import (
     POLL_S,
     Cluster,
     Event,
-    batch_of,
     cluster,
-    measure_steps_s,
 )
 from benchmarks.pool.simulation import CORES, Arrival, Costs, Slurm
 from coterie.runs.log.audit import audit
@@ -100,12 +99,12 @@ def start_side(name: str, hosts: Cluster, slurm: Slurm) -> sides.Side:
 
 
 def measure_side(
-    name: str, trace: Sequence[Arrival], plan: Mapping[str, Any], deadline_s: float, logs: Path
+    name: str, trace: Sequence[Arrival], slurm: Slurm, deadline_s: float, logs: Path
 ) -> list[Row]:
     with cluster(keep=logs / name) as hosts:
         for n, arrival in enumerate(trace):
-            hosts.write_job(f"job-{n}", batch_of(arrival.gain), plan["num_steps"][n])
-        side = start_side(name, hosts, Slurm(**plan["slurm"]))
+            hosts.write_job(f"job-{n}", arrival.work_s, gains=arrival.gain > 0)
+        side = start_side(name, hosts, slurm)
         began_s = time.time()
         used_s = {host: hosts.bed.cpu_seconds(host) for host in CORES}
         try:
@@ -165,17 +164,13 @@ def print_results(measured: Mapping[str, Any]) -> None:
     print_table(title, shared, "side", ["speed_on_all_hosts"])
     totals = select(measured["rows"], job=None)
     print_table("Hosts", totals, "side", ["busy_s", *(f"{host}_cpu_s" for host in CORES)])
-    print(f"\nThe configuration of Slurm is {measured['plan']['slurm']}.")
+    if measured["slurm"]:
+        print(f"\nThe configuration of Slurm is {measured['slurm']}.")
 
 
-def make_plan(trace: Sequence[Arrival], args: argparse.Namespace) -> dict[str, Any]:
-    """Choose the number of steps of each job, and the configuration of Slurm."""
-    step_s = measure_steps_s()
+def choose_slurm(trace: Sequence[Arrival], args: argparse.Namespace) -> Slurm:
     given = {key: value for key in vars(Slurm()) if (value := getattr(args, key)) is not None}
-    return {
-        "num_steps": [round(job.work_s / step_s[batch_of(job.gain)]) for job in trace],
-        "slurm": asdict(replace(simulation.best_slurm(trace, Costs()), **given)),
-    }
+    return replace(simulation.best_slurm(trace, Costs()), **given)
 
 
 def main() -> None:
@@ -190,20 +185,20 @@ def main() -> None:
     parser.add_argument("--shortest-first", action=argparse.BooleanOptionalAction)
     args = parser.parse_args()
     end_s = time.time() + 60 * args.minutes
-    results = Results(args, {"plan": None, "rows": []})
+    results = Results(args, {"slurm": None, "rows": []})
     measured = results.measured
     trace = simulation.load_trace(args.trace)
-    # A continued result file keeps its numbers of steps, so that all sides do the same work.
-    measured["plan"] = measured["plan"] or make_plan(trace, args)
+    slurm = choose_slurm(trace, args)
     for name in () if args.show else args.sides:
         deadline_s = min(end_s, time.time() + 60 * args.side_minutes)
         progress(f"Running {name} for at most {deadline_s - time.time():.0f} s.")
         try:
-            rows = measure_side(name, trace, measured["plan"], deadline_s, args.logs)
+            rows = measure_side(name, trace, slurm, deadline_s, args.logs)
         except Exception:  # The other sides are still worth measuring.
             traceback.print_exc()
             continue
         measured["rows"] = [row for row in measured["rows"] if row["side"] != name] + rows
+        measured["slurm"] = asdict(slurm) if name == "slurm" else measured["slurm"]
         results.save()
     print_results(measured)
 
