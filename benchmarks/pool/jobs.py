@@ -18,8 +18,8 @@ from benchmarks.testbed import Host, IsolatedBed, Program, isolated_bed
 
 FIRST = next(iter(CORES))
 GAINING_BATCH = 64
-# On the fastest host, by batch size. Agents cannot divide a batch of one, so that job gains nothing.
-STEP_S = {GAINING_BATCH: 0.4, 1: 0.1}
+# On the fastest host, by batch size. Agents cannot divide a batch of one, so it gains nothing.
+STEP_S = {GAINING_BATCH: 0.8, 1: 0.1}
 NUM_EPOCHS = 2
 POLL_S = 0.1
 Event = dict[str, Any]

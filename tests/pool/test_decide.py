@@ -81,6 +81,11 @@ def test_a_slow_start_on_a_slow_device_does_not_keep_a_job_there():
     assert "a" in given([demand], pool(None, None, 1))[1]
 
 
+def test_a_job_that_ends_soon_does_not_take_the_fast_device_of_another():
+    jobs = [job(1, 27), job(2, 13, {"timed_on": ("b",), "parallel_fraction": 0.0})]
+    assert given(jobs, pool(1, 2, 1)) == {1: "ac", 2: "b"}
+
+
 def test_a_job_shrinks_for_a_new_one():
     assert all(given([job(1, 600), job(2)], pool(1, 1, 1)).values())
 

@@ -312,9 +312,9 @@ class _Division:
         rate = job.rate(after)
         if rate < job.rate(names) * (1 + MIN_SPEEDUP) or not job.is_enough(after):
             return 0.0
-        horizon_s = min(MAX_HORIZON_S, job.left_s / job.rate(names))
-        if not self.before[job]:
-            horizon_s += job.join_s(name)
+        join_s = job.join_s(name)
+        left_s = job.left_s - join_s * job.rate(self.before[job])
+        horizon_s = min(MAX_HORIZON_S, join_s + max(0.0, left_s) / rate)
         loss = 0.0
         if (holder := self.holders.get(name)) is not None:
             held = self.given[holder]
@@ -327,8 +327,11 @@ class _Division:
                 if returned or not self._yields(holder, job, name) or holder in self.turns:
                     return 0.0
                 left = []
-            horizon_s = min(horizon_s, holder.left_s / holder.rate(held) + holder.join_s(name))
-            loss = -self._change(holder, left, horizon_s)
+            # The holder also has to wait for the device to join it again.
+            back_s = holder.join_s(name)
+            holder_s = holder.left_s / holder.rate(held)
+            loss = -self._change(holder, left, min(horizon_s, holder_s) + back_s)
+            horizon_s = min(horizon_s, holder_s + back_s)
         return self._change(job, after, horizon_s) - MARGIN * max(0.0, loss)
 
     def _change(self, job: Forecast, after: Sequence[str], horizon_s: float) -> float:

@@ -17,7 +17,7 @@ from coterie.runs.log.event_log import FREQUENT_KINDS
 
 MIN_TIMED_S = 1.5  # of training on the same devices, after which the remaining time is estimated
 MIN_GAIN_S = 10.0  # of such training, after which its speed corrects the predicted one
-IDLE_S = 5.0  # after which an agent that a plan has left out is reclaimed
+IDLE_S = 3.0  # after which an agent that a plan has left out is reclaimed
 UNPLANNED_IDLE_S = 120.0  # the same for runs that do not log which agents they have considered
 DECLINED_S = 600.0  # until such an agent is offered again; it doubles each time
 SKIPPED_KINDS = FREQUENT_KINDS - {"progress"}
@@ -219,7 +219,8 @@ class _Run:
                 self._joined_s.pop(name, None)
                 self._idle_s[name] = min(self._idle_s.get(name, math.inf), self._now_s + IDLE_S)
             elif name == self._workers[0]:
-                self._set(step_s=step_s, parallel_fraction=parallel_s / step_s)
+                divisible_s = parallel_s * (1 - 1 / batch)
+                self._set(step_s=step_s, parallel_fraction=divisible_s / step_s)
         self._set(solo_per_s={name: per_s for name, per_s in solo_per_s.items() if per_s > 0})
         self._efficiency = _number(chosen["efficiency"])
         options = [chosen, *event.get("rejected", ())]
