@@ -58,7 +58,13 @@ class ForkServer:
 
     @classmethod
     @contextmanager
-    def start(cls, module: str, *arguments: str, flags: Sequence[str] = ()) -> Iterator[ForkServer]:
+    def start(
+        cls,
+        module: str,
+        *arguments: str,
+        flags: Sequence[str] = (),
+        environment: Mapping[str, str] | None = None,
+    ) -> Iterator[ForkServer]:
         """Run a module that calls `fork_server.serve`, until the block ends."""
         requests, theirs = _socket_pair()
         words = [sys.executable, *flags, "-m", module]
@@ -66,7 +72,7 @@ class ForkServer:
         with theirs:
             popen = start_process(
                 [*words, " " * COMMAND_LINE_BYTES],
-                env=agent_environment(),
+                env=environment or agent_environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,  # An import that fails here fails again in the agent.

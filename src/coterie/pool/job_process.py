@@ -14,7 +14,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
@@ -22,15 +23,17 @@ from filelock import FileLock, Timeout
 
 from coterie.config.engine import Engine
 from coterie.errors import CoterieError, TrainingError
+from coterie.launch.start.early_imports import can_fork
 from coterie.machine.addresses import format_host_port
 from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line, start_process
+from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand
 from coterie.machine.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State
 from coterie.pool.run_claim import release_claim, renew_claim
 from coterie.runs.folder.run_lock import find_user
 from coterie.transport.control.key_files import write_key_files
 
-COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "queued-job")
+ARGUMENTS = ("coterie.cli", "queued-job")
 OUTPUT_FILE = "output.log"
 KEYS_FOLDER = "keys"
 ENGINE_FILE = "engine.json"  # It lies with the keys, because it also belongs to one start.
@@ -38,9 +41,40 @@ EARLY_STOP = "The search has stopped it."  # begins the reason of such a trial
 MAX_CRASHES = 5  # in a row, without progress in between
 
 
+@dataclass(frozen=True)
+class _Command(ModuleCommand):
+    folder: str
+
+    def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-P", "-m", *self.arguments]
+        with self.log.open("ab") as output:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            return start_process(command, True, cwd=self.folder, **streams)
+
+
+@contextmanager
+def fork_server() -> Iterator[ForkServer | None]:
+    """Run a server from which jobs are forked, if that is possible. They outlive it."""
+    with ExitStack() as stack:
+        server = None
+        if can_fork():
+            with suppress(OSError):  # A sandbox may forbid the server's kind of socket.
+                starting = ForkServer.start(
+                    "coterie.pool.preload", flags=["-P"], environment=os.environ
+                )
+                server = stack.enter_context(starting)
+        yield server
+
+
 def start(
-    queue: Queue, entry: Entry, host: str, port: int, num_awaited: int, engine: Engine | None = None
-) -> subprocess.Popen[bytes] | None:
+    queue: Queue,
+    entry: Entry,
+    host: str,
+    port: int,
+    num_awaited: int,
+    engine: Engine | None = None,
+    server: ForkServer | None = None,
+) -> subprocess.Popen[bytes] | ForkedProcess | None:
     """Start or resume a queued job with new keys, unless it has just been cancelled."""
     folder = queue.job_folder(entry.id)
     shutil.rmtree(folder / KEYS_FOLDER, ignore_errors=True)
@@ -53,11 +87,11 @@ def start(
         entry.id, {"state": "queued"}, state="running", started_s=time.time(), **changes
     ):
         return None
-    command = [*COMMAND, str(queue.folder), str(entry.id), run_id, format_host_port(host, port)]
+    words = [*ARGUMENTS, str(queue.folder), str(entry.id), run_id, format_host_port(host, port)]
+    project = entry.submission.folder
     try:
-        with (folder / OUTPUT_FILE).open("ab") as output:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            return start_process(command, True, cwd=entry.submission.folder, **streams)
+        command = _Command(words, os.environ, folder / OUTPUT_FILE, project)
+        return command.start(server if Path(project).is_dir() else None)
     except OSError as error:
         _end(queue, queue.get(entry.id), "failed", f"Cannot start the job: {error}.")
         return None

@@ -52,9 +52,10 @@ def run_pool(
     with (
         as_only_pool(queue),
         closing(PoolPort(listen, queue.folder, assign, tell, show_code, yield_above)) as port,
+        job_process.fork_server() as fork_server,
     ):
         queue.set_fact("endpoint", port.endpoint)
-        loop = PoolLoop(queue, RunningJobs(queue, port.endpoint), tell)
+        loop = PoolLoop(queue, RunningJobs(queue, port.endpoint, fork_server), tell)
         for entry in queue.active():
             if job_process.engine_of(queue, entry):  # An earlier pool has started it on Ray.
                 job_process.stop(queue, entry)

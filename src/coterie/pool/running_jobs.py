@@ -17,6 +17,7 @@ from coterie.machine.addresses import (
     listen_on,
     split_host_port,
 )
+from coterie.machine.fork_client import ForkedProcess, ForkServer
 from coterie.pool import job_process
 from coterie.pool.decision.inputs import Measurements
 from coterie.pool.decision.run_watch import RunWatch
@@ -34,7 +35,8 @@ class RunningJobs:
 
     queue: Queue
     endpoint: str  # of the pool
-    _children: dict[int, subprocess.Popen[bytes]] = field(default_factory=dict)
+    fork_server: ForkServer | None = None
+    _children: dict[int, subprocess.Popen[bytes] | ForkedProcess] = field(default_factory=dict)
     _watches: dict[int, RunWatch] = field(default_factory=dict)
     _keys: dict[str, str] = field(default_factory=dict)  # by the run IDs of starts that listen
     _steps: dict[int, float] = field(default_factory=dict)  # of each job when it last started
@@ -87,7 +89,10 @@ class RunningJobs:
             port = next(filter(None, free), 0) or _free_port(host, 0)
             self._steps[entry.id] = self.measured(entry).steps
             engine = (engines or {}).get(entry.id)
-            if child := job_process.start(self.queue, entry, host, port, num_awaited, engine):
+            child = job_process.start(
+                self.queue, entry, host, port, num_awaited, engine, self.fork_server
+            )
+            if child:
                 self._children[entry.id] = child
 
     def _watch(self, entry: Entry) -> RunWatch:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections.abc import Sequence
@@ -122,4 +123,6 @@ def queued_job(
         return int(root.main([*words], "coterie", standalone_mode=False) or 0)
 
     with command_output(as_json=False):
-        job_process.run(Queue(folder), job_id, run_id, listen, serve)
+        queue = Queue(folder)
+        os.chdir(queue.get(job_id).submission.folder)  # A forked process begins in the pool's.
+        job_process.run(queue, job_id, run_id, listen, serve)
