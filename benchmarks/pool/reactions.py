@@ -49,9 +49,12 @@ def time_decisions(num_jobs: int = 1000, num_devices: int = 200) -> Iterator[Row
 
     for first in range(0, 300, 100):
         jobs = [demand(number) for number in range(first, first + num_jobs)]
-        began_s = time.perf_counter()
+        began_s = time.process_time()
         given = decide(jobs, devices).devices
-        yield {"figure": "one decision (goal 1 s)", "value": time.perf_counter() - began_s}
+        yield {
+            "figure": "CPU time of one decision (goal 1 s)",
+            "value": time.process_time() - began_s,
+        }
         holders = {name: job for job, names in given.items() for name in names}
         devices = [replace(each, job=holders.get(each.name), assigned_s=1e3) for each in devices]
 

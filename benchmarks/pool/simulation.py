@@ -135,6 +135,7 @@ class Pool:
             measured = Measurements(
                 steps=1,
                 eta_s=job.left_s,
+                worked_s=job.worked_s,
                 timed_on=("fast",),
                 start_s=self._costs.join_s,
                 join_s={"fast": self._costs.join_s},

@@ -23,7 +23,7 @@ def pool(*holders, **fields):
 
 
 def job(number, left_s=None, measured=None, **fields):
-    known = {} if left_s is None else {"steps": 9, "eta_s": left_s, "timed_on": ("a",)}
+    known = {"steps": 9, "eta_s": left_s, "timed_on": ("a",), "worked_s": 100} if left_s else {}
     return Demand(
         number, f"job-{number}", measured=Measurements(**known | (measured or {})), **fields
     )
@@ -84,6 +84,17 @@ def test_a_slow_start_on_a_slow_device_does_not_keep_a_job_there():
 def test_a_job_that_ends_soon_does_not_take_the_fast_device_of_another():
     jobs = [job(1, 27), job(2, 13, {"timed_on": ("b",), "parallel_fraction": 0.0})]
     assert given(jobs, pool(1, 2, 1)) == {1: "ac", 2: "b"}
+
+
+def test_a_short_measurement_does_not_reorder_long_jobs():
+    def jobs(worked_s):
+        known = {"worked_s": worked_s, "gain": 0.0}
+        return [job(1, 9000, known), job(2, 3000, known)]
+
+    assert given(jobs(3), pool(1, 2)) == {1: "a", 2: "b"}
+    assert given(jobs(3), pool(1)) == {1: "a", 2: ""}
+    assert given(jobs(60), pool(1, 2)) == {1: "b", 2: "a"}
+    assert given(jobs(60), pool(1)) == {1: "", 2: "a"}
 
 
 def test_a_job_shrinks_for_a_new_one():
@@ -184,6 +195,7 @@ def random_pool(rng, num_jobs, num_devices):
         if kind != "server" and rng.random() < 0.8:
             measured = {
                 "steps": 5,
+                "worked_s": rng.choice([2, 1000]),
                 "eta_s": rng.choice([None, 10 ** rng.uniform(0, 5)]),
                 "timed_on": tuple(some),
                 "solo_per_s": {name: rng.uniform(1, 9) for name in some},

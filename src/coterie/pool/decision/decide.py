@@ -101,7 +101,8 @@ class _Division:
             return (1, self.turns.index(job))
         left_s = job.left_s
         if job in self.running:
-            left_s = left_s / MARGIN - 2 * job.start_s if job.is_measured else -MAX_HORIZON_S
+            left_s = left_s / (MARGIN * job.doubt) - 2 * job.start_s
+            left_s = left_s if job.is_measured else -MAX_HORIZON_S
         return (2, -job.job.priority, not job.job.is_server, left_s, job.job.id)
 
     def _find_turns(self) -> list[Forecast]:
@@ -332,7 +333,14 @@ class _Division:
             holder_s = holder.left_s / holder.rate(held)
             loss = -self._change(holder, left, min(horizon_s, holder_s) + back_s)
             horizon_s = min(horizon_s, holder_s + back_s)
+            if self._are_level(job, holder):
+                loss *= max(1.0, self.weights[job] / self.weights[holder])
         return self._change(job, after, horizon_s) - MARGIN * max(0.0, loss)
+
+    def _are_level(self, job: Forecast, other: Forecast) -> bool:
+        """Return whether a running job may rank above another only by an error of measurement."""
+        is_peer = bool(self.before[job]) and job.job.priority == other.job.priority
+        return is_peer and other.left_s < job.left_s * MARGIN * max(job.doubt, other.doubt)
 
     def _change(self, job: Forecast, after: Sequence[str], horizon_s: float) -> float:
         before = self.before[job]

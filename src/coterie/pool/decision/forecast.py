@@ -14,6 +14,7 @@ PRIOR_GAIN = 0.7  # of a further device's speed, until the job has tried one
 TRAFFIC_SAVING = 10  # that a run gets from compression or local steps if its links are slow
 STATE_VALUES = 3  # that a newcomer receives for each parameter, with those of the optimizer
 NEW_JOB_S = 30.0  # A job that has more than this left is interrupted to measure a new one.
+DOUBT_S = 10.0  # of training, after which the remaining time may still be wrong by a factor of 2
 PROCESS_S = 2.0  # that pass before a new process appears in a log
 PAUSE_S = 0.5  # for which a run stands still when an agent comes or goes
 MIN_SPLIT_S = 30.0  # that it takes to rearrange a split model
@@ -66,6 +67,8 @@ class Forecast:
         self.min_devices = max(1, job.min_devices, measured.num_stages)
         self.max_devices = max(self.min_devices, self._useful_devices())
         self.start_s = PROCESS_S + measured.start_s
+        # Other jobs that start on the same machine distort a short measurement.
+        self.doubt = 1 + DOUBT_S / max(1.0, measured.worked_s)
 
     def _useful_devices(self) -> int:
         job = self.job
@@ -167,4 +170,5 @@ class Forecast:
         if self.job.measured.num_stages:  # All stages stop, and load other layers.
             return self.rate(after) * (horizon_s - max(map(self.join_s, after)))
         join_s = max((self.join_s(name) for name in after if name not in before), default=0.0)
+        join_s += self.start_s if before and not kept else 0.0  # A run without agents restarts.
         return self.rate(kept) * (join_s - PAUSE_S) + self.rate(after) * (horizon_s - join_s)

@@ -113,6 +113,7 @@ class _Run:
         self.stopped_unix_s = 0.0
         self._now_s = 0.0
         self._s_per_fraction = 0.0
+        self._timed_s = 0.0  # A shorter measurement does not replace a longer one.
         self._solo_factor = 1.0  # the achieved speed of one agent, divided by its predicted speed
         self._predicted_gain = 0.0
         self._efficiency = 1.0
@@ -254,7 +255,8 @@ class _Run:
         stint.seconds += seconds
         stint.samples += seconds * _number(event.get("per_s") or 0)
         self._set(worked_s=known.worked_s + seconds)
-        if stint.seconds >= MIN_TIMED_S:
+        if stint.seconds >= max(MIN_TIMED_S, min(self._timed_s, MIN_GAIN_S)):
+            self._timed_s = stint.seconds
             # The run's own estimate averages over all the devices that it has ever had.
             gained = (fraction or 0) - stint.fraction
             self._s_per_fraction = stint.seconds / gained if gained > 0 else 0.0
