@@ -86,7 +86,8 @@ class VirtualPool:
         def send_signal(pid, number):
             self.processes[pid].has_sigterm = True
 
-        monkeypatch.setattr(time, "time", lambda: began_s + self.now_s + time.monotonic() % 1e-3)
+        calls = itertools.count()  # Times within one tick keep their order.
+        monkeypatch.setattr(time, "time", lambda: began_s + self.now_s + next(calls) * 1e-6)
         monkeypatch.setattr(sqlite3, "connect", connect_without_syncing)
         monkeypatch.setattr(os, "fsync", lambda descriptor: None)
         monkeypatch.setattr(job_process, "start_process", self._start_process)

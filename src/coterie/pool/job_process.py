@@ -48,8 +48,9 @@ class _Command(ModuleCommand):
     def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-P", "-m", *self.arguments]
         with self.log.open("ab") as output:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            return start_process(command, True, cwd=self.folder, **streams)
+            return start_process(
+                command, True, cwd=self.folder, stdin=stdin, stdout=output, stderr=output
+            )
 
 
 @contextmanager
