@@ -162,8 +162,9 @@ def earlier_teacher(
         return None
     if kept := _resumed_model(settings.teacher, resumed, is_teacher=True):
         return kept
-    source = find_earlier_run(settings.teacher, runs)
-    return source and _exact_model(source, _carried(source), settings.teacher_bits)
+    if (source := find_earlier_run(settings.teacher, runs)) is None:
+        return None
+    return _exact_model(source, _carried(source), settings.teacher_bits)
 
 
 def _exact_model(source: Source, carried: EarlierModel | None, bits: int | None) -> EarlierModel:

@@ -48,7 +48,8 @@ def comparable_scores(job: Job, run: Path, resumed: ResumePoint | None) -> Itera
     now = score_inputs(job.task, root)
     before = stored.get("inputs", {})
     if resumed and not before:  # Earlier releases have recorded only the settings.
-        task = read_meta(resumed.checkpoint_folder)[1].get("job", {}).get("task") or {}
+        meta: Any = read_meta(resumed.checkpoint_folder)[1]
+        task = meta.get("job", {}).get("task") or {}
         if task.get("kind") == job.task.kind:
             before = score_inputs(LanguageModelSpec.model_validate(task), root)
             before.pop("the teacher's revision", None)
