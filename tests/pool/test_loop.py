@@ -70,6 +70,16 @@ def test_jobs_end_without_the_pool_and_a_new_pool_adopts_the_others(make_pool):
     assert [len(each) for each in pool.starts.values()] == [1, 1]
 
 
+def test_a_new_pool_waits_for_its_machines_before_it_stops_a_job_that_is_starting(make_pool):
+    pool = make_pool("own")
+    pool.submit("job", 5)
+    pool.run_until(lambda: pool.starts)
+    pool.start_pool()
+    pool.loop.tick(0)
+    pool.drain()
+    assert len(pool.starts["job"]) == 1
+
+
 def test_a_process_that_the_dead_pool_had_just_created_does_not_run_beside_a_new_one(make_pool):
     pool = make_pool("own")
     pool.submit("job", 5)

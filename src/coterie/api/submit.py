@@ -189,8 +189,14 @@ def _sweep_flags(sweep: Mapping[str, Any] | None, trials: int | None) -> list[st
 
 
 def _submit(words: Sequence[str]) -> list[QueuedJob]:
-    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    process = start_process([*COMMAND, *words], encoding="utf-8", errors="replace", **streams)
+    process = start_process(
+        [*COMMAND, *words],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        encoding="utf-8",
+        errors="replace",
+    )
     output, messages = process.communicate()
     last_line = output.strip().rpartition("\n")[2]
     result = json.loads(last_line) if last_line.startswith("{") else {"error": messages.strip()}

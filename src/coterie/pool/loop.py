@@ -63,7 +63,7 @@ class PoolLoop:
             for each in queue.fact("devices") or ()
         }
         # After a restart, the devices that were present get the time to report their work.
-        self._awaited = {each["name"] for each in queue.fact("devices") or () if each["run_id"]}
+        self._awaited = {each["name"] for each in queue.fact("devices") or () if each["is_present"]}
 
     def assign(self, machine: Machine) -> list[Assignment] | None:
         """Record the devices of a machine and return their runs, or None before any decision."""
