@@ -103,3 +103,12 @@ def test_every_job_ends_once_and_passes_its_audit(tmp_path, seed):
             counts = audit(events)
             assert (counts.num_lost, counts.num_repeated) == (0, 0)
             assert [e for e in events if e["kind"] == "summary"][-1]["epochs"] == NUM_EPOCHS
+
+
+def test_a_script_that_raises_at_once_fails_on_the_machine_of_the_pool(tmp_path):
+    with private_network(tmp_path, "first") as (first,):
+        (first.folder / "broken.py").write_text("raise KeyError('income')")
+        pool = first.start("pool")
+        first.run("submit", "run", "broken.py")
+        pool.await_output("broken has failed on first: the script raised KeyError", timeout_s=180)
+        assert "KeyError: 'income'" in first.run("wait", exit_code=1)

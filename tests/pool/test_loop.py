@@ -7,6 +7,7 @@ import pytest
 
 from coterie.pool import job_process
 from coterie.pool.loop import RETURN_S, SILENCE_S
+from coterie.pool.moves import MAX_VAIN_EXITS
 from coterie.pool.overview import overview, overview_lines
 from tests.support.virtual_pool import VirtualPool
 
@@ -124,6 +125,63 @@ def test_a_job_fails_only_if_every_device_refuses_it(make_pool):
     pool.drain()
     assert states(pool) == {"picky": "done", "hopeless": "failed"}
     assert "No module named timm" in pool.entry("hopeless").reason
+
+
+def test_a_failing_job_does_not_wait_for_the_device_of_a_server(make_pool):
+    pool = make_pool("own", "second")
+    pool.submit("server", 10**6, words=["serve"], max_devices=1)
+    pool.run_until(lambda: pool.devices_of("server"))
+    for machine in pool.machines.values():
+        machine.refuses = {"hopeless"}
+    pool.submit("hopeless", 5)
+    pool.run_until(lambda: pool.entry("hopeless").state == "failed", max_s=120)
+
+
+def test_the_queue_shows_the_newest_error_of_a_job(make_pool):
+    pool = make_pool("own", "second", "away")
+    pool.machines["away"].held = "paused"
+    for machine in pool.machines.values():
+        machine.refuses = {"job"}
+    pool.submit("job", 5)
+    pool.run_until(lambda: len(pool.told) == 2)
+    pool.run(3)
+    newest = pool.told[-1].removeprefix("job has failed on ")
+    assert pool.entry("job").reason.endswith(f"On {newest}")
+
+
+def test_a_server_moves_to_a_device_that_can_load_its_model(make_pool):
+    pool = make_pool("own", "second")
+    pool.submit("server", 10**6, words=["serve"], max_devices=1)
+    pool.run_until(lambda: pool.devices_of("server"))
+    (first,) = pool.devices_of("server")
+    pool.log("server", "agent", member=first, state="refused", reason="No module named timm.")
+    pool.run(5)
+    assert pool.devices_of("server") == pool.machines.keys() - {first}
+    assert f"On {first}: No module named timm." in pool.entry("server").reason
+
+
+def test_a_server_fails_if_no_device_can_load_its_model(make_pool):
+    pool = make_pool("own")
+    pool.submit("server", 10**6, words=["serve"])
+    for _ in range(120):
+        if pool.devices_of("server"):
+            pool.log("server", "agent", member="own", state="refused", reason="It is damaged.")
+        pool.run(1)
+    assert states(pool) == {"server": "failed"}
+    assert pool.entry("server").reason.endswith("On own: It is damaged.")
+
+
+def test_a_server_survives_rare_crashes_of_its_replica(make_pool):
+    pool = make_pool("own")
+    pool.submit("server", 10**6, words=["serve"])
+    for _ in range(MAX_VAIN_EXITS):
+        pool.run_until(lambda: pool.devices_of("server"))
+        pool.log("server", "agent", member="own", state="ready")
+        pool.machines["own"].refuses = {"server"}
+        pool.run(3)
+        pool.machines["own"].refuses = set()
+    pool.run(3)
+    assert states(pool) == {"server": "running"}
 
 
 def test_a_run_waits_for_a_silent_machine_with_unsaved_steps(make_pool):

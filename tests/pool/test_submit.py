@@ -12,8 +12,10 @@ from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.config.user_code import read_sources
 from coterie.config.yaml_io import read_yaml
+from coterie.pool import queued_run
 from coterie.pool.code_copy import copy_code
-from coterie.pool.queue import Queue
+from coterie.pool.queue import Queue, Submission
+from coterie.runs.log.event_log import EventLog
 from tests.conftest import JOB, TASK
 
 
@@ -95,6 +97,27 @@ def test_a_bad_job_is_refused_at_once_and_leaves_nothing(project, words, message
     assert message in command("submit", *words.split(), code=2)["error"]
     assert not Queue().entries()
     assert not Path("runs").exists()
+
+
+def test_two_servers_cannot_share_a_port(project):
+    server = Submission(words=["serve"], folder=".", run_folder="serve-a", http_port=8080)
+    Queue().add([server], 0)
+    assert "serve-a has the port 8080" in command("submit", "serve", "b", code=2)["error"]
+    assert "neither" in command("submit", "serve", "b", "--port", "8081", code=2)["error"]
+
+
+def test_a_job_that_has_not_started_is_not_called_unknown(project):
+    command("submit", "train", "job.yaml")
+    assert "small is queued and has not started" in command("logs", "small", code=2)["error"]
+
+
+@pytest.mark.parametrize(("steps", "folders"), [(0, ["small"]), (3, ["small", "small-unsaved"])])
+def test_an_unsaved_start_is_kept_only_if_it_has_trained(project, steps, folders):
+    command("submit", "train", "job.yaml")
+    with EventLog(Path("runs/small/events.jsonl")) as log:
+        log.write("progress", steps=steps)
+    assert queued_run._prepare(Queue().get(1)) is None
+    assert sorted(each.name for each in Path("runs").glob("*") if not each.suffix) == folders
 
 
 def test_options_reach_a_queued_job_as_they_reach_its_command(project):

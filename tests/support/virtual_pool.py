@@ -123,7 +123,7 @@ class VirtualPool:
         folder, claim = reserve_run(self.folder / "runs", name)
         self.num_steps[name] = num_steps
         paths = {"folder": str(self.folder), "run_folder": str(folder), "claim": claim}
-        return self.queue.add([Submission(words=["train"], **paths, **values)], priority)[0]
+        return self.queue.add([Submission(**{"words": ["train"]} | paths | values)], priority)[0]
 
     def entry(self, name):
         return self.queue.find(name)[0]
@@ -131,6 +131,9 @@ class VirtualPool:
     def devices_of(self, name):
         run_id = self.entry(name).run_id
         return {each.name for each in self.machines.values() if run_id and each.run_id == run_id}
+
+    def log(self, name, kind, **fields):
+        self._log(self.entry(name), kind, **fields)
 
     def run(self, seconds):
         for _ in range(seconds):
@@ -173,7 +176,11 @@ class VirtualPool:
 
     def _start_process(self, command, *arguments, **options):
         job, run_id, listen = command[-3:]
-        body = greenlet(lambda: job_process.run(self.queue, int(job), run_id, listen, None))
+
+        def serve(words):
+            return self._train(self.queue.get(int(job)), listen, None)[0]
+
+        body = greenlet(lambda: job_process.run(self.queue, int(job), run_id, listen, serve))
         body.pid = next(self._pids)
         self.processes[body.pid] = JobProcess(body.pid, int(job), run_id, body)
         return self.processes[body.pid]
@@ -204,7 +211,7 @@ class VirtualPool:
                 steps += 1
                 self.trained[name] += 1
                 self.saved[name] = self.saved[name] if steps % SAVE_EVERY_STEPS else steps
-            if num_agents:
+            if num_agents and not entry.submission.is_server:
                 self._log_progress(entry, steps, num_agents)
             process.body.parent.switch()
         self.finishes[name] += 1

@@ -53,6 +53,7 @@ class PoolLoop:
         self._starts: dict[int, Start] = {}
         self._decision = Decision({}, {})
         self._exits = defaultdict[int, dict[str, Exits]](dict)  # by job and device
+        self._refused_s: dict[tuple[int, str], float] = {}  # the last time, by server and device
         self._inputs: object = None
         self._decided_s = 0.0
         self._stored: object = None
@@ -157,13 +158,26 @@ class PoolLoop:
             report.handled_exit = ended.id
             if not ended.exit_code or (entry := by_run_id.get(ended.run_id)) is None:
                 continue
-            exits = self._exits[entry.id]
             error = ended.error or f"Its agent has ended with code {ended.exit_code}."
-            steps = self._jobs.measured(entry).steps
-            exits[name] = exits.get(name, Exits()).after(error, steps, self._now_s)
-            self._tell(f"{entry.name} has failed on {name}: {error}")
-            if all(exits.get(each, Exits()).is_hopeless for each in self._reports):
-                job_process.cancel(self._queue, entry, f"No device can run it. On {name}: {error}")
+            self._note_failure(entry, name, error)
+        for entry in (each for each in serving if each.submission.is_server):
+            # A replica that cannot load its model does not exit.
+            for name, (time_s, error) in self._jobs.measured(entry).refusals.items():
+                is_new = time_s > self._refused_s.get((entry.id, name), entry.started_s or 0)
+                self._refused_s[entry.id, name] = time_s
+                if is_new and name not in self._avoided(entry):
+                    self._note_failure(entry, name, error)
+
+    def _note_failure(self, entry: Entry, name: str, error: str) -> None:
+        exits = self._exits[entry.id]
+        earlier = exits.pop(name, Exits())  # The newest error comes last.
+        exits[name] = earlier.after(error, self._jobs.progress(entry), self._now_s)
+        self._tell(f"{entry.name} has failed on {name}: {error}")
+        # The devices of other servers may never become free.
+        servers = {job for job, start in self._starts.items() if start.is_server} - {entry.id}
+        others = [each for each, report in self._reports.items() if report.target not in servers]
+        if all(exits.get(each, Exits()).is_hopeless for each in (name, *others)):
+            job_process.cancel(self._queue, entry, f"No device can run it. On {name}: {error}")
 
     def _decide(self) -> None:
         demands = list(self._demands())
@@ -265,7 +279,7 @@ class PoolLoop:
                 measured = self._jobs.measured(entry)
                 errors = [f"On {name}: {error}" for name, error in self._avoided(entry).items()]
                 changes = {
-                    "reason": " ".join([reason, *errors[:1]]),
+                    "reason": " ".join([reason, *errors[-1:]]),
                     "fraction": measured.fraction,
                     "eta_s": measured.eta_s,
                 }

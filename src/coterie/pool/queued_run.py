@@ -51,8 +51,10 @@ def _prepare(entry: Entry) -> Path | None:
     if is_resumable(folder):
         return folder
     if (folder / EVENTS_FILE).exists():
-        kinds = (event["kind"] for event in StoredEvents(folder / EVENTS_FILE))
-        has_results = any(kind in ("progress", "said", "best") for kind in kinds)
+        has_results = any(
+            each["kind"] in ("said", "best") or (each["kind"] == "progress" and each.get("steps"))
+            for each in StoredEvents(folder / EVENTS_FILE)
+        )
         (prepare_folder if has_results else delete_run)(folder)
     renew_claim(entry.submission)
     return None

@@ -13,9 +13,7 @@ from pathlib import Path
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
 from coterie.pool.queue import Submission
-from coterie.runs.folder.find_run import EVENTS_FILE, reserve_folder
-
-CLAIM_FILE = ".queued"
+from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, reserve_folder
 
 
 def reserve_run(runs: Path, name: str, resumed: Path | None = None) -> tuple[Path, str]:

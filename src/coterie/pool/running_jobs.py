@@ -54,7 +54,7 @@ class RunningJobs:
         running = [entry for entry in entries if entry.state == "running"]
         self._keys = {entry.run_id: key for entry in running if (key := self._key(entry))}
         for entry in running:
-            self._steps.setdefault(entry.id, self.measured(entry).steps)
+            self._steps.setdefault(entry.id, self.progress(entry))
             if entry.num_crashes and self.has_progressed(entry):
                 self.queue.update(entry.id, {}, num_crashes=0)
         return entries
@@ -62,9 +62,14 @@ class RunningJobs:
     def measured(self, entry: Entry) -> Measurements:
         return self._watches[entry.id].measured
 
+    def progress(self, entry: Entry) -> float:
+        """Return a job's steps or, for a server, how often a replica has become ready."""
+        measured = self.measured(entry)
+        return measured.num_ready if entry.submission.is_server else measured.steps
+
     def has_progressed(self, entry: Entry) -> bool:
-        """Return whether a running job has made a step since it started."""
-        return self.measured(entry).steps != self._steps.get(entry.id)
+        """Return whether a running job has made progress since it started."""
+        return self.progress(entry) != self._steps.get(entry.id)
 
     def key_of(self, entry: Entry) -> str:
         """Return the key with which agents join a job, or "" while it does not listen."""
@@ -87,7 +92,7 @@ class RunningJobs:
         free = (_free_port(host, port) for port in ports if port not in taken_ports)
         for entry, num_awaited in starting:
             port = next(filter(None, free), 0) or _free_port(host, 0)
-            self._steps[entry.id] = self.measured(entry).steps
+            self._steps[entry.id] = self.progress(entry)
             engine = (engines or {}).get(entry.id)
             child = job_process.start(
                 self.queue, entry, host, port, num_awaited, engine, self.fork_server

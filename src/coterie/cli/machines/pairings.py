@@ -54,7 +54,6 @@ def describe_pairing(pairing: StoredPairing) -> str:
     if pairing.role == "agent":
         return f"{pairing.peer.name} joins the runs of this machine."
     place = f"at {pairing.endpoint}" if pairing.endpoint else "on the local network"
-    return (
-        f"This machine joins the runs of {pairing.peer.name} {place}, in {pairing.folder}, with "
-        f"{shell_words(*pairing.arguments)}"
-    )
+    options = f", with {shell_words(*pairing.arguments)}" if pairing.arguments else ""
+    name = pairing.peer.name
+    return f"This machine joins the runs of {name} {place}, in {pairing.folder}{options}"

@@ -256,6 +256,11 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
         raise JobError("A queued server has no screen on which to show a token. Add --token-file.")
     if not options.port:
         raise JobError("A queued server needs a port that stays the same. Set --port.")
+    for other in (each for each in Queue().active() if each.submission.http_port == options.port):
+        raise JobError(
+            f"{other.name} has the port {options.port}. Choose another one with --port, or cancel "
+            "that server first."
+        )
     (source,) = find_sources(given["source"], request.runs)
     if not source.newest_version(options.step):
         raise JobError(
@@ -265,7 +270,8 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
     job = source.job and source.job.model_copy(update={"root": source.root})
     submission = submit_server(options.name or source.name, job, num_devices, request)
     is_language_model = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
-    return submission.model_copy(update={"is_language_model": is_language_model})
+    values = {"is_language_model": is_language_model, "http_port": options.port}
+    return submission.model_copy(update=values)
 
 
 def _describe(queue: Queue, entries: Sequence[Entry]) -> list[str]:

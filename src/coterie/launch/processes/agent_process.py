@@ -342,7 +342,8 @@ def _run_job(
 
 def _refuse(client: ControlClient, error: CoterieError) -> str:
     client.send(JobRefused(reason=str(error), traceback=traceback_of(error)))
-    if is_remote_agent() and not isinstance(error, Stopped):
+    has_joined = is_remote_agent() or OWN_MACHINE_VARIABLE in os.environ
+    if has_joined and not isinstance(error, Stopped):
         raise AgentRefused(str(error)) from None
     return _print_reason(str(error))
 

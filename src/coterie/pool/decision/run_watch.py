@@ -148,6 +148,7 @@ class _Run:
                 self._add_progress(event)
             case "agent":
                 self._add_agent(str(event["member"]), event["state"])
+                self._add_loading(str(event["member"]), event["state"], str(event.get("reason")))
             case "decision":
                 self._add_plan(event)
             case "ranks":
@@ -180,6 +181,12 @@ class _Run:
             self._set_workers(each for each in self._workers if each != name)
             self._idle_s.pop(name, None)
             self._joined_s.pop(name, None)
+
+    def _add_loading(self, name: str, state: str, reason: str) -> None:
+        refusals = {each: why for each, why in self.measured.refusals.items() if each != name}
+        if state == "refused":
+            refusals[name] = (self._now_s, reason)
+        self._set(refusals=refusals, num_ready=self.measured.num_ready + (state == "ready"))
 
     def _set_workers(self, names: Iterable[str]) -> None:
         workers = tuple(dict.fromkeys(map(str, names)))

@@ -9,6 +9,7 @@ from pathlib import Path
 from coterie.errors import JobError
 
 EVENTS_FILE = "events.jsonl"
+CLAIM_FILE = ".queued"
 DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5
 # What a run writes into its folder, besides checkpoints.
@@ -26,6 +27,8 @@ def find_run(run: str, runs: Path, is_suggested: Callable[[Path], bool] = bool) 
     """Return the folder of a run, given its name or path. Raise JobError if there is none."""
     for folder in _folders_of(run, runs):
         return folder
+    if any((folder / CLAIM_FILE).is_file() for folder in (Path(run), runs / run)):
+        raise JobError(f"{run} is queued and has not started. To see why, run: coterie queue")
     suggested = [folder.name for folder in runs_in(runs) if is_suggested(folder)]
     newest = ", ".join(suggested[:NUM_SUGGESTED])
     hint = (

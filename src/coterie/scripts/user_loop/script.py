@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,6 +13,7 @@ from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.installed import install_advice
 from coterie.config.user_code import shipped_code_advice
 from coterie.errors import CoterieError, quoted
+from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE
 from coterie.machine.output_relay import write_all
 from coterie.machine.torch_device import is_machine_error
 from coterie.scripts.adapters.install import adapters_installed
@@ -110,7 +112,7 @@ def _report_failure(
         if advice := shipped_code_advice(context.job):
             reason = f"{reason.removesuffix('.')}. {advice}"
         context.send(JobRefused(reason=reason, traceback=traceback_text))
-        if is_remote_agent():
+        if is_remote_agent() or OWN_MACHINE_VARIABLE in os.environ:  # A pool needs the exit code.
             raise AgentRefused(reason)
     elif agent.has_had_batch():
         context.send(RunFailed(reason=f"{agent.name}: {reason}", traceback=traceback_text))

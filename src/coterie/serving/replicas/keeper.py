@@ -147,6 +147,8 @@ class ReplicaKeeper:
                 )
                 _LOGGER.warning("%s", text)
                 self._agents.tell(agent, text)
+                if not version:
+                    self._on_change(agent.name, "refused", f"Cannot load the model: {error}")
             if version and not agent.is_lost and agent.name not in self._ready:
                 self._ready[agent.name] = agent
                 self._warn_if_shorter(agent.name)
