@@ -78,3 +78,20 @@ def test_a_leaving_replica_finishes_its_requests_and_gets_no_new_ones():
     may_respond = asyncio.Event()
     asyncio.run(run())
     assert dismissed == ["old"]
+
+
+def test_a_replica_that_cannot_load_the_model_is_reported():
+    async def send(frames):
+        raise OSError("The disk is full.")
+
+    async def run():
+        changes = asyncio.Queue()
+        keeper = ReplicaKeeper(agents, lambda *change: changes.put_nowait(change), None)
+        keeping = asyncio.create_task(keeper.keep())
+        agents.add(RemoteAgent("a", send, is_local=False))
+        change = await asyncio.wait_for(changes.get(), 60)
+        keeping.cancel()
+        return change
+
+    agents = AgentPool()
+    assert asyncio.run(run()) == ("a", "refused", "Cannot load the model: The disk is full.")
