@@ -248,3 +248,14 @@ def test_every_job_ends_once_whatever_is_killed(make_pool, seed):
     pool.drain()
     assert set(states(pool).values()) == {"done"}
     assert pool.finishes == dict.fromkeys(pool.num_steps, 1)
+
+
+def test_the_queue_says_when_the_files_of_a_finished_job_were_set_aside(make_pool):
+    pool = make_pool("own")
+    pool.submit("plain", 2)
+    pool.submit("script", 2)
+    (pool.folder / "runs/script/script-files/set-aside").mkdir(parents=True)
+    pool.drain()
+    assert set(states(pool).values()) == {"done"}
+    assert not pool.entry("plain").reason
+    assert "set-aside" in pool.entry("script").reason

@@ -45,7 +45,7 @@ class QueuedJob:
 
     @property
     def reason(self) -> str:
-        """The reason why the job has its devices, why it waits, or why it has failed."""
+        """Why the job has its devices, waits or has failed, or a warning about its files."""
         return self._entry().reason
 
     def wait(self, timeout_s: float | None = None) -> str:

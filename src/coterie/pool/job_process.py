@@ -31,6 +31,7 @@ from coterie.machine.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State
 from coterie.pool.run_claim import release_claim, renew_claim
 from coterie.runs.folder.run_lock import find_user
+from coterie.runs.folder.written_files import RECORDS_FOLDER, SET_ASIDE
 from coterie.transport.control.key_files import write_key_files
 
 ARGUMENTS = ("coterie.cli", "queued-job")
@@ -164,8 +165,17 @@ def run(
         else:
             if exit_code == EXIT_INTERRUPTED:
                 _requeue(queue, entry)
+            elif exit_code:
+                _end(queue, entry, "failed", error)
             else:
-                _end(queue, entry, "failed" if exit_code else "done", error if exit_code else "")
+                _end(queue, entry, "done", _describe_set_aside(entry))
+
+
+def _describe_set_aside(entry: Entry) -> str:
+    """Warn that the project may still hold the files of an earlier job, or return ""."""
+    folder = entry.submission.run_path / RECORDS_FOLDER / SET_ASIDE
+    text = f"Some of its files were not written to the project. They are in {folder}."
+    return text if folder.is_dir() else ""
 
 
 def _serve_words(entry: Entry, listen: str, keys: Path) -> list[str]:
