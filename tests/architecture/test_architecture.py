@@ -221,6 +221,9 @@ def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
     # Restoring a rank compares it with the times of files.
     if where(path).startswith(("coterie/runs/", "coterie/scripts/ranks/restore/")):
         return
+    # These times are stored, and must outlast a reboot.
+    if where(path).startswith("coterie/pool/") or path.stem in ("pause", "changed_scores"):
+        return
     read = [
         node.lineno
         for node in nodes(tree(path))

@@ -185,7 +185,7 @@ class VirtualPool:
         self.processes[body.pid] = JobProcess(body.pid, int(job), run_id, body)
         return self.processes[body.pid]
 
-    def _train(self, entry, listen, keys):
+    def _train(self, entry, listen, keys, engine):
         process = self.processes[getcurrent().pid]
         name = entry.name
         assert sum(each.job == entry.id and each.port > 0 for each in self.alive()) == 0

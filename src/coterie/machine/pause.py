@@ -9,6 +9,8 @@ from pathlib import Path
 from coterie.machine.atomic_file import atomic_write
 from coterie.machine.identity import config_folder, machine_id
 
+OPEN_ENDED = "paused by its owner"
+
 
 def lending_folder() -> Path:
     """Return the folder for this machine's pause and agents. Machines may share a home folder."""
@@ -34,5 +36,5 @@ def describe_pause() -> str:
     except (FileNotFoundError, NotADirectoryError):
         return ""
     except (OSError, ValueError, OverflowError):
-        pass  # The owner has asked for a pause, although its end is unreadable.
-    return "paused by its owner"
+        return OPEN_ENDED  # The owner has asked for a pause, although its end is unreadable.
+    return OPEN_ENDED

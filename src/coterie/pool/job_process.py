@@ -157,7 +157,8 @@ def run(
             else:
                 from coterie.pool.queued_run import train
 
-                exit_code, error = train(entry, listen, folder / KEYS_FOLDER)
+                keys = folder / KEYS_FOLDER
+                exit_code, error = train(entry, listen, keys, read_engine(keys))
         except TrainingError as crash:  # The coordinator has died, which is not the job's fault.
             _requeue(queue, entry, str(crash))
         except CoterieError as refusal:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.config.engine import Engine
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, dump_job, load_job, parse_job
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
 from coterie.launch.start.choose_trainer import launch
-from coterie.pool.job_process import read_engine
 from coterie.pool.queue import Entry
 from coterie.pool.run_claim import renew_claim
 from coterie.pool.submission import in_pool
@@ -27,7 +27,7 @@ from coterie.runs.log.event_log import StoredEvents
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
 
 
-def train(entry: Entry, listen: str, keys: Path) -> tuple[int, str]:
+def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple[int, str]:
     """Train until the run ends or is stopped, and return its exit code and its error."""
     submitted = parse_job(read_yaml(entry.submission.job, entry.name))
     folder = Path(entry.submission.run_folder)
@@ -35,7 +35,7 @@ def train(entry: Entry, listen: str, keys: Path) -> tuple[int, str]:
         return 0, ""
     job = in_pool(submitted, entry.num_awaited)
     job = job.model_copy(update={"listen": listen, "keys_folder": str(keys)})
-    if engine := read_engine(keys):  # The job starts its agents itself.
+    if engine is not None:  # The job starts its agents itself.
         agents = job.agents.model_copy(update={"local": entry.num_awaited, "remote": 0})
         job = job.model_copy(update={"agents": agents, "engine": engine, "keys_folder": None})
     try:

@@ -16,6 +16,7 @@ from coterie.launch.lending.lent_process import ForkServers, LentProcess
 from coterie.machine.devices import find_devices, gpu_environment, visible_gpus
 from coterie.machine.gpu_use import GpuClaim, read_gpu_use
 from coterie.machine.resources import granted_cores, memory_available_bytes, read_text
+from coterie.runs.folder.liveness import file_age_s
 from coterie.transport.pairing.store import StoredPairing
 
 WATCH_S = 3.0
@@ -47,7 +48,7 @@ class LentDevice:
         setup = repr([self.kind, self.label, self.gpu, granted_cores(), num_threads])
         path = folder / f"speed-{hashlib.sha256(setup.encode()).hexdigest()[:12]}"
         with suppress(OSError, ValueError):
-            if time.time() < path.stat().st_mtime + SPEED_LIFETIME_S:
+            if 0 <= file_age_s(path) < SPEED_LIFETIME_S:
                 self.flops = float(read_text(path).rpartition("\n")[2])
                 return
         command = ["coterie.machine.device_speed", self.kind, str(num_threads)]

@@ -39,7 +39,7 @@ class RunWatch:
 
     @property
     def stopped_unix_s(self) -> float:
-        """The time of the newest `stopped` event, or 0 if there is none."""
+        """The time of the `stopped` event since the run's newest start, or else 0."""
         return self._run.stopped_unix_s
 
     def update(self) -> None:
@@ -57,7 +57,7 @@ class RunWatch:
                 self._version = None
                 self._forget()
         except OSError:  # Windows refuses to open a log while it is being replaced.
-            pass
+            return
 
     def _forget(self) -> None:
         self._run = _Run()
@@ -137,6 +137,7 @@ class _Run:
         known = self.measured
         match event["kind"]:
             case "run":
+                self.stopped_unix_s = 0.0  # After the clock has jumped back, it would seem new.
                 self._begin()
                 self._set(replicas=0)
                 if not event.get("resumed_from"):

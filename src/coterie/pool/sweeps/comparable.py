@@ -71,7 +71,7 @@ def _check_axis(job: Job, axis: Axis, best: BestMetric) -> None:
         raise JobError(
             f"A sweep cannot vary `{key}`, because its trials share their seed, data and "
             "evaluation. Vary lr, batch, epochs, steps, lora, or a key of the optimizer, the "
-            "scheduler or the model, such as task.model.with.width."
+            "scheduler or the model."
         )
     if key.startswith("task.lora.") and getattr(job.task, "lora", None) is None:
         raise JobError(f"This job trains no LoRA adapter. Remove {axis.name} from the sweep.")
