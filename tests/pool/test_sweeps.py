@@ -13,11 +13,12 @@ from coterie.api import submit as api
 from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.config.yaml_io import read_yaml
+from coterie.errors import JobError
 from coterie.pool import job_process
 from coterie.pool.queue import Queue
 from coterie.pool.sweeps.comparable import check_comparable, ranking_metric
 from coterie.pool.sweeps.search import Sweeps
-from coterie.pool.sweeps.space import Space
+from coterie.pool.sweeps.space import Space, _script_args
 from tests.support.dashboard import append, event
 
 SEARCH = "submit --sweep lr=1e-4..1 --sweep batch=16,32 --trials {} train job.yaml"
@@ -231,3 +232,11 @@ def test_commands_and_python_reach_the_trials_that_are_not_chosen_yet(monkeypatc
     assert not advance()
     assert [each["state"] for each in sweep.ranking()] == ["done", "cancelled", "cancelled"]
     assert sweep.best == sweep.trials[0].folder
+
+
+@pytest.mark.parametrize("fixed", [["--lr", "0.5"], ["--lr=0.5"]])
+def test_a_mark_in_a_file_name_does_not_hide_that_the_option_is_fixed(fixed):
+    marked = [each.replace("0.5", "{lr}") for each in fixed]
+    assert _script_args([*marked, "{lr}.pt"], {"lr": "0.5"}) == [*fixed, "0.5.pt"]
+    with pytest.raises(JobError, match="The sweep sets --lr"):
+        _script_args([*fixed, "{lr}.pt"], {"lr": "0.1"})

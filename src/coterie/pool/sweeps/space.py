@@ -162,10 +162,12 @@ def _script_args(args: Sequence[str], settings: Settings) -> list[str]:
     result = [*args]
     for name, value in settings.items():
         mark = f"{{{name}}}"
+        for each, following in zip(args, [*args[1:], ""], strict=False):
+            option, equals, given = each.partition("=")
+            if option == f"--{name}" and mark not in (given if equals else following):
+                raise JobError(f"The sweep sets --{name}. Remove it, or write --{name}={mark}.")
         if any(mark in each for each in args):
             result = [each.replace(mark, value) for each in result]
-        elif any(each.partition("=")[0] == f"--{name}" for each in args):
-            raise JobError(f"The sweep sets --{name}. Remove it from the script's arguments.")
         else:
             result.append(f"--{name}={value}")
     return result
