@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
+import coterie
 from coterie.cli import app
+from coterie.config.job import dump_job
 from coterie.launch.evaluation.closing import Closing
 from coterie.llm.generation.request import Output
 from coterie.runs.checkpoints.best_weights import BEST_FILE, SCORING_FILE, read_score
 from coterie.serving.models.language_model import LanguageModel
 from tests.support.llm.chats import write
-from tests.support.llm.post_training import DISTILLATION, GRPO, WITH_TOOLS, save_model, train
+from tests.support.llm.post_training import (
+    DISTILLATION,
+    GRPO,
+    WITH_TOOLS,
+    job_of,
+    save_model,
+    train,
+)
 from tests.support.llm.post_training import root as root
 from tests.support.llm.post_training import threads as threads
 
@@ -93,6 +103,30 @@ def test_a_later_stage_is_compared_with_the_one_before_it(threads):
     models = evaluate("first", "second", "pairs.jsonl")["models"]
     assert models["first"]["test_loss"] == pytest.approx(math.log(2), abs=1e-5)
     assert models["second"] == pytest.approx(second["after"], abs=1e-4)
+
+
+@pytest.mark.long
+def test_a_job_file_ends_with_the_comparison_or_its_command(root, threads):
+    def run(task, *options):
+        Path("job.yaml").write_text(dump_job(job_of(root, task, until={"steps": 1})))
+        done = CliRunner().invoke(app, ["train", "job.yaml", *options])
+        assert done.exit_code == 0, done.output
+        return done.stdout
+
+    models = json.loads(run(TASKS["dpo"], "--json"))["comparison"]["models"]
+    assert models["before"]["test_loss"] == pytest.approx(math.log(2), abs=1e-5)
+    shown = run({"train": "chats.jsonl", "bits": 32, "validation": "chats.jsonl"})
+    words = shlex.split(shown.partition("coterie evaluate ")[2].splitlines()[0])
+    assert len(evaluate(*words)["models"]) == 2
+
+
+@pytest.mark.long
+def test_the_advice_for_a_reward_without_a_file_can_be_followed(threads, capsys):
+    options = {"name": "own", "steps": 1, "agents": 1, "max_new_tokens": 2, "group_size": 2}
+    coterie.finetune("base", "prompts.jsonl", reward=lambda prompts: [1] * len(prompts), **options)
+    advice = "coterie train" in capsys.readouterr().out, evaluate("own", "prompts.jsonl")["error"]
+    assert (advice[0], "--reward" in advice[1]) == (False, True)
+    assert evaluate("own", "prompts.jsonl", "--reward=regex:.*")["reward"] == 1
 
 
 @pytest.mark.long

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 import coterie
 from coterie.cli import app
 from coterie.config.job import load_job
+from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.errors import JobError
 from coterie.launch.jobs.earlier_run import merged_model
 from coterie.llm.generation.request import Request, Sampling
@@ -147,6 +148,14 @@ def test_three_objectives_in_4_bits_keep_what_the_first_has_learned(tmp_path):
     assert_same("sft", "grpo")
     assert "can erase" in export("grpo", "--merge")
     assert_same("sft", "grpo-merged", 1e-4)
+
+
+def test_an_adapter_with_a_tied_module_opens_without_the_warning_of_peft(recwarn):
+    tie_base()
+    save_peft(modules_to_save=["lm_head"])
+    recwarn.clear()
+    apply_adapter(load_base(), Path("tuned"))
+    assert not [each for each in recwarn if "ensure_weight_tying" in str(each.message)]
 
 
 def planned_job(model, *options):

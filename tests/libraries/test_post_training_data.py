@@ -179,6 +179,11 @@ def dry_run(tmp_path, monkeypatch):
     return run
 
 
+def test_a_dry_run_quotes_the_end_of_a_long_answer(dry_run):
+    result = dry_run({"prompt": "Q", "answer": "Add them up. " * 5 + "#### 27"}, "--reward=number")
+    assert "#### 27' and 'I do not know.'" in result.output
+
+
 def test_a_dry_run_loads_the_rewards_and_tools(dry_run, tmp_path):
     (tmp_path / "own.py").write_text("def score(completions): pass")
     for option, problem in ("--reward=own.py:scor", "score"), ("--tool=own.py:score", "type hints"):

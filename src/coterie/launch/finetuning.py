@@ -15,10 +15,11 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.errors import JobError, quoted
 from coterie.launch.display.output import WriteOutput, warn_if_newer_run
-from coterie.launch.evaluation.closing import Closing
+from coterie.launch.evaluation.closing import Closing, closing_report
 from coterie.launch.jobs import earlier_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
+from coterie.llm.post_training.caller_functions import needs_caller
 from coterie.machine.shell_commands import shell_words
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
@@ -76,6 +77,8 @@ def write_job(
         prepared.values["task"]["evaluate_start"] = True
     path = write_numbered_job(prepared.values, overrides)
     advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
+    if prepared.spec.online and needs_caller(prepared.spec.online.functions):
+        advice = "Only coterie.finetune can run it, because it uses functions of this program."
     write_output(None, [*prepared.description, *trial, f"The job is in {path}. {advice}"])
     return path, prepared
 
@@ -158,8 +161,7 @@ class Finetuning:
             if self.compares:
                 fields, lines = self._compare(run_folder)
         except Exception as error:  # The run is complete, so nothing may make it look failed.
-            problem = printable(quoted(error)).rstrip(".")
-            lines.append(f"{WARNING_PREFIX}The comparison has failed ({problem}). {_EVALUATE}")
+            lines.append(_failure_warning(error))
         advice = f"Talk to the model with: coterie chat {shell_words(run_folder)}"
         if self.serve_options is not None:
             arguments = shell_words(run_folder, *self.serve_options)
@@ -180,13 +182,24 @@ class Finetuning:
             lines = _labelled(fields["sample"])
             if self.before.losses and after.losses:
                 closing = Closing(self.before.losses, after.losses, len(after.losses))
-        if (closing := closing or Closing.logged(run_folder)) is None:
-            text = f"The run has no comparable scores of its starting point. {_EVALUATE}"
-            return fields, [*lines, text]
-        spec = self.prepared.spec
-        noun = "pairs" if spec.dpo else "prompts" if spec.online else "examples"
-        lines += [*closing.describe(noun, is_held_out=spec.validation != 0), ""]
-        return {**fields, "comparison": closing.comparison.to_json()}, lines
+        more, report = closing_report(self.prepared.spec, self.job.root, run_folder, closing)
+        return fields | more, [*lines, *report, ""]
+
+
+def show_logged_comparison(job: Job, write_output: WriteOutput, run_folder: Path) -> dict[str, Any]:
+    """End the run of a job file without loading a model, and return fields for the JSON summary."""
+    assert isinstance(job.task, LanguageModelSpec)
+    try:
+        fields, lines = closing_report(job.task, job.root, run_folder)
+    except Exception as error:  # The run is complete, so nothing may make it look failed.
+        fields, lines = {}, [_failure_warning(error)]
+    write_output(None, ["", *lines])
+    return fields
+
+
+def _failure_warning(error: Exception) -> str:
+    problem = printable(quoted(error)).rstrip(".")
+    return f"{WARNING_PREFIX}The comparison has failed ({problem}). {_EVALUATE}"
 
 
 def _serve_options(job: Job) -> list[str]:

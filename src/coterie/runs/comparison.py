@@ -22,6 +22,15 @@ LOWER_IS_BETTER = (TEST_LOSS,)
 Values = Sequence[float | None]  # None for a record without a score
 
 
+def count_records(num: int, plural: str) -> str:
+    """Return a number with the right form of its noun.
+
+    >>> count_records(1, "held-out pairs"), count_records(1200, "prompts")
+    ('1 held-out pair', '1,200 prompts')
+    """
+    return f"{num:,} {plural.removesuffix('s') if num == 1 else plural}"
+
+
 @dataclass(frozen=True)
 class RecordScores:
     """One model's metrics on each record. The first metric decides which model is better."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -310,6 +311,7 @@ def run_job(
     """Run a job, show its events, and exit with its exit code.
 
     After a successful run, `finish` receives its folder and returns more fields for the summary.
+    By default, a fine-tuning shows the comparison that its log holds.
     """
     from coterie.machine.child_process import EXIT_INTERRUPTED
 
@@ -323,6 +325,10 @@ def run_job(
     may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
     if may_resume and (command := result.resume_command):
         write_output(None, [f"to resume: {command}{_invite_options(job) if invites else ''}"])
+    if finish is None and getattr(job.task, "kind", None) == "language_model":
+        from coterie.launch.finetuning import show_logged_comparison
+
+        finish = partial(show_logged_comparison, job, write_output)
     more = finish(result.folder) if finish and result.exit_code == 0 else {}
     exit_with_summary({**result.summary, **more}, result.exit_code, write_output)
 

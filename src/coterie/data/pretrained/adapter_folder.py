@@ -100,6 +100,7 @@ def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
         # PEFT calls functions of transformers that are deprecated, which users cannot change.
         with warnings.catch_warnings(action="ignore", category=FutureWarning):
             warnings.filterwarnings("ignore", ".*_pattern keys")  # PEFT adds them for experts
+            warnings.filterwarnings("ignore", ".*ensure_weight_tying")  # advice for its creator
             module: nn.Module = peft.PeftModel.from_pretrained(
                 base, str(folder), torch_device="cpu"
             )

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from coterie.config.language_model import LanguageModelSpec
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.checkpoints.best_weights import BEST_FILE, comparable_since_s, read_score
-from coterie.runs.comparison import Comparison, RecordScores
+from coterie.runs.comparison import Comparison, RecordScores, count_records
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import StoredEvents
 
@@ -50,11 +52,32 @@ class Closing(NamedTuple):
         """Return a table and a conclusion. `noun` says what a record is, in the plural."""
         named = Comparison({START: self.before, RESULT: self.after})
         num_skipped = len(self.after) - len(named.records(named.metrics[0]))
-        records = f"{self.num_records - num_skipped:,} {'held-out' if is_held_out else 'training'}"
+        kind = "held-out" if is_held_out else "training"
+        records = count_records(self.num_records - num_skipped, f"{kind} {noun}")
         if not is_held_out:
-            conclusion = f"Nothing is held out, so these scores come from {records} {noun}."
+            conclusion = f"Nothing is held out, so these scores come from {records}."
         else:
-            conclusion = named.conclusion(START, RESULT, f"{records} {noun}")
+            conclusion = named.conclusion(START, RESULT, records)
             is_unclear = named.verdict(START, RESULT) == "unclear"
             conclusion += " Hold out more with --validation." * is_unclear
         return [*self.comparison.table(), conclusion]
+
+
+def closing_report(
+    spec: LanguageModelSpec, root: str, run: Path, measured: Closing | None = None
+) -> tuple[dict[str, Any], list[str]]:
+    """Return fields for the JSON summary, and lines with the comparison or the command for it."""
+    if (closing := measured or Closing.logged(run)) is None:
+        start = _from_here(spec.adapter or spec.model, root)
+        data = _from_here(spec.validation, root) if isinstance(spec.validation, str) else "FILE"
+        command = f"coterie evaluate {shell_words(start, run, data)}"
+        return {}, [f"To compare the result with its starting point, run: {command}"]
+    noun = "pairs" if spec.dpo else "prompts" if spec.online else "examples"
+    lines = closing.describe(noun, is_held_out=spec.validation != 0)
+    return {"comparison": closing.comparison.to_json()}, lines
+
+
+def _from_here(name: str, root: str) -> str:
+    """Return a job's name for a model or a file in a form that this working directory can use."""
+    path = Path(root, name)
+    return str(path) if path.exists() and path.resolve() != Path(name).resolve() else name

@@ -24,6 +24,7 @@ from coterie.launch.evaluation.objectives import Measured, Objective
 from coterie.launch.inference.settings import ModelSettings
 from coterie.llm.chat.template_options import bind_options, check_options, describe
 from coterie.llm.models.model import load_base_tokenizer
+from coterie.llm.post_training.caller_functions import needs_caller
 from coterie.llm.post_training.pair_forms import pair_headers
 from coterie.llm.post_training.user_functions import UserFunctions
 from coterie.llm.post_training.user_process import RewardError
@@ -34,7 +35,7 @@ from coterie.machine.atomic_file import atomic_write
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_device import empty_cache
 from coterie.machine.torch_modules import device_of
-from coterie.runs.comparison import Comparison
+from coterie.runs.comparison import Comparison, count_records
 from coterie.runs.log.event_text import printable
 from coterie.serving.inputs.input_forms import as_run_reads
 from coterie.serving.loading.language_run import load_start, spec_and_root, trained_options
@@ -82,6 +83,11 @@ def evaluate_language_models(
     lead = runs[-1] if runs else None
     data = as_run_reads(data, lead and lead.spec, choices.encoding, [*choices.columns.values()])
     spec, root = _spec(lead, data, choices)
+    if spec.online and needs_caller(spec.online.functions):
+        raise JobError(
+            "The run has rewards or tools that existed only in the Python program that trained it. "
+            "Name others with --reward and --tool, such as FILE.py:NAME, or pass --loss."
+        )
     if choices.out and not spec.online:
         raise JobError(
             "--out saves responses, but a loss needs none. Add a reward, such as --reward exact, "
@@ -103,7 +109,7 @@ def evaluate_language_models(
         _save_responses(choices.out, measured)
     comparison = Comparison({name: each.scores for name, each in measured.items()})
     if len(sources) > 1:
-        records = f"{len(comparison.records(comparison.metrics[0])):,} {objective.noun}"
+        records = count_records(len(comparison.records(comparison.metrics[0])), objective.noun)
         conclusions = [comparison.conclusion(*each, records) for each in combinations(sources, 2)]
         return comparison.to_json(), [*comparison.table(), "", *conclusions]
     [(name, source)] = sources.items()

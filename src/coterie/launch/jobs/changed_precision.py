@@ -13,6 +13,7 @@ from coterie.launch.jobs.earlier_run import EarlierModel
 from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.training.start_adapter import StartAdapter
 from coterie.llm.training_data.chat_examples import Example, load_job_examples
+from coterie.runs.comparison import count_records
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.serving.loading.source import Source
 from coterie.shards.piecewise_loss import piecewise_loss
@@ -37,10 +38,11 @@ def precision_warning(spec: LanguageModelSpec, start: EarlierModel) -> list[str]
         return []
     adapter = StartAdapter.of(spec, ".")
     before, after = (piecewise_loss(source, adapter, b, examples) for b in (old_bits, new_bits))
+    counted = count_records(len(examples), "validation examples")
     return [
         f"{WARNING_PREFIX}Holding the starting point in {new_bits} instead of {old_bits} bits "
-        f"changes it. Its loss on {len(examples)} validation examples goes from {before:.4f} to "
-        f"{after:.4f}. Remove --bits to start exactly where it ended."
+        f"changes it. Its loss on {counted} goes from {before:.4f} to {after:.4f}. "
+        "Remove --bits to start exactly where it ended."
     ]
 
 

@@ -101,7 +101,8 @@ def check_functions(spec: LanguageModelSpec, root: Path) -> tuple[list[str], Che
             f"The reward {scores.late[0]} exceeded the time limit for two responses. Raise "
             "--call-timeout, or correct the function."
         )
-    lines = [f"Rewards of the responses {texts[0]!r:.40} and {texts[1]!r} to {prompt.place}:"]
+    answer = texts[0] if len(texts[0]) <= 40 else f"{texts[0][:20]} ... {texts[0][-15:]}"
+    lines = [f"Rewards of the responses {answer!r} and {texts[1]!r} to {prompt.place}:"]
     for name, values in scores.parts.items():
         lines.append(f"  {name}: {' and '.join('None' if v is None else f'{v:g}' for v in values)}")
     return lines, _described(spec, data)
