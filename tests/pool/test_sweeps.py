@@ -113,7 +113,7 @@ def test_a_script_gets_its_own_options_as_they_were_written():
         ("--sweep lr=1,2 run train.py", "--set best=accuracy"),
         ("--sweep lr=1,2 run --set best=val_loss train.py", "best.mode=min"),
         ("--sweep lr=1,2 run --set best=f1 --script-mode real-ranks train.py", "no metric"),
-        ("--sweep lr=1,2 run --set best=f1 train.py --lr 3", "Remove it from the script's"),
+        ("--sweep lr=1,2 run --set best=f1 train.py --lr 3", "write --lr={lr}"),
     ],
 )
 def test_a_refused_sweep_leaves_nothing_behind(options, message):
