@@ -59,6 +59,13 @@ def test_weights_of_another_metric_are_compared_or_kept_beside(tmp_path: Path) -
     assert [path.name for path in all_scores(tmp_path)] == [BEST_FILE]
 
 
+def test_all_earlier_weights_keep_their_suffix(tmp_path: Path) -> None:
+    for metric in ("accuracy", "f1", "recall"):
+        keep_if_better(tmp_path, BEST_FILE, weights({metric: 0.5}, by=metric))
+    assert read_score(tmp_path / "best-earlier-2.safetensors") is not None
+    assert [path.name for path in all_scores(tmp_path)] == [BEST_FILE]
+
+
 def test_a_file_of_the_user_is_never_replaced(tmp_path: Path) -> None:
     (tmp_path / BEST_FILE).write_text("mine")
     keep_if_better(tmp_path, BEST_FILE, weights({"accuracy": 0.9}))

@@ -149,7 +149,7 @@ def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
 
 def keep_as_earlier(path: Path) -> Path:
     """Rename a file of best weights so that no command selects it, and return its new path."""
-    return path.rename(free_path(path.with_stem(f"{path.stem}{_EARLIER}")))
+    return path.rename(free_path(path.with_name(f"{path.stem}{_EARLIER}"), path.suffix))
 
 
 def read_scoring(run: Path) -> dict[str, Any]:

@@ -412,14 +412,15 @@ def _weights_of(manifest: Mapping[str, Any]) -> dict[str, Any]:
     return {name: entry for name, entry in manifest.items() if not name.startswith("state/")}
 
 
-def free_path(path: Path) -> Path:
-    """Return `path`, or if it exists, the first free path with a number appended.
+def free_path(path: Path, suffix: str = "") -> Path:
+    """Return `path` with a suffix, and if that exists, with the first free number before it.
 
     >>> free_path(Path("no/such/file"))
     PosixPath('no/such/file')
     """
-    numbered = (path.with_name(f"{path.name}-{number}") for number in count(2))
-    return next(each for each in chain([path], numbered) if not os.path.lexists(each))
+    endings = chain([""], (f"-{number}" for number in count(2)))
+    paths = (path.with_name(f"{path.name}{ending}{suffix}") for ending in endings)
+    return next(each for each in paths if not os.path.lexists(each))
 
 
 def _prune(folder: Path, step: int, keep: int) -> None:
