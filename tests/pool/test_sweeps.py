@@ -96,6 +96,7 @@ def test_a_script_gets_its_own_options_as_they_were_written():
         ("--sweep lr=0.1..1 train job.yaml", "Add --trials"),
         ("--sweep lr=1..0.1 --trials 2 train job.yaml", "rising range"),
         ("--sweep lr=0..1 --trials 3 train job.yaml", "only 2 combinations"),
+        ("--sweep lr=1,2 run --set best=f1 train.py --out m-{lr}.pt", "Add --lr={lr}"),
         ("--sweep lr=1, train job.yaml", "cannot use"),
         ("--sweep lr=1 --sweep optimizer.with.lr=2 train job.yaml", "twice"),
         ("--trials 3 train job.yaml", "needs settings"),

@@ -78,7 +78,7 @@ def check_same_code(root: Path, expected_digests: Mapping[str, str]) -> None:
         raise JobError(
             f"The code in {root} differs from the run's, or is missing: {named}. Copy the code "
             "here, name its folder with --root, or use --accept-code if the run was started with "
-            "--ship or --invite."
+            "--ship or --invite, or by a pool."
         )
 
 

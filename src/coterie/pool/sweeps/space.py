@@ -166,8 +166,13 @@ def _script_args(args: Sequence[str], settings: Settings) -> list[str]:
             option, equals, given = each.partition("=")
             if option == f"--{name}" and mark not in (given if equals else following):
                 raise JobError(f"The sweep sets --{name}. Remove it, or write --{name}={mark}.")
-        if any(mark in each for each in args):
+        if any(each.rpartition("=")[2] == mark for each in args):
             result = [each.replace(mark, value) for each in result]
+        elif any(mark in each for each in args):  # It may name only the output of equal trials.
+            raise JobError(
+                f"{mark} is only a part of an argument, so the script might not receive its value. "
+                f"Add --{name}={mark}, or sweep the whole argument."
+            )
         else:
             result.append(f"--{name}={value}")
     return result
