@@ -178,7 +178,7 @@ class VirtualPool:
         job, run_id, listen = command[-3:]
 
         def serve(words):
-            return self._train(self.queue.get(int(job)), listen, None)[0]
+            return self._train(self.queue.get(int(job)), listen, None, None)[0]
 
         body = greenlet(lambda: job_process.run(self.queue, int(job), run_id, listen, serve))
         body.pid = next(self._pids)
