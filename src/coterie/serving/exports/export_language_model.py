@@ -219,7 +219,7 @@ class _Trained:
         """Untie the weights of which an adapter has trained a copy, and return their readers."""
         state = self.named.state_dict(keep_vars=True)
         copied = {state[self.rename(name)] for name in self.weights} if self.adapter else set()
-        untied = {}
+        untied: dict[str, ReadRows] = {}
         for tensor in copied:
             names = [name for name, each in state.items() if each is tensor]
             for name in names if len(names) > 1 else ():
