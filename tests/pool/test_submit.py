@@ -9,13 +9,18 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
-from coterie.config.job import parse_job
+from coterie.config.job import dump_job, parse_job
 from coterie.config.user_code import read_sources
 from coterie.config.yaml_io import read_yaml
-from coterie.pool import queued_run
+from coterie.launch.result import RunResult
+from coterie.launch.start.choose_trainer import script_job
+from coterie.pool import queued_run, submission
 from coterie.pool.code_copy import copy_code
 from coterie.pool.queue import Queue, Submission
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.log import events
 from coterie.runs.log.event_log import EventLog
+from coterie.runs.recorder import RunRecorder
 from tests.conftest import JOB, TASK
 
 
@@ -127,10 +132,32 @@ def test_options_reach_a_queued_job_as_they_reach_its_command(project):
     assert "dmy" in Queue().get(1).submission.job
 
 
+def test_a_finished_script_that_is_resumed_runs_again_but_only_once(project, monkeypatch):
+    def finish():
+        with RunRecorder(folder) as run:
+            run.start(events.Run(agents=1))
+            run.save(CheckpointData(8, {"model.safetensors": b""}, {"round": 8}))
+            run.finish("the script has ended")
+        return RunResult(folder, 0, {})
+
+    (folder := project.runs / "shop").mkdir(parents=True)
+    (folder / "job.yaml").write_text(dump_job(script_job(Path("shop.py"), [], {})))
+    finish()
+    monkeypatch.setattr(submission, "check_launch", lambda job, resumed: (job, None, False))
+    command("submit", "run", "--resume", "shop.py", "--epochs", "9")
+    results = []
+    monkeypatch.setattr(
+        queued_run, "launch", lambda *_, **__: results.append(finish()) or results[0]
+    )
+    for _ in range(2):
+        assert queued_run.train(Queue().get(1), "127.0.0.1:0", folder, None) == (0, "")
+    assert len(results) == 1
+
+
 def test_a_script_keeps_the_world_size_that_its_agents_give_it(project):
     command("submit", "run", "--agents", "3", "shop.py")
-    submission = Queue().get(1).submission
-    assert (queued_job().ranks, submission.min_devices, submission.max_devices) == (3, 1, 3)
+    needs = Queue().get(1).submission
+    assert (queued_job().ranks, needs.min_devices, needs.max_devices) == (3, 1, 3)
 
 
 def test_jobs_are_changed_by_name_or_id(project):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import sys
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -109,6 +108,6 @@ def _link(path: Path, link: Path) -> None:
     try:
         link.symlink_to(path, path.is_dir())
     except OSError:  # Windows allows symbolic links only in its developer mode.
-        if sys.platform != "win32":
+        if os.name != "nt":
             raise
         (windows.make_junction if path.is_dir() else os.link)(path, link)

@@ -152,13 +152,13 @@ def run(
             renew_claim(entry.submission)
             if entry.submission.is_server:
                 exit_code = serve(_serve_words(entry, listen, folder / KEYS_FOLDER))
-                error = last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
+                text = last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
                 exit_code = exit_code or EXIT_INTERRUPTED
             else:
                 from coterie.pool.queued_run import train
 
                 keys = folder / KEYS_FOLDER
-                exit_code, error = train(entry, listen, keys, read_engine(keys))
+                exit_code, text = train(entry, listen, keys, read_engine(keys))
         except TrainingError as crash:  # The coordinator has died, which is not the job's fault.
             _requeue(queue, entry, str(crash))
         except CoterieError as refusal:
@@ -167,9 +167,9 @@ def run(
             if exit_code == EXIT_INTERRUPTED:
                 _requeue(queue, entry)
             elif exit_code:
-                _end(queue, entry, "failed", error)
+                _end(queue, entry, "failed", text)
             else:
-                _end(queue, entry, "done", _describe_set_aside(entry))
+                _end(queue, entry, "done", text or _describe_set_aside(entry))
 
 
 def _describe_set_aside(entry: Entry) -> str:

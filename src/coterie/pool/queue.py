@@ -55,6 +55,7 @@ class Submission(BaseModel):
     folder: str  # the working folder
     run_folder: str  # relative to the working folder
     claim: str = ""  # the token with which it has marked that folder
+    num_events: int = 0  # that the log of a resumed run already had
     job: str = ""  # the text of the job file, which a server lacks
     root: str = ""  # the folder of the code
     is_script: bool = False

@@ -8,8 +8,10 @@ from pathlib import Path
 from coterie.config.engine import Engine
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, dump_job, load_job, parse_job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
+from coterie.launch.finetuning import show_logged_comparison
 from coterie.launch.start.choose_trainer import launch
 from coterie.pool.queue import Entry
 from coterie.pool.run_claim import renew_claim
@@ -22,17 +24,18 @@ from coterie.runs.folder.run_folder import (
     prepare_folder,
     write_job_file,
 )
-from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_log import StoredEvents, count_events
 
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
 
 
 def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple[int, str]:
-    """Train until the run ends or is stopped, and return its exit code and its error."""
+    """Train until the run ends or is stopped, and return its exit code and its error or verdict."""
     submitted = parse_job(read_yaml(entry.submission.job, entry.name))
     folder = Path(entry.submission.run_folder)
-    if finished_summary(folder, submitted) is not None:  # Its process died just after the end.
-        return 0, ""
+    has_started = count_events(folder / EVENTS_FILE) > entry.submission.num_events
+    if has_started and finished_summary(folder, submitted) is not None:
+        return 0, _verdict(submitted, folder)  # Its process has died just after the end.
     job = in_pool(submitted, entry.num_awaited)
     job = job.model_copy(update={"listen": listen, "keys_folder": str(keys)})
     if engine is not None:  # The job starts its agents itself.
@@ -42,7 +45,17 @@ def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple
         result = launch(job, folder.parent, _prepare(entry), lambda event: None, reserved=folder)
     finally:
         _restore_keys(folder, submitted)
-    return result.exit_code, hide_secrets(str(result.summary.get("error", "")))
+    if result.exit_code:
+        return result.exit_code, hide_secrets(str(result.summary.get("error", "")))
+    return 0, _verdict(submitted, folder)
+
+
+def _verdict(job: Job, folder: Path) -> str:
+    """Return the conclusion with which a fine-tuning ends on a screen, or "" for other jobs."""
+    lines: list[str] = []
+    if isinstance(job.task, LanguageModelSpec):
+        show_logged_comparison(job, lambda _, more: lines.extend(more), folder)
+    return lines[-1] if lines else ""
 
 
 def _prepare(entry: Entry) -> Path | None:

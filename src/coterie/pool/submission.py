@@ -22,6 +22,7 @@ from coterie.pool.queue import Submission
 from coterie.pool.run_claim import reserve_run
 from coterie.runs.folder.backup_job import portable_job
 from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_log import count_events
 
 
 @dataclass(frozen=True)
@@ -50,7 +51,8 @@ def submit_training(job: Job, request: Request, resumed: Path | None = None) -> 
     root = str(copy_code(job, request.runs, run_folder.name))
     text = dump_job(job.model_copy(update={"root": root}))
     values = {"run_folder": str(run_folder), "claim": claim, "job": text, "root": root}
-    return needs.model_copy(update=values)
+    num_events = count_events(run_folder / EVENTS_FILE)
+    return needs.model_copy(update={**values, "num_events": num_events})
 
 
 def submit_server(name: str, job: Job | None, num_devices: int, request: Request) -> Submission:
