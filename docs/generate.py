@@ -47,6 +47,7 @@ def exported_name(name: str) -> str:
 API = {
     "Training": "train federate load launch.result.RunResult:* load_job Job",
     "Language models": "finetune generate",
+    "Queued jobs": "submit api.submit.QueuedJob:* api.submit.QueuedSweep:*",
     "Your own loop": "join shared_dataset scripts.user_loop.api.ScriptAgent:*",
     "Tasks": "Supervised MultiTask:alone Prototypes Autoencoder:anomaly Contrastive:embed Clusters "
     "KMeans GaussianMixture PerCentre",

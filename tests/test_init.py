@@ -72,6 +72,7 @@ PUBLIC = [
     "own_loss",
     "parse",
     "shared_dataset",
+    "submit",
     "train",
 ]
 

@@ -1,6 +1,6 @@
-"""Counts how many of 50 different made-up facts a fine-tuned model can repeat.
+"""Count how many of 50 different made-up facts a fine-tuned model can repeat.
 
-python -m benchmarks.post_training.facts FOLDER [OPTIONS OF coterie finetune]
+Needs transformers and peft. Further options are passed on to `coterie finetune`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ import random
 import subprocess
 import sys
 from pathlib import Path
+
+from benchmarks.common.report import make_parser
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PRODUCTS = ("Zorbo", "Quill", "Marn", "Tavik", "Olpa", "Brexo", "Fennet", "Yuma", "Drossel", "Kip")
@@ -32,7 +34,11 @@ def facts() -> list[dict[str, str]]:
     ]
 
 
-def main(folder: Path, options: list[str]) -> None:
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("folder", type=Path, help="where the run is kept")
+    args, options = parser.parse_known_args()
+    folder = args.folder
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "facts.jsonl").write_text("".join(json.dumps(each) + "\n" for each in facts()))
     for words in (
@@ -43,4 +49,4 @@ def main(folder: Path, options: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2:])
+    main()

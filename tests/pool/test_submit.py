@@ -145,6 +145,7 @@ def test_a_finished_script_that_is_resumed_runs_again_but_only_once(project, mon
     finish()
     monkeypatch.setattr(submission, "check_launch", lambda job, resumed: (job, None, False))
     command("submit", "run", "--resume", "shop.py", "--epochs", "9")
+    Queue().update(1, {}, num_awaited=1)
     results = []
     monkeypatch.setattr(
         queued_run, "launch", lambda *_, **__: results.append(finish()) or results[0]

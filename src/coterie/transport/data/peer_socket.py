@@ -101,6 +101,7 @@ class PeerSocket:
         self._zap.sndhwm = self._zap.rcvhwm = self._zap.linger = 0
         self._zap.bind(ZAP_ENDPOINT)
         self._handshakes: list[list[bytes]] = []
+        self._waiting: list[tuple[bytes, list[zmq.Frame]]] = []  # at most one message
         self._router = router = make_socket(self._context, zmq.ROUTER, channel)
         router.router_mandatory = True
         router.sndhwm = MAX_QUEUED_CHUNKS
@@ -181,15 +182,19 @@ class PeerSocket:
 
     def has_message(self) -> bool:
         """Return whether a message is waiting. Only after False will the descriptor signal one."""
-        return _is_readable(self._router)
+        # To answer, ZeroMQ takes the first frame. It would drop the others in `hang_up`, and a
+        # later read would then wait for them forever.
+        if not self._waiting and _is_readable(self._router):
+            route = self._router.recv()
+            frames = [self._router.recv(copy=False)]
+            while frames[-1].more:
+                frames.append(self._router.recv(copy=False))
+            self._waiting.append((route, frames))
+        return bool(self._waiting)
 
     def receive(self) -> tuple[bytes, list[zmq.Frame]]:
-        """Return the route and the frames of the waiting message."""
-        route = self._router.recv()
-        frames = [self._router.recv(copy=False)]
-        while frames[-1].more:
-            frames.append(self._router.recv(copy=False))
-        return route, frames
+        """Return the route and the frames of the message that `has_message` has found."""
+        return self._waiting.pop()
 
     def events(self) -> Iterator[tuple[bool, str, int]]:
         """Yield whether a connection has opened or ended, its URL, and its descriptor."""
