@@ -136,7 +136,7 @@ async def training_agent(source, link):
 
 
 async def training_stage(source, link):
-    task = SimpleNamespace(source=base_source(source))
+    task = SimpleNamespace(source=base_source(source), _start=None)
     await SplitLanguageModel.provide(task, link.agent(), model_size(task.source, None).whole)
     check_cached_tensors(source)
 
