@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -24,6 +25,16 @@ NUM_EPOCHS = 2
 POLL_S = 0.1
 Event = dict[str, Any]
 Found = TypeVar("Found")
+
+
+def on_one_core(host: str, line: str) -> str:
+    """Pin a command to its host's core, which the two slower hosts share.
+
+    The kernel lends a whole period's quota to one core. A host whose processes wake on several
+    cores therefore cannot use all of its quota.
+    """
+    cores = sorted(os.sched_getaffinity(0))
+    return f"taskset -c {cores[0] if host == FIRST else cores[-1]} {line}"
 
 
 class Failure(Exception):
@@ -59,7 +70,7 @@ class Cluster:
     def start(self, host: str, line: str, env: Mapping[str, str] | None = None) -> Program:
         """Start a command in the shared folder, within the limits of a host."""
         variables = {"COLUMNS": "300", **(env or {})}
-        return self.bed.start(host, f"env -C {self.folder} {line}", variables)
+        return self.bed.start(host, on_one_core(host, f"env -C {self.folder} {line}"), variables)
 
     def run(self, host: str, line: str, env: Mapping[str, str] | None = None) -> str:
         program = self.start(host, line, env)

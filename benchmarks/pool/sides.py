@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from pathlib import Path
 
-from benchmarks.pool.jobs import FIRST, Cluster, Failure, wait_for
+from benchmarks.pool.jobs import FIRST, Cluster, Failure, on_one_core, wait_for
 from benchmarks.pool.simulation import CORES, Arrival, Slurm, least_loaded
 from benchmarks.testbed import Program
 from coterie.pool.queue import Queue
@@ -203,7 +203,7 @@ class PoolSide(Side):
         for host in list(CORES)[:0:-1]:
             used.append(wait_for(lambda: self._new_code(used), SET_UP_S, "a code"))
             line = f"coterie join {used[-1]} --at {endpoint} --stay --accept-code"
-            self.programs[f"join-{host}"] = hosts.bed.start(host, line)
+            self.programs[f"join-{host}"] = hosts.bed.start(host, on_one_core(host, line))
         wait_for(self._is_measured, SET_UP_S, "the speeds of the hosts")
 
     def _new_code(self, used: list[str]) -> str:
