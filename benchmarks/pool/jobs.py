@@ -30,8 +30,8 @@ Found = TypeVar("Found")
 def on_one_core(host: str, line: str) -> str:
     """Pin a command to its host's core, which the two slower hosts share.
 
-    The kernel lends a whole period's quota to one core. A host whose processes wake on several
-    cores therefore cannot use all of its quota.
+    The kernel can lend a whole period's quota to one core, so a host whose processes wake on
+    several cores might be unable to use all of it.
     """
     cores = sorted(os.sched_getaffinity(0))
     return f"taskset -c {cores[0] if host == FIRST else cores[-1]} {line}"

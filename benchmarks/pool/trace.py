@@ -26,6 +26,8 @@ from pathlib import Path
 from statistics import fmean, median, quantiles
 from typing import Any
 
+import psutil
+
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from benchmarks.pool import sides, simulation
 from benchmarks.pool.jobs import (
@@ -106,12 +108,14 @@ def measure_side(
             hosts.write_job(f"job-{n}", arrival.work_s, gains=arrival.gain > 0)
         side = start_side(name, hosts, slurm)
         began_s = time.time()
+        stolen_s = psutil.cpu_times().steal
         used_s = {host: hosts.bed.cpu_seconds(host) for host in CORES}
         try:
             arrived_s = replay(side, trace, deadline_s)
         finally:
             side.save_output()
         cpu_s = {f"{host}_cpu_s": hosts.bed.cpu_seconds(host) - used_s[host] for host in CORES}
+        cpu_s["stolen_s"] = psutil.cpu_times().steal - stolen_s
         rows: list[Row] = [{"side": name, "job": None, "busy_s": time.time() - began_s, **cpu_s}]
         for n, arrival in enumerate(trace):
             described = describe_job(hosts.events(f"job-{n}"), arrived_s.get(n), arrival.work_s)
@@ -163,7 +167,8 @@ def print_results(measured: Mapping[str, Any]) -> None:
     title = "Speed on all hosts, relative to the fastest one (a gain of 0.7 gives 1.53)"
     print_table(title, shared, "side", ["speed_on_all_hosts"])
     totals = select(measured["rows"], job=None)
-    print_table("Hosts", totals, "side", ["busy_s", *(f"{host}_cpu_s" for host in CORES)])
+    title = "Hosts. Sides can be compared only if the hypervisor has stolen little CPU time"
+    print_table(title, totals, "side", ["busy_s", *(f"{host}_cpu_s" for host in CORES), "stolen_s"])
     if measured["slurm"]:
         print(f"\nThe configuration of Slurm is {measured['slurm']}.")
 
