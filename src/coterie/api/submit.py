@@ -45,7 +45,7 @@ class QueuedJob:
 
     @property
     def reason(self) -> str:
-        """Why the job has its devices, waits or has failed, or a warning about its files."""
+        """The sentence that `coterie queue` shows below the job, such as why it waits."""
         return self._entry().reason
 
     def wait(self, timeout_s: float | None = None) -> str:

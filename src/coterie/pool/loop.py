@@ -82,7 +82,7 @@ class PoolLoop:
             return [each for each in found if each]
 
     def tick(self, now_s: float) -> None:
-        """Advance to a time that does not count the pool's own pauses."""
+        """Update the jobs, decide, and apply the decision. `now_s` excludes the pool's pauses."""
         entries = self._jobs.refresh()
         num_usable = sum(
             self._is_present(r) and not r.state.held for r in [*self._reports.values()]

@@ -105,7 +105,7 @@ class PoolPort:
         self._server.start(inviter, self.endpoint, self._show)
 
     def keep_own_machine(self) -> None:
-        """Start the process that lends this machine, unless it is running."""
+        """Start the process that runs the pool's agents on this machine, if it is not running."""
         endpoint = reachable_endpoint(self.endpoint)  # Other agents must reach this machine's.
         stored = self._own_store.find("owner", self._own.id)
         changes = {"endpoint": endpoint, "yield_above": self._yield_above}

@@ -31,7 +31,7 @@ NUM_PORTS = 64  # after the pool's own, so that a firewall needs only one range
 
 @dataclass
 class RunningJobs:
-    """Keeps nothing that a restarted pool could not find again."""
+    """Tracks the jobs' processes. A restarted pool rebuilds this from the queue and logs."""
 
     queue: Queue
     endpoint: str  # of the pool

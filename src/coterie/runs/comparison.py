@@ -1,4 +1,4 @@
-"""Compares models on the same records, and says how certain each difference is.
+"""Compares the metrics of models on the same records, with confidence intervals.
 
 Differences are taken record by record, because records differ far more than models do.
 """

@@ -103,7 +103,7 @@ def resolve_ray_job(job: Job) -> Job:
 
 
 def reach_cluster(address: str) -> str:
-    """Return the address of a running cluster that several jobs can share, or raise an error."""
+    """Return the address of a running Ray cluster, or raise an error if none can be used."""
     require_package("ray", "--engine ray")
     try:
         address = find_cluster(Engine(kind="ray", address=address).address, os.environ)

@@ -69,7 +69,7 @@ class Work:
     process: LentProcess
 
     def obeys(self, asker: Asker) -> bool:
-        """Check whether a pool decides about this work. It may have moved to another address."""
+        """Return whether `asker` contacts the pool that assigned this work, at any address."""
         is_same = asker.pool_id in ("", self.pool_id) or asker.endpoint == self.endpoint
         return bool(self.pool_id) and asker.owner.id == self.owner.id and is_same
 

@@ -21,7 +21,7 @@ CHOSEN_LOGPROB = "chosen_logprob"
 
 
 def loss_inputs(pair: Pair, reference_L: Tensor) -> dict[str, Tensor]:
-    """Return the arguments that the loss of DPO takes beside the model's log-probabilities."""
+    """Return DPO's inputs for a pair: reference log-probabilities, signs and the start mask."""
     numbers_L = torch.arange(len(reference_L))
     signs_L = torch.where(numbers_L < count_labels(pair.chosen), 1.0, -1.0)
     return {"reference_L": reference_L, "signs_L": signs_L, "starts_L": numbers_L == 0}

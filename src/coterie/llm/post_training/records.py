@@ -74,7 +74,7 @@ class RecordReader(Generic[Item]):
     _idle_paths: dict[str, None] = field(default_factory=dict)  # that no option names
 
     def read_all(self, parse: Parse[Item]) -> tuple[Files[Item], Files[Item]]:
-        """Parse the files for training, and those for validation."""
+        """Return the parsed training files and the parsed validation files."""
         if self.evaluated:
             return [], self.read(self.evaluated, parse, False)
         train = self.read(self.spec.train, parse, True)

@@ -184,7 +184,7 @@ class GrpoFeed(OnlineFeed):
 
 
 def grpo_sample(episode: Episode, advantage: float, settings: GrpoSpec) -> Sample:
-    """Return the sample of a response, without the reference's log-probabilities."""
+    """Turn a response into a training sample. The KL penalty's inputs are added later."""
     sampled_L = torch.tensor(episode.logprobs)
     inputs = {"sampled_L": sampled_L, "advantages_L": torch.full_like(sampled_L, advantage)}
     if settings.skip_cut_off and episode.is_cut_off:

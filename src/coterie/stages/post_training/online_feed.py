@@ -41,7 +41,7 @@ Groups = Sequence[Sequence[Episode]]
 
 @dataclass(frozen=True)
 class Judged:
-    """The samples that some responses give, with their rewards if the objective has any."""
+    """The training samples that were made from generated responses, and their rewards in GRPO."""
 
     samples: Sequence[Sample]
     scores: Scores | None = None
@@ -75,7 +75,7 @@ class OnlineFeed(Feed):
 
     @abstractmethod
     async def judge(self, groups: Groups, num_steps: int) -> Judged:
-        """Return the samples of the step after `num_steps`, given the responses to its prompts."""
+        """Turn the responses of one step into training samples, after `num_steps` steps."""
 
     @abstractmethod
     async def measure(

@@ -166,7 +166,7 @@ async def provide_adapter(agent: RemoteAgent, adapter: StartAdapter | None) -> d
 
 @dataclass
 class _ComparingFeed(Feed):
-    """Logs what a comparison with the initial weights needs."""
+    """Evaluates before the first step too, and logs the validation losses for a comparison."""
 
     validation: Sequence[Example]
     pack: Callable[[Sequence[Example], int], Sequence[StageBatch]]
