@@ -5,14 +5,15 @@ clock is the CPU time of this process. The side "plain" has no `knowledge`, and 
 each task alone in the way in which related tasks train. Validation images choose each task's
 weights and each baseline's learning rate, and the test images only score the chosen weights.
 
-The method was tuned with seed 0. The family "digits" was fixed before that, and neither it nor any
-other MNIST image was used for tuning.
+The method was tuned with seed 0 and seeds from 10 up. The family "digits" was fixed before that,
+and neither it nor any other MNIST image was used for tuning.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
@@ -48,6 +49,7 @@ SLOW_RATE = 1e-3  # which the baselines of related tasks also try
 RELATED = ("alphabets", "digits")
 SIDES = {"plain": None, "prototypes": {"method": "auto", "groups": "none"}, "defaults": {}}
 TRAINS_PROTOTYPES = "coterie.agents.separate.prototype_student.PrototypeStudent.uses_prototypes"
+SCORE_INTERVAL = "coterie.agents.separate.agent.SCORE_INTERVAL_S"
 
 Family = dict[str, data.Split]
 
@@ -172,6 +174,8 @@ def train(splits: Family, side: str, lr: float, seed: int, steps: int, epochs: i
     engine = SeparateTasksEngine(parse_job(job), ["agent"], recorder, setups, recorder.cost_s)
     with (
         patch.object(Supervised, "score", lambda task, model: recorder.score(task, model)),
+        # Timed evaluations would let the sides choose their weights from different steps.
+        patch(SCORE_INTERVAL, math.inf),
         patch(TRAINS_PROTOTYPES, True) if side == "prototypes" else nullcontext(),
     ):
         run = engine.run().run

@@ -9,10 +9,13 @@ import torch
 
 from coterie.errors import JobError
 from coterie.knowledge import ParameterFusion, ToyStudent
+from coterie.knowledge.acceptance import calibrated_log_likelihood
 from coterie.knowledge.affinity_graph import AffinityGraph, build_affinity_graph
 from coterie.knowledge.task_affinity import (
+    RIDGE_SCALE,
     cross_loss,
     cross_loss_row,
+    linear_probe_loss,
     look_ahead,
 )
 from tests.knowledge.conftest import Make
@@ -101,3 +104,24 @@ def test_models_of_another_shape_are_measured_by_classes_or_features(
     assert known(turn=1) < 0 < known()
     assert known(classes=("one", "two", "three")) > 0
     assert set(cross_loss_row(ann, [whole.teach(make("wide", 9, width=9))], make)) == {"ann"}
+
+
+@pytest.mark.parametrize("width", [3, 20])
+def test_the_linear_probe_equals_one_ridge_regression_for_each_held_out_sample(
+    width: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie.knowledge.task_affinity.RIDGE_PENALTIES", (0.3,))
+    features = torch.randn(9, width, generator=torch.Generator().manual_seed(0)).double()
+    targets = torch.arange(9) % 3
+    penalty = 0.3 * (features - features.mean(0)).square().sum(1).mean()
+    predictions = []
+    for index in range(9):
+        others = torch.arange(9) != index
+        inputs = features - features[others].mean(0)
+        outputs = torch.eye(3).double()[targets[others]]
+        covariance = inputs[others].T @ inputs[others] + penalty * torch.eye(width)
+        weight = torch.linalg.solve(covariance, inputs[others].T @ outputs)
+        predictions.append(inputs[index] @ weight + outputs.mean(0))
+    expected = -calibrated_log_likelihood(RIDGE_SCALE * torch.stack(predictions), targets)
+    assert torch.allclose(linear_probe_loss(features, 5 * targets + 1), expected, atol=1e-5)
+    assert linear_probe_loss(0 * features, targets).isfinite().all()

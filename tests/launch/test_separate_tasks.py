@@ -485,6 +485,21 @@ def test_by_default_related_classifiers_share_and_others_train_as_they_would_alo
     assert not run.log.of("warning")
 
 
+def test_classifiers_with_affinity_train_alone_unless_they_beat_a_linear_classifier() -> None:
+    what = job(("ann", "bob"), until={"steps": 6}, knowledge={})
+    with patch("coterie.agents.separate.scout_probe.linear_probe_loss") as loss:
+        loss.return_value = torch.zeros(60)
+        run = Run(what, few_shots(), ("one",))
+    assert [event["gain"][0] < 0 for event in run.log.of("kinship")] == [True, True]
+    assert [event["groups"] for event in run.log.of("groups")] == [()]
+
+
+def test_only_the_scouts_of_a_listed_group_count_towards_the_gain() -> None:
+    sharing = {"method": "auto", "groups": [["ann"], ["bob"]]}
+    run = Run(job(("ann", "bob"), until={"steps": 6}, knowledge=sharing), few_shots(), ("one",))
+    assert [event["gain"] for event in run.log.of("kinship")] == [None, None]
+
+
 def test_classifiers_share_again_after_a_lost_agent_and_after_a_resume() -> None:
     what = job(("ann", "bob"), until={"steps": 55}, knowledge={})
     first = Run(what, few_shots(), faults=[Fault("one", 2.5)])

@@ -76,6 +76,8 @@ def test_measured_affinities_are_in_the_graph_and_the_text(tmp_path: Path) -> No
     assert next(describe_knowledge([AFFINITIES])).endswith(
         "as good as its own model): eve -0.50 ± 0.25."
     )
+    text = next(describe_knowledge([{**AFFINITIES, "gain": [0.3, 0.1]}]))
+    assert text.endswith("gain over training alone is +0.30 ± 0.10.")
 
 
 def test_groups_of_the_job_are_described_as_such() -> None:

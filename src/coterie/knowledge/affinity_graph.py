@@ -18,6 +18,7 @@ from coterie.errors import JobError
 Matrix = tuple[tuple[float, ...], ...]
 XMLNS = "http://graphml.graphdrawing.org/xmlns"
 PALETTE = ("#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377", "#bbbbbb")
+MIN_GAIN_ERRORS = 3.0  # more than the usual 2, because the same samples have chosen the group
 
 TOO_LATE = (
     "Its related tasks were found after half of its training, so it continues alone. Train for "
@@ -229,6 +230,27 @@ def build_affinity_graph(
         tuple(tuple(cell[part] for cell in row) for row in cells) for part in (0, 1)
     )
     return AffinityGraph(names, measure, help_MM, error_MM)
+
+
+def gaining_members(
+    group: Sequence[str], gains: Mapping[str, tuple[float, float]]
+) -> tuple[str, ...]:
+    """Return the members that gain from sharing, or none unless the group gains significantly.
+
+    `gains` has each student's gain over training alone, with its standard error. One student has
+    too few samples for a significant result, so the group's evidence is pooled, and a member's own
+    gain only has to exceed its error.
+
+    >>> gaining_members("abc", {"a": (0.4, 0.1), "b": (0.4, 0.1), "c": (0.05, 0.1)})
+    ('a', 'b')
+    >>> gaining_members("abc", {"a": (0.2, 0.1), "b": (0.2, 0.1)})
+    ()
+    """
+    known = {name: gains[name] for name in group if name in gains}
+    total = sum(gain for gain, _ in known.values())
+    if not total > MIN_GAIN_ERRORS * math.hypot(*(error for _, error in known.values())):
+        return ()
+    return tuple(name for name, (gain, error) in known.items() if gain > error)
 
 
 def _draw(graph: AffinityGraph, path: Path) -> None:

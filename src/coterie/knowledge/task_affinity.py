@@ -1,6 +1,6 @@
 """Measures which students help each other, from their predictions or by trying their updates.
 
-Legend of shape suffixes: B samples, N parameters, C classes, D features, S held-out samples.
+Shape suffixes: B samples, N parameters, C classes, D features, S held-out samples, K components.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from coterie.combine import class_means, nearness
@@ -23,6 +24,8 @@ from coterie.knowledge.transfer_method import TransferMethod
 PeerFactory = Callable[[str], Student | None]  # a teacher's initial state by name, if known
 AffinityRow = dict[str, tuple[float, float]]  # affinity and standard error by teacher
 MIN_OWN_KNOWLEDGE = 1e-3  # a student that knows less than this cannot measure others
+RIDGE_PENALTIES = (0.03, 0.1, 0.3, 1.0, 3.0)  # relative to the mean squared norm of the features
+RIDGE_SCALE = 8.0  # turns predictions of 0 and 1 into logits, before their calibration
 
 
 @with_former_arguments
@@ -265,3 +268,25 @@ def share_of_knowledge(
     if not scale > MIN_OWN_KNOWLEDGE:
         return None
     return mean_gain(-blind_loss_B / scale, -other_loss_B / scale)
+
+
+def linear_probe_loss(features_BD: Tensor, targets_B: Tensor) -> Tensor:
+    """Return each sample's loss under a ridge classifier that is trained on all other samples.
+
+    Leave-one-out predictions of ridge regression have a closed form, so one decomposition replaces
+    a training run for each sample. The penalty with the lowest loss is used.
+    """
+    targets_B = torch.unique(targets_B.cpu(), return_inverse=True)[1]
+    one_hot_BC = F.one_hot(targets_B).double()
+    features_BD = features_BD.cpu().double()
+    basis_BK, singular_K, _ = torch.linalg.svd(features_BD - features_BD.mean(0), False)
+    energy_K = singular_K.square()
+    unit = energy_K.sum() / len(targets_B) + 1e-12
+    losses = []
+    for penalty in RIDGE_PENALTIES:
+        shrunk_BK = basis_BK * energy_K / (energy_K + penalty * unit)
+        leverage_B1 = (shrunk_BK * basis_BK).sum(1, keepdim=True) + 1 / len(targets_B)
+        fitted_BC = shrunk_BK @ (basis_BK.T @ one_hot_BC) + one_hot_BC.mean(0)
+        held_out_BC = (fitted_BC - leverage_B1 * one_hot_BC) / (1 - leverage_B1)
+        losses.append(-calibrated_log_likelihood(RIDGE_SCALE * held_out_BC, targets_B))
+    return min(losses, key=lambda loss_B: float(loss_B.mean()))

@@ -284,7 +284,10 @@ def _affinity_text(event: Event) -> str:
         f"Affinity to {text_of(event, 'pupil')}, measured with other tasks' models on its samples"
     )
     values = ", ".join(affinities) or "none comparable"
-    return f"{heading} (0 is an untrained model, 1 is as good as its own model): {values}."
+    text = f"{heading} (0 is an untrained model, 1 is as good as its own model): {values}."
+    if gain := event.get("gain"):
+        text += f" The estimated gain over training alone is {gain[0]:+.2f} ± {gain[1]:.2f}."
+    return text
 
 
 _EVENT_TEXTS: Mapping[str, Callable[[Event], str]] = {

@@ -1,12 +1,15 @@
 from __future__ import annotations
 
+import json
 from typing import Any
+
+import pytest
 
 from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec, SeparateTask
-from coterie.coordinator.separate.coordinator import SeparateCoordinator
-from coterie.coordinator.separate.placement import PATIENCE_S, PLACEMENT_INTERVAL_S
+from coterie.coordinator.separate.coordinator import SeparateCoordinator, restore
+from coterie.coordinator.separate.placement import PATIENCE_S, PLACEMENT_INTERVAL_S, update_groups
 from coterie.coordinator.separate.run_state import LearnerState
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import (
@@ -204,7 +207,8 @@ def test_measured_groups_stay_within_those_of_the_job() -> None:
     connect(run, "a", 0.0)
     for name in NAMES:
         row = {} if name == "kata" else dict.fromkeys(("greek", "latin", "hira"), (0.8, 0.1))
-        run.receive("a", AffinityReport(pupil=name, num_steps=4, affinities=row), 1.0)
+        report = AffinityReport(pupil=name, num_steps=4, affinities=row, gain=(0.4, 0.1))
+        run.receive("a", report, 1.0)
     assert run.run.groups == (("greek", "latin"),)
 
 
@@ -324,3 +328,39 @@ def test_a_run_without_agents_says_so_and_ends_after_an_hour() -> None:
     assert not run.run.is_done
     run.tick(3700.0)
     assert "No agent has been connected" in run.run.failure
+
+
+def report_gains(gains: tuple[float | None, ...], late: str = "") -> SeparateCoordinator:
+    """Return a coordinator whose classifiers all have a high affinity, and these gains."""
+    run = make_coordinator()
+    connect(run, "a", 0.0)
+    row = dict.fromkeys(NAMES, (0.5, 0.01))
+    for name, gain in zip(NAMES, gains, strict=True):
+        about = {"gain": None if gain is None else (gain, 0.1), "is_too_late": name == late}
+        run.receive("a", AffinityReport(pupil=name, num_steps=2, affinities=row, **about), 1.0)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("gains", "groups"),
+    [
+        ((0.12, 0.12, 0.12, 0.12), ()),
+        ((0.4, 0.4, 0.05, None), (("greek", "latin"),)),
+        ((0.9, 0.0, 0.0, 0.0), ()),
+    ],
+)
+def test_classifiers_are_grouped_only_if_they_gain_over_training_alone(
+    gains: tuple[float | None, ...], groups: Any
+) -> None:
+    run = report_gains(gains).run
+    assert run.is_grouped
+    assert run.groups == groups
+
+
+def test_a_restarted_coordinator_remembers_gains_and_latecomers() -> None:
+    first = report_gains((0.4, 0.4, 0.4, 0.0), late="hira").run
+    second = make_coordinator().run
+    for kind, fields in first.outbox.events:
+        restore(second, json.loads(json.dumps({"kind": kind, **fields})))
+    assert not update_groups(second)
+    assert second.groups == (("greek", "latin"),)

@@ -42,6 +42,7 @@ class AffinityProbe:
     cursor: int = 0  # in the store, up to which it has read
     _published_at_s: float = -math.inf
     _deadline_steps: int | None = None
+    _gain: tuple[float, float] | None = None  # over training alone, if `_measure` estimates it
     _models: dict[str, KnowledgeUpdate] = field(default_factory=dict)
 
     def advance(
@@ -84,7 +85,11 @@ class AffinityProbe:
     def _report(self, student: TaskStudent, row: AffinityRow, reason: str = "") -> AffinityReport:
         self.is_done = True
         return AffinityReport(
-            pupil=student.name, num_steps=student.num_steps, affinities=row, reason=reason
+            pupil=student.name,
+            num_steps=student.num_steps,
+            affinities=row,
+            gain=self._gain,
+            reason=reason,
         )
 
     def _collect_model(self, data: bytes) -> None:

@@ -225,11 +225,13 @@ class SeparateAgent:
             (other.weighted_time_s for other in self.slots.values()), default=0.0
         )
         if sharing is not None and sharing.chooses_method(self.spec):
+            groups = sharing.groups_of(self.spec.students) or (self.spec.students,)
             slot.affinity_probe = ScoutProbe(
                 frozenset(self.spec.students) - {name},
                 every_steps=1,
                 start_steps=0,
                 republish_s=sharing.max_age_s / 2,
+                allowed=frozenset(other for group in groups if name in group for other in group),
                 make_scout=student.untrained_copy
                 if isinstance(student, PrototypeStudent)
                 else None,

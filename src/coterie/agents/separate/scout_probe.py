@@ -4,25 +4,32 @@ Each learner trains a scout, a copy of its initial model, through prototypes for
 then classifies its own samples with the trunks of the other scouts. Those have never seen these
 samples, so all of them are held-out evidence, and none is withheld from training.
 
-Shape suffixes: N parameters, S training samples.
+Even a trunk from an unrelated task can beat the initial one, by less than the task would gain from
+its own training. The mean of the helpful trunks must therefore also beat a linear classifier on the
+initial features. That classifier stands in for training alone, whose cross-validation would need a
+training run for each fold.
+
+Shape suffixes: N parameters, S training samples, D features.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
 from coterie.agents.separate.affinity_probe import PROBE_METHOD, AffinityProbe
 from coterie.agents.separate.prototype_student import PrototypeStudent
 from coterie.agents.separate.task_learner import TaskStudent
 from coterie.errors import KnowledgeUpdateError, quoted
-from coterie.knowledge.acceptance import calibrated_log_likelihood
+from coterie.knowledge.acceptance import calibrated_log_likelihood, mean_gain
 from coterie.knowledge.fusion import ParameterFusion
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.nearest_mean import leave_one_out_logits
-from coterie.knowledge.task_affinity import AffinityRow, share_of_knowledge
+from coterie.knowledge.task_affinity import AffinityRow, linear_probe_loss, share_of_knowledge
 from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.torch_modules import eval_mode
 from coterie.transport.control.messages import AffinityReport
@@ -37,6 +44,7 @@ class ScoutProbe(AffinityProbe):
     """The probe of `method: auto`. A learner that cannot have a scout reports no affinities."""
 
     make_scout: Callable[[], PrototypeStudent] | None = None
+    allowed: frozenset[str] = frozenset()  # the learners that the job lets it share with
     _scout: PrototypeStudent | None = None
     _update: KnowledgeUpdate | None = None
 
@@ -81,32 +89,51 @@ class ScoutProbe(AffinityProbe):
         return {student.name: (1.0, 0.0)}
 
     def _measure(self, student: TaskStudent, models: Iterable[KnowledgeUpdate]) -> AffinityRow:
-        """Return how much each trunk lowers the loss of the initial one, relative to the scout."""
+        """Return how much each trunk lowers the loss of the initial one, relative to the scout.
+
+        It also estimates how much the mean of the helpful trunks gains over training alone.
+        """
         assert self.make_scout is not None
         scout = self.make_scout()
         initial = scout.layout.views(scout.vector())
-
-        def loss_halfway_to(trunk: Mapping[str, Tensor]) -> Tensor:
-            # The midpoint also shows whether the two trunks can be averaged at all.
-            _place_trunk(scout, {name: (initial[name] + each) / 2 for name, each in trunk.items()})
-            with eval_mode(scout.model):
-                for module in scout.model.modules():  # running statistics suit only one trunk
-                    module.training = getattr(module, "track_running_stats", False)
-                embedded = scout.embed(scout.batches())
-            # Features that have merely grown must not count as better ones.
-            return -calibrated_log_likelihood(*leave_one_out_logits(*embedded, normalize=True))
-
-        initial_S = loss_halfway_to(initial)
-        own_S = loss_halfway_to(self._own_model(student).arrays)
+        # The midpoint also shows whether the two trunks can be averaged at all.
+        own_S = _nearest_mean_loss(*_embed(scout, [self._own_model(student).arrays, initial]))
+        embedded = _embed(scout, [initial])
+        initial_S = _nearest_mean_loss(*embedded)
         row = self._own_row(student)
+        helpful = []
         for update in models:
             try:
                 TRUNK.check(update, scout)
             except KnowledgeUpdateError:  # the coordinator warns of pairs that it cannot compare
                 continue
-            if found := share_of_knowledge(initial_S, loss_halfway_to(update.arrays), own_S):
+            halfway_S = _nearest_mean_loss(*_embed(scout, [update.arrays, initial]))
+            if found := share_of_knowledge(initial_S, halfway_S, own_S):
                 row[update.teacher] = found
+                if found[0] > 0 and update.teacher in self.allowed:
+                    helpful.append(update.arrays)
+        if helpful:
+            shared_S = _nearest_mean_loss(*_embed(scout, helpful))
+            gain = mean_gain(-linear_probe_loss(*embedded), -shared_S)
+            self._gain = gain if math.isfinite(gain[0]) else None
         return row
+
+
+def _embed(
+    scout: PrototypeStudent, trunks: Sequence[Mapping[str, Tensor]]
+) -> tuple[Tensor, Tensor]:
+    """Return the training samples' features under the mean of these trunks, and their targets."""
+    mean = {name: torch.stack([each[name] for each in trunks]).mean(0) for name in trunks[0]}
+    _place_trunk(scout, mean)
+    with eval_mode(scout.model):
+        for module in scout.model.modules():  # running statistics suit only one trunk
+            module.training = getattr(module, "track_running_stats", False)
+        return scout.embed(scout.batches())
+
+
+def _nearest_mean_loss(features_SD: Tensor, targets_S: Tensor) -> Tensor:
+    # Features that have merely grown must not count as better ones.
+    return -calibrated_log_likelihood(*leave_one_out_logits(features_SD, targets_S, normalize=True))
 
 
 def _place_trunk(student: TaskStudent, trunk: Mapping[str, Tensor]) -> None:

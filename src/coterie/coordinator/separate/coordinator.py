@@ -457,7 +457,7 @@ def restore(run: SeparateRun, event: Mapping[str, Any]) -> None:
         case "lesson_refused" if learner:
             learner.num_rejected += 1
         case "kinship" if learner:
-            run.affinities[learner.name] = {k: tuple(v) for k, v in event["row"].items()}
+            run.add_affinity(event)
         case "groups":
             run.groups = tuple(tuple(group) for group in event["groups"])
             run.is_grouped = True

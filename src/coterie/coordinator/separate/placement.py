@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, describe_placement
-from coterie.knowledge.affinity_graph import TOO_LATE, build_affinity_graph
+from coterie.knowledge.affinity_graph import TOO_LATE, build_affinity_graph, gaining_members
 from coterie.planner.placement.learners import (
     LearnerAssignment,
     assign_learners,
@@ -157,10 +157,11 @@ def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
     row = dict(message.affinities)
     if not run.affinities:
         run.first_affinity_s = run.now_s
-    run.affinities[student] = row
-    if message.is_too_late:
-        run.latecomers.add(student)
-    run.outbox.log(events.Affinity(pupil=student, row=row))
+    event = events.Affinity(
+        pupil=student, row=row, gain=message.gain, is_too_late=message.is_too_late
+    )
+    run.add_affinity(event.fields())
+    run.outbox.log(event)
     unknown = [
         name
         for name, others in run.affinities.items()
@@ -191,18 +192,15 @@ def update_groups(run: SeparateRun) -> bool:
     is_early = run.now_s - run.first_affinity_s < PATIENCE_S
     if run.seeking_affinity and not run.is_grouped and is_early:
         return False
-    found = build_affinity_graph("cross loss", rows).groups()
+    found = _split_by_job_groups(run, *build_affinity_graph("cross loss", rows).groups())
     if run.has_auto_method:
+        found = tuple(gaining_members(group, run.gains) for group in found)
         for name in (n for group in found if len(group) > 1 for n in group if n in run.latecomers):
             run.outbox.log_problem(DataWarning(text=f"{name}: {TOO_LATE}"))
         # Their partners would switch to prototypes, and then receive no updates.
         found = tuple(tuple(n for n in group if n not in run.latecomers) for group in found)
         # Learners without a scout test every update themselves, so they form one group.
-        found += (tuple(sorted(name for name, row in rows.items() if not row)),)
-    sharing = run.job.knowledge
-    if sharing is not None and isinstance(sharing.groups, list):
-        allowed = sharing.groups_of(run.spec.students)
-        found = tuple(tuple(n for n in group if n in each) for group in found for each in allowed)
+        found += _split_by_job_groups(run, tuple(sorted(n for n, row in rows.items() if not row)))
     groups = tuple(group for group in found if len(group) > 1)
     if run.is_grouped and groups == run.groups:
         return False
@@ -210,6 +208,14 @@ def update_groups(run: SeparateRun) -> bool:
     run.groups = groups
     run.is_grouped = True
     return True
+
+
+def _split_by_job_groups(run: SeparateRun, *found: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
+    sharing = run.job.knowledge
+    if sharing is None or not isinstance(sharing.groups, list):
+        return found
+    allowed = sharing.groups_of(run.spec.students)
+    return tuple(tuple(n for n in group if n in each) for group in found for each in allowed)
 
 
 def _has_affinity(row: dict[str, tuple[float, float]], name: str) -> bool:

@@ -61,6 +61,7 @@ class SeparateRun(BaseRun):
         self.num_handed_over = 0
         self._speed = RecentSpeed()
         self.affinities: dict[str, dict[str, tuple[float, float]]] = {}  # by learner
+        self.gains: dict[str, tuple[float, float]] = {}  # of sharing over training alone
         self.latecomers: set[str] = set()  # that reported theirs too late to join a group
         self.first_affinity_s = 0.0  # when the first of these was reported
         self.groups: tuple[tuple[str, ...], ...] = ()
@@ -258,6 +259,15 @@ class SeparateRun(BaseRun):
             )
             for r in active
         ]
+
+    def add_affinity(self, event: Mapping[str, Any]) -> None:
+        """Record what a learner has measured, from the fields of its `Affinity` event."""
+        name = event["pupil"]
+        self.affinities[name] = {teacher: tuple(pair) for teacher, pair in event["row"].items()}
+        if event.get("gain"):
+            self.gains[name] = tuple(event["gain"])
+        if event.get("is_too_late"):
+            self.latecomers.add(name)
 
     @property
     def affinity_weights(self) -> Affinities:

@@ -1043,6 +1043,11 @@ class Affinity(Record, kind="kinship"):
     """The task."""
     row: Mapping[str, Any]
     """The affinity to each other task, with its standard error."""
+    gain: Sequence[float] | None = OPTIONAL
+    """With `method: auto`, the estimated gain in log-likelihood over training alone, with its
+    standard error."""
+    is_too_late: bool = OPTIONAL
+    """Whether too little of the task's training is left for it to join a group."""
 
 
 class TaskGroups(Record, kind="groups"):

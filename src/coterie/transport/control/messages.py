@@ -696,6 +696,7 @@ class AffinityReport(WireMessage):
     pupil: str
     num_steps: Count
     affinities: dict[str, tuple[float, float]]
+    gain: tuple[float, float] | None = None  # of the helpful scouts' mean over training alone
     reason: str = ""  # why it could not be measured
     is_too_late: bool = False  # whether too little of its training is left to join a group
 
