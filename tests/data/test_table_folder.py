@@ -69,6 +69,8 @@ def test_partitions_become_the_last_columns_in_the_order_of_their_names(suffix):
         ("a,b\na,c\n", "a,b\nd,b\n", ["_c0,_c1", "a,b", "a,c", "a,b", "d,b"]),
         ("0,1,2\n", "0,1,2\n", ["_c0,_c1,_c2", "0,1,2", "0,1,2"]),
         ("", "a,1\nb,2\n", ["_c0,_c1", "a,1", "b,2"]),
+        ("", "good,yes\nbad,no\nfine,yes\n", ["_c0,_c1", "good,yes", "bad,no", "fine,yes"]),
+        ("", "text,label\nbad,no\n", ["text,label", "bad,no"]),
         ("a|b,1\n", "c|d,2\n", ["_c0,_c1", "a|b,1", "c|d,2"]),
         ("x,y\n", "x,y\na,y\n", ["x,y", "a,y"]),
         ("x\t2024\na\t1\n", "x\t2024\nb\t2\n", ["x,2024", "a,1", "b,2"]),

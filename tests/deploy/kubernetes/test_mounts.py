@@ -68,6 +68,13 @@ def test_other_data_is_refused_with_options_that_work(tmp_path, name, file, num_
     assert "train: /data/" in objects["ConfigMap/orders-job"].get("data")["job.yaml"]
 
 
+def test_large_data_may_be_in_the_image_that_the_user_names(tmp_path):
+    job = table_job(tmp_path, {"big.csv": bytes(180_001)})
+    objects = generate(tmp_path / "out", job, "--set task.train=big.csv --image team/own:1")
+    assert "ConfigMap/orders-code" not in objects  # It would hide the image's folder.
+    assert "unless your image has its data" in (tmp_path / "out/README.md").read_text()
+
+
 def test_a_small_folder_of_parts_reaches_the_pods(tmp_path):
     parts = {f"sales/year={year}/part-0.csv": b"a\n1\n" for year in (2025, 2026)}
     job = table_job(tmp_path, parts | {"sales/_SUCCESS": b""})

@@ -38,6 +38,10 @@ from coterie.serving.loading.source import Source
 JOB_SUFFIXES = (".yaml", ".yml", ".py")
 
 
+class _DataDoesNotFitError(JobError):
+    """A ConfigMap cannot hold the job's data."""
+
+
 def write_deployment(
     source: str, args: Sequence[str], options: KubernetesOptions, out: Path
 ) -> Files:
@@ -68,7 +72,14 @@ def write_deployment(
     sources |= read_sources(job.model_copy(update={"root": root})) if job else {}
     name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
     image = options.image or f"localhost/{name if contexts else 'coterie'}:{__version__}"
-    data = _read_data(work.job) if isinstance(work, Training) and options.code == "files" else {}
+    data: dict[str, bytes] = {}
+    if isinstance(work, Training) and options.code == "files":
+        try:
+            data = _read_data(work.job)
+        except _DataDoesNotFitError as error:
+            if not options.image:  # The user's own image may have the data.
+                raise
+            work = replace(work, data_problem=str(error))
     settings = _settings(replace(options, name=name, image=image), {**sources, **data}, needs)
 
     def make_files(keys: Files) -> Files:
@@ -144,7 +155,7 @@ def _read_data(job: Job) -> dict[str, bytes]:
             room_bytes = MAX_DATA_BYTES - sum(len(d) for n, d in files.items() if n != inner)
             if not (is_inside and path.is_file() and path.stat().st_size <= room_bytes):
                 image = "Pass --code image to copy the job's folder into an image."
-                raise JobError(
+                raise _DataDoesNotFitError(
                     f"`task.{key}` names {name}, but by default the pods get only files and tables "
                     f"from the job's folder, up to {MAX_DATA_BYTES // 1000} kB in all. "
                     f"{image if is_inside else 'Move it there, and pass --code image.'} Or put "

@@ -76,7 +76,10 @@ def _header(tops: dict[str, list[Cells]]) -> Cells:
     if other is None:
         columns = zip(*(row for rows in tops.values() for row in rows[1:]), strict=False)
         recurs = [name in column for name, column in zip(first, columns, strict=False)]
-        is_sample = (bool(recurs) and all(recurs)) or (not others and any(map(is_number, first)))
+        if others:  # Samples rarely start several parts alike.
+            is_sample = bool(recurs) and all(recurs)
+        else:
+            is_sample = any(recurs) or any(map(is_number, first))
         return first if any(map(is_word, first)) and not is_sample else ()
     if any(map(_has_words_above_numbers, tops.values())):
         raise JobError(

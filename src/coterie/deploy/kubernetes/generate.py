@@ -176,6 +176,8 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
             "the build argument EXTRAS=llm,dashboard."
         )
     yield from _path_warnings(training.job)
+    if training.data_problem:
+        yield f"Warning: the Job fails unless your image has its data. {training.data_problem}"
     if training.job.federation is None:
         return
     if training.address:

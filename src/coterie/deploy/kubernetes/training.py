@@ -47,6 +47,7 @@ class Training:
     keep_cluster: bool = False  # whether to keep the Ray cluster after the run
     guest_job: Job | None = None  # the part of the job that a federation's guests receive
     guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
+    data_problem: str = ""  # why the pods do not get the job's data
 
     def num_awaited(self, settings: Settings) -> int:
         """Return the number of agents that each start waits for."""
