@@ -236,11 +236,11 @@ def test_commands_and_their_options_are_frozen() -> None:
         "place": ["cluster", "--json"],
         "run": [
             *("words", *LEARN, "--ranks", "--script-mode", "--restore-from", "--resume"),
-            *("--resume-from", "--alone", "--set", "--engine", "--runs", "--json"),
+            *("--resume-from", "--alone", "--set", "--engine", "--runs", "--json", "--plain"),
         ],
         "simulate": [
             *("path", "--cluster", "--set", "--epochs", "--kill", "--failures", "--dashboard"),
-            *("--runs", "--json"),
+            *("--runs", "--json", "--plain"),
         ],
         "join": [
             *("endpoint", "words", "--key", "--name", "--root", "--threads", "--allow", "--data"),
@@ -268,7 +268,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "up": [
             *("path", "args", "--set", *LEARN, "--ranks", "--script-mode", "--restore-from"),
             *("--keys", "--continue", "--wait", "--listen", "--ship", "--key-minutes"),
-            *("--resume", "--resume-from", "--runs", "--json"),
+            *("--resume", "--resume-from", "--runs", "--json", "--plain"),
         ],
         "keys": ["folder", "--job", "--json"],
         "health": ["--max-silence-s", "--json"],

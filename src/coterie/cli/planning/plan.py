@@ -14,6 +14,7 @@ from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
+    AsLines,
     ClusterFile,
     Epochs,
     JobFile,
@@ -228,6 +229,7 @@ def simulate(
     options: SimulateOptions = SimulateOptions(),
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
+    as_lines: AsLines = False,
 ) -> None:
     """Simulate a job on a cluster, with real gradients in virtual time.
 
@@ -241,7 +243,7 @@ def simulate(
         epochs = [] if options.epochs is None else [f"until.epochs={options.epochs}"]
         job, described = load_job(path, [*epochs, *(overrides or ())]), load_cluster(cluster)
         kills = tuple(map(planning.parse_kill, options.kill or ()))
-        with showing_run(write_output, options.dashboard, as_json) as show:
+        with showing_run(write_output, options.dashboard, as_json, as_lines) as show:
             exit_code, summary = planning.simulate(
                 job, described, runs, show, kills, 1.0 if options.failures else 0.0
             )

@@ -381,6 +381,7 @@ def run(
     options: ScriptRunOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
+    as_lines: AsLines = False,
 ) -> None:
     """Run your own training script on several agents.
 
@@ -401,7 +402,7 @@ def run(
             raise typer.Exit(run_instead([sys.executable, *words], os.environ))
         job = options.settings().with_invitation(job, overrides)
         job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
-        screen = showing_run(write_output, options.dashboard, as_json)
+        screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
 
@@ -466,6 +467,7 @@ def up(
     options: OpenRunOptions = OpenRunOptions(),
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
+    as_lines: AsLines = False,
 ) -> None:
     """Start a run that other machines can join.
 
@@ -487,7 +489,7 @@ def up(
         job = _open_to_others(job, options, str(path))
         job = options.settings().with_invitation(job, [*all_overrides, f"listen={job.listen}"])
         job, resume_path = choose_run(job, path, runs, options, write_output)
-        screen = showing_run(write_output, options.dashboard, as_json)
+        screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         if options.continues and is_pod_command():
             from coterie.launch.start.failed_starts import ending_failed_starts
 
