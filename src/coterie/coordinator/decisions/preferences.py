@@ -6,10 +6,11 @@ import math
 from dataclasses import replace
 
 from coterie.errors import JobError
+from coterie.planner.candidates import candidate_strategies, has_equal_steps
 from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.cost.memory import with_strategy_memory
-from coterie.planner.decide import find_refusal
+from coterie.planner.decide import best_on_all_devices, find_refusal
 from coterie.planner.listing import format_names
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
@@ -19,6 +20,8 @@ from coterie.world import Decision, Option, World
 MIN_CHANGE_GAIN = 0.05  # relative goodput that a change of strategy or agents must gain
 MIN_TIMED_GAIN = 0.01  # Noisy speeds are the reason for timed rounds, not a reason to doubt them.
 UNMEASURED_SYNC_FACTOR = 1.5  # safety factor until a synchronisation is measured
+FIRST_SPEED_ERROR = 0.1  # the relative error of speeds that come from a few timed steps
+MIN_TIMED_START_ROUND_S = 1.0  # Shorter rounds soon bring the reports that correct the shares.
 
 
 def refine_first_decision(
@@ -39,6 +42,33 @@ def refine_first_decision(
         if cautious_goodput_per_s(each.chosen) >= (1 + MIN_CHANGE_GAIN) * best_solo.goodput_per_s:
             return each
     return _choose_instead(decision, best_solo)
+
+
+def prefer_timed_start(decision: Decision, layout: Layout) -> Decision:
+    """Start with timed rounds instead of long fixed ones, if that gains under uncertain speeds.
+
+    Two rounds are issued before the first reports arrive. With fixed rounds, all agents would wait
+    in both of them for the one whose speed was overestimated most.
+    """
+    chosen = decision.chosen
+    fixed = parse(chosen.strategy)
+    is_plain = has_equal_steps(fixed) and fixed.exchange.transport == "peer-to-peer"
+    if not (fixed.has_local_steps and is_plain) or chosen.round_s < MIN_TIMED_START_ROUND_S:
+        return decision
+    world = replace(decision.world.subset(tuple(chosen.shares)), fluctuation=FIRST_SPEED_ERROR)
+    # The job may rule out outer momentum.
+    allowed = (each for each in candidate_strategies(world) if each.momentum <= fixed.momentum)
+    timed = best_on_all_devices(world, layout, [each for each in allowed if each.is_timed])
+    fixed_per_s = predict(world, layout, fixed, chosen.shares).goodput_per_s
+    if timed is None or timed.goodput_per_s < (1 + MIN_TIMED_GAIN) * fixed_per_s:
+        return decision
+    reason = (
+        f"{timed.strategy} is chosen instead of {chosen.strategy}, because the speeds come from a "
+        f"few steps. If they are {FIRST_SPEED_ERROR:.0%} off, timed rounds gain "
+        f"{timed.goodput_per_s / fixed_per_s - 1:.1%}."
+    )
+    reasons = reason, _speed_reason(timed)
+    return replace(decision, chosen=timed, rejected=(chosen, *decision.rejected), reasons=reasons)
 
 
 def cautious_goodput_per_s(option: Option) -> float:
@@ -116,9 +146,13 @@ def _choose_instead(decision: Decision, other: Option) -> Decision:
         f"{format_names(best.shares)} is predicted to gain {gain:.1%}{doubt}, and a change must "
         f"gain at least {MIN_CHANGE_GAIN:.0%}."
     )
-    speed = (
-        f"A round takes {1e3 * other.round_s:.1f} ms, which gives {other.throughput_per_s:,.0f} "
+    rest = tuple(option for option in decision.rejected if option != other)
+    reasons = reason, _speed_reason(other)
+    return replace(decision, chosen=other, rejected=(best, *rest), reasons=reasons)
+
+
+def _speed_reason(option: Option) -> str:
+    return (
+        f"A round takes {1e3 * option.round_s:.1f} ms, which gives {option.throughput_per_s:,.0f} "
         "samples/s."
     )
-    rest = tuple(option for option in decision.rejected if option != other)
-    return replace(decision, chosen=other, rejected=(best, *rest), reasons=(reason, speed))

@@ -24,6 +24,7 @@ from coterie.coordinator.decisions.preferences import (
     begins_timed_rounds,
     cautious_goodput_per_s,
     prefer_current,
+    prefer_timed_start,
     refine_first_decision,
 )
 from coterie.coordinator.decisions.timed_support import timed_refusal
@@ -114,6 +115,7 @@ def _make_decision(run: Run, cause: str) -> Decision:
         best = _choose_freely(run, world, number, cause)
     if planning.strategy is None:
         preferred = refine_first_decision(best, layout, requested)
+        preferred = preferred if requested else prefer_timed_start(preferred, layout)
     else:
         preferred = prefer_current(best, layout, current)
     return apply_trial_results(run.measurements, preferred, run.now_s)
