@@ -62,6 +62,7 @@ class CoordinatorHarness:
         self.memory_bytes: dict[str, int] = {}  # unlimited by default
         self.devices: dict[str, str] = {}  # processors by default
         self.bytes_per_s: dict[frozenset[str], float] = {}  # 1e9 by default
+        self.latencies_s: dict[frozenset[str], float] = {}  # 1e-4 by default
         self.unreachable_pairs: set[frozenset[str]] = set()
         self.model_layers: tuple[tuple[str, float, int, float, float], ...] = ()
         self.sync_s = 0.0  # of each round, besides the computation
@@ -305,9 +306,9 @@ class CoordinatorHarness:
             case messages.ProbeSteps():
                 yield self._step_profile(name, message)
             case messages.ProbeHosts(endpoints=endpoints):
-                yield messages.HostReachability(
-                    hosts={h: frozenset((name, h)) not in self.unreachable_pairs for h in endpoints}
-                )
+                hosts = {h: frozenset((name, h)) not in self.unreachable_pairs for h in endpoints}
+                round_trips_s = {h: 2 * self._latency_s(name, h) for h in hosts if hosts[h]}
+                yield messages.HostReachability(hosts=hosts, round_trips_s=round_trips_s)
             case messages.ProbeLink():
                 yield self._link_measurements(name, message)
             case messages.Membership():
@@ -349,9 +350,12 @@ class CoordinatorHarness:
             timings=timings, fixed_bytes=0, bytes_per_sample=1e3, chain=self.model_layers
         )
 
+    def _latency_s(self, name: str, peer: str) -> float:
+        return self.latencies_s.get(frozenset((name, peer)), 1e-4)
+
     def _link_measurements(self, name: str, order: messages.ProbeLink) -> messages.LinkMeasurements:
         peer = order.peer
-        link = peer, 1e-4, self.bytes_per_s.get(frozenset((name, peer)), 1e9)
+        link = peer, self._latency_s(name, peer), self.bytes_per_s.get(frozenset((name, peer)), 1e9)
         is_cut_off = frozenset((name, peer)) in self.unreachable_pairs
         return messages.LinkMeasurements(peer=peer, links=() if is_cut_off else (link,))
 

@@ -327,7 +327,7 @@ def _apply_plan_event(run: Run, event: Event) -> None:
             measurements.solo_throughput[name] = Throughput(round(event["solo_per_s"]), 1, 1.0)
         case "link":
             link = Link(event["a"], event["b"], event["latency_s"], event["bytes_per_s"])
-            measurements.links[frozenset((link.a, link.b))] = link
+            run.set_link(link, event.get("assumed", False))
         case "trial":
             measurements.total_trial_s = event["seconds"]
 

@@ -244,21 +244,27 @@ def dial(endpoints: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> dict[str
     >>> dial({})
     {}
     """
+    return {name: seconds is not None for name, seconds in time_dials(endpoints, timeout_s).items()}
+
+
+def time_dials(
+    endpoints: Mapping[str, str], timeout_s: float = TIMEOUT_S
+) -> dict[str, float | None]:
+    """Return the seconds to connect to each endpoint, which is one round trip, or else None."""
     if not endpoints:
         return {}
     deadline_s = time.monotonic() + timeout_s
     with ThreadPoolExecutor(min(MAX_PARALLEL, len(endpoints))) as threads:
-        results = threads.map(
-            lambda endpoint: _accepts_connection(endpoint, deadline_s), endpoints.values()
-        )
+        results = threads.map(lambda endpoint: _connect_s(endpoint, deadline_s), endpoints.values())
         return dict(zip(endpoints, results, strict=True))
 
 
-def _accepts_connection(endpoint: str, deadline_s: float) -> bool:
+def _connect_s(endpoint: str, deadline_s: float) -> float | None:
     while (remaining_s := deadline_s - time.monotonic()) > 0:
+        began_s = time.perf_counter()
         try:
             with socket.create_connection(split_host_port(endpoint), remaining_s):
-                return True
+                return time.perf_counter() - began_s
         except OSError:
             time.sleep(max(0.0, min(RETRY_S, deadline_s - time.monotonic())))
-    return False
+    return None

@@ -20,7 +20,7 @@ from coterie.transport.control.messages import (
 )
 from coterie.transport.link_probe import LinkEstimate, probe_link
 
-Dial = Callable[[Mapping[str, str]], dict[str, bool]]
+Dial = Callable[[Mapping[str, str]], dict[str, float | None]]  # returns the round trip to each host
 Measure = Callable[[str, str], LinkEstimate]  # from a peer's name and contact
 
 
@@ -62,9 +62,15 @@ class LinkProber:
     def _respond_to_all(self) -> None:
         while (order := self._orders.get()) is not None:
             if isinstance(order, ProbeHosts):
-                self._send(HostReachability(hosts=self._dial(order.endpoints)))
+                self._send(self._reachability(order))
             else:
                 self._send(self._measurements(order))
+
+    def _reachability(self, order: ProbeHosts) -> HostReachability:
+        times_s = self._dial(order.endpoints)
+        reached = {host: seconds for host, seconds in times_s.items() if seconds is not None}
+        hosts = {host: host in reached for host in times_s}
+        return HostReachability(hosts=hosts, round_trips_s=reached)
 
     def _measurements(self, order: ProbeLink) -> LinkMeasurements:
         peer = order.peer

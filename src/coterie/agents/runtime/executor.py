@@ -13,7 +13,7 @@ from torch import Tensor
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
-from coterie.machine.addresses import dial, host_of, peer_endpoint
+from coterie.machine.addresses import host_of, peer_endpoint, time_dials
 from coterie.machine.torch_device import device_time_s
 from coterie.transport.control.channel import ControlClient, Inbox
 from coterie.transport.control.keys import JoinKey
@@ -145,10 +145,10 @@ class AgentTransports:
             self.server_transport.discard("server")  # responses from the previous membership
             self.server_transport.form(membership.version, membership.members)
 
-    def dial(self, endpoints: Mapping[str, str]) -> dict[str, bool]:
-        """Test which of the endpoints that peers advertise accept a connection."""
+    def dial(self, endpoints: Mapping[str, str]) -> dict[str, float | None]:
+        """Return the round trip to each peer's endpoint, or None if it is unreachable."""
         host = self.coordinator_host
-        return dial({name: peer_endpoint(each, host) for name, each in endpoints.items()})
+        return time_dials({name: peer_endpoint(each, host) for name, each in endpoints.items()})
 
     def connect_to_server(self, server_address: str) -> ServerTransport:
         """Connect to the server at host:port#key. The caller must close the connection."""

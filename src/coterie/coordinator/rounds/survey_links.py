@@ -4,6 +4,10 @@ An agent's host first dials the other hosts, and they dial it. One direction is 
 then measures its links one by one. A link that leads through a parameter server is derived from the
 links of both agents to the coordinator's port. Agents do all this in a thread, and report a failure
 after a deadline.
+
+Measuring a link takes about twenty round trips. If all hosts are far apart, the first plan of
+`auto` therefore waits for only one link of each agent. Such hosts are usually limited by their own
+connections, so the other links are assumed to be as fast, and are measured during training.
 """
 
 from __future__ import annotations
@@ -26,12 +30,16 @@ from coterie.transport.control.messages import SERVER
 from coterie.world import Link
 
 NUM_LANDMARKS = 4  # Each of many agents measures its links to these agents and to its neighbour.
+MIN_DISTANT_LATENCY_S = 0.005  # Closer hosts may share a fast local network.
+MAX_SAMPLED_RATIO = 3.0  # Beyond this ratio of bandwidths, the planner must know who is slow.
+ASSUMED_FOR_S = 60.0  # Measuring slows the agents down, which a shorter run would not make up for.
 
 
 def survey_all(run: Run) -> Steps:
     """Wait until the links of all agents that have timed their steps are known."""
     survey = run.membership.survey
     survey.is_active = True
+    survey.is_sampling = not (run.planning.requested_strategy or run.job.deterministic)
     advance_survey(run)
 
     def dialing() -> set[str]:
@@ -76,8 +84,12 @@ def advance_survey(run: Run) -> None:
     survey.phases |= dict.fromkeys(fresh, "dialing")
     if "dialing" in survey.phases.values() and (fresh or not survey.dials):
         _request_dials(run)
+    if survey.is_sampling and not survey.dials:
+        _sample_links(run)
+    if survey.assumed and run.elapsed_s > ASSUMED_FOR_S:
+        _queue_assumed_links(run)
     dialing = (name for name, phase in survey.phases.items() if phase == "dialing")
-    for name in [] if survey.dials else sorted(dialing):
+    for name in [] if survey.dials or survey.is_sampling else sorted(dialing):
         survey.phases[name] = "measuring"
         _queue_direct_links(run, name)
     measuring = [name for name, phase in survey.phases.items() if phase == "measuring"]
@@ -143,6 +155,9 @@ def handle_reachability(run: Run, name: str, message: messages.HostReachability)
     origin = membership.host_of(name)
     dials = membership.survey.dials
     hosts = {host: ok for host, ok in message.hosts.items() if dials.pop((origin, host), None)}
+    for host, seconds in message.round_trips_s.items():
+        if hosts.get(host):
+            membership.survey.round_trips_s[origin, host] = seconds
     _record_dials(run, name, hosts)
 
 
@@ -189,6 +204,55 @@ def _may_take_part(run: Run, name: str) -> bool:
 
 
 # -- measurements ---------------------------------------------------------------------------------
+
+
+def _sample_links(run: Run) -> None:
+    """Measure one link of each agent, and assume the others if all are distant and similar."""
+    survey = run.membership.survey
+    links = run.measurements.links
+    peers = _peers(run)
+    dialed = combinations(peers, 2) if len(peers) <= MAX_FULL_MESH else ()
+    latencies_s = {pair: _dialed_latency_s(run, *pair) for pair in dialed}
+    if min(latencies_s.values(), default=0.0) < MIN_DISTANT_LATENCY_S:
+        survey.is_sampling = False
+        return
+    pairs = [(peers[index], peers[(index + 1) % len(peers)]) for index in range(0, len(peers), 2)]
+    missing = [pair for pair in pairs if frozenset(pair) not in links]
+    for pair in missing:
+        survey.add(*pair)
+    if missing:
+        return
+    survey.is_sampling = False
+    sampled = [links[frozenset(pair)] for pair in pairs]
+    rates = [link.bytes_per_s for link in sampled]
+    is_near = min(link.latency_s for link in sampled) < MIN_DISTANT_LATENCY_S
+    if is_near or max(rates) > MAX_SAMPLED_RATIO * min(rates):
+        return
+    rate_of = {name: link.bytes_per_s for link in sampled for name in (link.a, link.b)}
+    for (a, b), latency_s in latencies_s.items():
+        if frozenset((a, b)) not in links:
+            _record_link(run, Link(a, b, latency_s, min(rate_of[a], rate_of[b])), is_assumed=True)
+
+
+def _dialed_latency_s(run: Run, a: str, b: str) -> float:
+    """Return the latency that dials have shown between the hosts of two agents, or else 0."""
+    membership = run.membership
+    hosts = membership.host_of(a), membership.host_of(b)
+    known_s = membership.survey.round_trips_s
+    times_s = [known_s[pair] for pair in (hosts, hosts[::-1]) if pair in known_s]
+    return 0.0 if membership.is_cut_off(a, b) else min(times_s, default=0.0) / 2
+
+
+def _queue_assumed_links(run: Run) -> None:
+    """Measure the assumed links between the agents that are present, while they train."""
+    survey = run.membership.survey
+    alive = {name for name in _peers(run) if _is_alive(run, name)}
+    due = {pair for pair in survey.assumed if pair <= alive}
+    survey.assumed -= due
+    survey.outdated |= due  # An agent that is lost meanwhile measures them when it returns.
+    for a, b in sorted(map(sorted, due)):
+        if not run.membership.is_cut_off(a, b):
+            survey.add(a, b)
 
 
 def _unknown_peers(run: Run, name: str) -> list[str]:
@@ -247,12 +311,11 @@ def handle_links(run: Run, name: str, message: messages.LinkMeasurements) -> Non
             _record_dials(run, name, {host: False})
 
 
-def _record_link(run: Run, link: Link) -> None:
+def _record_link(run: Run, link: Link, is_assumed: bool = False) -> None:
     survey = run.membership.survey
     (a, b) = sorted((link.a, link.b))
     link = replace(link, a=a, b=b)
-    pair = frozenset((a, b))
-    run.measurements.links[pair] = link
-    survey.outdated.discard(pair)
+    run.set_link(link, is_assumed)
+    survey.outdated.discard(frozenset((a, b)))
     survey.remove(a, b)
-    run.outbox.log(events.LinkMeasured(**asdict(link)))
+    run.outbox.log(events.LinkMeasured(**asdict(link), assumed=is_assumed))

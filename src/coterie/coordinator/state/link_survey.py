@@ -32,6 +32,9 @@ class LinkSurvey:
         self.dials: dict[HostPair, tuple[str, str]] = {}  # open ones, with the agents at both ends
         self.doubted_dials: set[HostPair] = set()  # failed ones that are worth another try
         self.outdated: set[frozenset[str]] = set()  # known links that are to be measured again
+        self.round_trips_s: dict[HostPair, float] = {}  # of successful dials
+        self.is_sampling = False  # whether each agent measures only one link so far
+        self.assumed: set[frozenset[str]] = set()  # links whose bandwidth is not measured yet
         self.server_links: dict[str, Link] = {}  # by agent
         self.partners: dict[str, str] = {}  # both ends of each open measurement
         self.measuring_names: set[str] = set()  # the ends that owe the results

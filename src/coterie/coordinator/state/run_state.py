@@ -29,7 +29,7 @@ from coterie.sync.parser import parse
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.types import Layout
-from coterie.world import World
+from coterie.world import Link, World
 
 PROBE_S = 0.6  # how long agents time their steps
 
@@ -191,6 +191,13 @@ class Run(BaseRun):
         """Return whether an agent is in the group, or has uncommitted rounds of an earlier one."""
         in_group = name in self.membership.group.members
         return in_group or self.progress.ledger.has_leases(name)
+
+    def set_link(self, link: Link, is_assumed: bool) -> None:
+        """Replace the estimate of a link, and note whether it remains to be measured."""
+        pair = frozenset((link.a, link.b))
+        self.measurements.links[pair] = link
+        assumed = self.membership.survey.assumed
+        (assumed.add if is_assumed else assumed.discard)(pair)
 
     def make_step_probe(self) -> messages.ProbeSteps:
         """Return a request to time steps at two batch sizes."""

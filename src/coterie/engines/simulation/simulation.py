@@ -18,6 +18,7 @@ from coterie.agents.group.worker import Worker
 from coterie.config.cluster import Cluster
 from coterie.config.job import Job
 from coterie.coordinator.coordinator import Coordinator
+from coterie.coordinator.state.membership import MAX_FULL_MESH
 from coterie.coordinator.state.run_report import summary
 from coterie.engines.simulation.agent import (
     LINK_LIMIT_S,
@@ -167,7 +168,9 @@ class Simulation(EffectEngine):
         response: messages.WireMessage
         if isinstance(order, messages.ProbeHosts):
             hosts = {host: self._can_dial(name, host.partition("@")[0]) for host in order.endpoints}
-            response = messages.HostReachability(hosts=hosts)
+            timed = hosts if len(self._world.devices) <= MAX_FULL_MESH else ()  # Others are unused.
+            round_trips_s = {h: 2 * self._measure(name, h.partition("@")[0])[0][1] for h in timed}
+            response = messages.HostReachability(hosts=hosts, round_trips_s=round_trips_s)
             seconds = 0.0 if all(hosts.values()) or not self._broken_pairs else LINK_LIMIT_S
         elif isinstance(order, messages.ProbeLink):
             is_open = order.peer == messages.SERVER or self._can_dial(name, order.peer)

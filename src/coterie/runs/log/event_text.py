@@ -228,7 +228,8 @@ def _format_link(event: Event) -> str:
     latency_s = number_of(event, "latency_s")
     rate = (number_of(event, "bytes_per_s") or 0) / 1e6
     pair = f"{text_of(event, 'a')} to {text_of(event, 'b')}"
-    return f"{pair}: {format_duration(latency_s)}, {format_number(rate)} MB/s"
+    note = " (assumed)" if event.get("assumed") else ""
+    return f"{pair}: {format_duration(latency_s)}, {format_number(rate)} MB/s{note}"
 
 
 def describe_decision(event: Event) -> str:

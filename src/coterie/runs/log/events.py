@@ -751,6 +751,8 @@ class LinkMeasured(Record, kind="link"):
     """The latency."""
     bytes_per_s: float
     """The bandwidth."""
+    assumed: bool = OPTIONAL
+    """Whether the bandwidth is taken from other links of both agents until it is measured."""
 
 
 class LinksDoubted(Record, kind="doubt"):

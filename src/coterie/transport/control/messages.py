@@ -203,6 +203,7 @@ class HostReachability(WireMessage):
 
     kind: Literal["host-reachability"] = "host-reachability"
     hosts: dict[str, bool]
+    round_trips_s: dict[str, NonNegative] = Field(default_factory=dict)  # of those connections
 
 
 class RoundAborted(WireMessage):
