@@ -174,7 +174,11 @@ def test_agents_hardly_wait_beside_a_competing_program():
     ("fluctuates", "given", "is_chosen"),
     [(True, {}, True), (False, {}, False), (True, {"exact": True}, False)],
 )
-def test_auto_chooses_timed_rounds_only_if_speeds_fluctuate(fluctuates, given, is_chosen):
+def test_auto_chooses_timed_rounds_only_if_speeds_fluctuate(
+    monkeypatch, fluctuates, given, is_chosen
+):
+    # The run starts with fixed rounds, as it does if they are short.
+    monkeypatch.setattr("coterie.coordinator.decisions.preferences.MIN_TIMED_START_ROUND_S", 1e9)
     faults = competing(0, 30) if fluctuates else ()
     result = simulate(timed_job(strategy="auto", **given), counting(), world("ab", 0.02), faults)
     assert ("Timed" in result.summary["strategy"]) == is_chosen
