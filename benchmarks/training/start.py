@@ -4,13 +4,14 @@ A plain PyTorch script and Coterie train the same model in turns. Both are timed
 their command, and each process notes when it reads a batch. Short runs include Coterie's final
 evaluation and checkpoint. The first repetition has no remembered measurements.
 
-Fine-tuning on two agents is timed until its first samples are leased, and compared with a script
-that prepares the same model and data with transformers and PEFT. `coterie finetune` also generates
-a sample response first, which `coterie train` on the same job does not.
+`coterie finetune` for one step and `coterie chat` for one token are timed from start to exit, in
+turns with a script that does the same with transformers and PEFT. The training records differ only
+in their number, so that both sides compute equally much. A first start has no remembered probes.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -25,13 +26,21 @@ from typing import Any
 import yaml
 
 from benchmarks.common.data import data_file
-from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
-from benchmarks.operations.second_machine import download_model
+from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from benchmarks.training.language_model import GSM8K, MODELS
 from coterie.runs.log.event_log import follow, read
 
 TASK = Path(__file__).with_name("scripts") / "short_run.py"
-PLAIN_LORA = TASK.with_name("prepare_lora.py")
+PLAIN_COMMANDS = TASK.with_name("plain_commands.py")
+ONLINE = "--validation held_out_chats.jsonl --max-new-tokens 16"
+OPTIONS = {
+    "sft": "chats.jsonl --validation held_out_chats.jsonl",
+    "dpo": "pairs.jsonl --validation held_out_pairs.jsonl",
+    "grpo": f"chats.jsonl {ONLINE} --reward reward.py:length --group-size 4",
+    "distillation": f"chats.jsonl {ONLINE} --teacher {MODELS['360M']}",
+    "chat": "Hello --max-tokens 1",
+}
+REWARD = "def length(completions, **_):\n    return [len(str(each)) for each in completions]\n"
 TIMEOUT_S = 120
 JOB = {
     "name": "start",
@@ -96,29 +105,49 @@ def time_replacement(cache: str) -> float:
         return first_batch_s(folder, planned_s, pid) - killed_s
 
 
-def time_fine_tuning() -> Iterator[Row]:
-    """Yield the seconds until the first step, without remembered measurements."""
-    lines = data_file("gsm8k/train.jsonl", GSM8K).read_text().splitlines(keepends=True)
-    env = {**os.environ, "COTERIE_MEASUREMENTS": "off", "HF_HUB_OFFLINE": "1"}
-    inputs = MODELS["135M"], "chats.jsonl"
-    options = ["--agents", "2", "--steps", "1", "--batch", "4", "--validation", "0.002"]
-    with TemporaryDirectory() as name:
+def write_records(folder: Path) -> None:
+    """Write conversations, pairs and a reward from the first problems of GSM8K."""
+    lines = data_file("gsm8k/train.jsonl", GSM8K).read_text().splitlines()[:4]
+    first, wrong, *held_out = map(json.loads, lines)
+    numbered = [{**first, "question": f"{n}. {first['question']}"} for n in range(100, 300)]
+    for prefix, chats in (("", numbered), ("held_out_", held_out)):
+        pairs = [
+            {"prompt": each["question"], "chosen": each["answer"], "rejected": wrong["answer"]}
+            for each in chats
+        ]
+        for name, records in (("chats", chats), ("pairs", pairs)):
+            Path(folder, f"{prefix}{name}.jsonl").write_text("\n".join(map(json.dumps, records)))
+    Path(folder, "reward.py").write_text(REWARD)
 
-        def first_step_s(*words: str) -> float:
-            command = [sys.executable, "-m", "coterie.cli", *words, "--runs", words[0]]
-            began_s = time.time()
-            subprocess.check_output(command, cwd=name, env=env)
-            events = read(Path(name, words[0], "chats/events.jsonl"))
-            return select(events, kind="block")[0]["time_s"] - began_s
 
-        Path(name, "chats.jsonl").write_text("".join(lines[:800]))
-        times_s = {"finetune": first_step_s("finetune", *inputs, *options)}
-        command, began_s = [sys.executable, str(PLAIN_LORA), *inputs], time.time()
-        plain_s = float(subprocess.check_output(command, cwd=name, env=env)) - began_s
-        times_s["train"] = first_step_s("train", "chats.yaml")
-    for word, ours_s in times_s.items():
-        times = {"coterie_s": ours_s, "plain_s": plain_s, "ratio": ours_s / plain_s}
-        yield {"what": f"first step of LoRA, {word}", "agents": 2, **times}
+def time_command(what: str, cache: Path) -> Row:
+    """Time Coterie's first start unless `cache` exists, then the plain script, then Coterie."""
+    model = MODELS["135M"]
+    ours = ["-m", "coterie.cli", "chat" if what == "chat" else "finetune", model]
+    ours += OPTIONS[what].split() + ([] if what == "chat" else ["--steps", "1", "--batch", "2"])
+    paths = map(os.path.abspath, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    env = {**os.environ, "HF_HUB_OFFLINE": "1", "PYTHONPATH": os.pathsep.join(paths)}
+    env["COTERIE_MEASUREMENTS"] = str(cache.absolute())
+
+    def seconds(words: list[str]) -> float:
+        with TemporaryDirectory() as name:
+            write_records(Path(name))
+            began_s = time.monotonic()
+            subprocess.run([sys.executable, *words], cwd=name, env=env, check=True, stdout=2)
+            return time.monotonic() - began_s
+
+    first_s = None if cache.exists() or what == "chat" else seconds(ours)
+    plain_s = seconds([str(PLAIN_COMMANDS), what, model, MODELS["360M"]])
+    later_s = seconds(ours)
+    row = {"what": what, "plain_s": plain_s, "coterie_s": later_s, "ratio": later_s / plain_s}
+    return row | ({"first_s": first_s, "first_ratio": first_s / plain_s} if first_s else {})
+
+
+def download_models() -> None:
+    from huggingface_hub import snapshot_download
+
+    for name in MODELS.values():
+        snapshot_download(name, allow_patterns=["*.json", "*.txt", "model.safetensors"])
 
 
 def measure(cache: str) -> Iterator[Row]:
@@ -133,18 +162,22 @@ def measure(cache: str) -> Iterator[Row]:
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--repeats", type=int, default=5)
-    parser.add_argument("--fine-tuning", type=int, default=2, help="its number of repetitions")
+    parser.add_argument("--command-repeats", type=int, default=3)
+    parser.add_argument("--commands", nargs="*", choices=OPTIONS, default=[*OPTIONS])
+    parser.add_argument("--cache", type=Path, help="keep the commands' probes in this folder")
     args = parser.parse_args()
     results = Results(args, [])
     with TemporaryDirectory() as cache:
         for repeat in range(0 if args.show else args.repeats):
             progress(f"repetition {repeat + 1} of {args.repeats}")
             results.add(measure(cache))
-    if args.fine_tuning and not args.show:
-        download_model()
-        for _ in range(args.fine_tuning):
-            results.add(time_fine_tuning())
-    print_table("The start of a run", results.measured, "what agents")
+        if args.commands and not args.show:
+            download_models()
+            for what in args.commands * args.command_repeats:
+                results.add([time_command(what, Path(args.cache or cache, what))])
+    runs = [row for row in results.measured if "agents" in row]
+    print_table("The start of a run", runs, "what agents")
+    print_table("Short commands", [row for row in results.measured if row not in runs], "what")
 
 
 if __name__ == "__main__":

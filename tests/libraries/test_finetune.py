@@ -29,10 +29,10 @@ def test_a_base_model_learns_to_respond_and_to_stop():
 
 @pytest.mark.long
 def test_a_comparison_is_optional_and_cannot_fail_the_run(monkeypatch):
-    monkeypatch.setattr("coterie.launch.jobs.finetune.probe_result", lambda *_: 1 / 0)
+    monkeypatch.setattr("coterie.launch.evaluation.probes.probe_result", lambda *_: 1 / 0)
     summary, screen = finetune("--steps=1", "--agents=1")
     assert (summary["steps"], "The comparison has failed" in screen) == (1, True)
-    monkeypatch.setattr("coterie.launch.jobs.finetune.probe_start", lambda *_: 1 / 0)
+    monkeypatch.setattr("coterie.launch.evaluation.probes.probe_start", lambda *_: 1 / 0)
     summary, screen = finetune("--steps=1", "--agents=1", "--no-compare")
     assert (summary["steps"], "compar" in screen.replace(str(Path.cwd()), "")) == (1, False)
 

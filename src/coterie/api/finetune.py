@@ -195,7 +195,7 @@ def _train(
         own_screen if show is None else nullcontext(partial(_pass_on, show)) as on_screen,
         showing_how_to_join(run.job, invites, on_screen, write_lines) as on_event,
     ):
-        result = launch(run.job, runs, run.resume_path, on_event)
+        result = launch(run.job, runs, run.resume_path, on_event, on_built=run.on_built)
     if result.exit_code == 0:
         return replace(result, summary={**result.summary, **run.finish(result.folder)})
     if argument := result.resume_argument:

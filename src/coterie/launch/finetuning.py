@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import re
 import textwrap
 from collections.abc import Mapping, Sequence
@@ -25,8 +26,12 @@ from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
 
 if TYPE_CHECKING:
+    from torch import nn
+
     from coterie.config.job import Job
-    from coterie.launch.jobs.finetune import FinetuningJob, Probe
+    from coterie.launch.evaluation.probes import Probe
+    from coterie.launch.jobs.finetune import FinetuningJob
+    from coterie.training.learner import ModelLearner
 
 MAX_SHOWN_CHARS = 300
 _EVALUATE = "To compare the two models, run: coterie evaluate MODEL RUN FILE"
@@ -80,6 +85,8 @@ def write_job(
     if prepared.spec.online and needs_caller(prepared.spec.online.functions):
         advice = "Only coterie.finetune can run it, because it uses functions of this program."
     write_output(None, [*prepared.description, *trial, f"The job is in {path}. {advice}"])
+    if prepared.sample and not is_dry_run:  # Later, collections of garbage would slow this down.
+        importlib.import_module("peft" if prepared.spec.lora else "transformers.modeling_utils")
     return path, prepared
 
 
@@ -108,7 +115,7 @@ def _resumed_task(settings: FinetuneSettings, runs: Path, job: Job) -> LanguageM
     return None
 
 
-@dataclass(frozen=True)
+@dataclass
 class Finetuning:
     """A job that is ready to run, and the comparison of its result with its starting point."""
 
@@ -119,6 +126,8 @@ class Finetuning:
     compares: bool
     before: Probe | None = None  # unless the run itself evaluates its start, or is too large
     serve_options: list[str] | None = None  # for a model that is split
+    reuses_model: bool = False  # whether the comparison uses the one that this process trains
+    own: nn.Module | None = None  # that model, once it is built
 
     @classmethod
     def start(
@@ -129,9 +138,9 @@ class Finetuning:
         runs: Path,
         write_output: WriteOutput,
     ) -> Finetuning:
-        """Load the job file, and show the base model's response."""
+        """Load the job file, and show the base model's response unless `on_built` will."""
         from coterie.config.job import load_job
-        from coterie.launch.jobs.finetune import probe_start
+        from coterie.launch.evaluation.probes import can_reuse_model
         from coterie.launch.split.split_choice import is_split
         from coterie.runs.checkpoints.checkpoint import load_resumable
         from coterie.runs.folder.job_runs import JobRuns
@@ -149,9 +158,24 @@ class Finetuning:
         if prepared.sample is None or not (settings.compare and is_here):
             return run
         write_output(None, ["Loading the model. The first download can take several minutes."])
-        before = probe_start(job, prepared)
-        write_output(None, _labelled({"prompt": prepared.sample.prompt, "before": before.response}))
-        return replace(run, before=before)
+        run.reuses_model = can_reuse_model(job)
+        if not run.reuses_model:
+            run._show_start()
+        return run
+
+    def on_built(self, learner: ModelLearner) -> None:
+        """Show the response of the model that is about to train in this process, if it suits."""
+        if self.reuses_model:
+            self.own = learner.model
+            self._show_start()
+
+    def _show_start(self) -> None:
+        from coterie.launch.evaluation.probes import probe_start
+
+        assert self.prepared.sample is not None
+        self.before = probe_start(self.job, self.prepared, self.own)
+        texts = {"prompt": self.prepared.sample.prompt, "before": self.before.response}
+        self.write_output(None, _labelled(texts))
 
     def finish(self, run_folder: Path) -> dict[str, Any]:
         """Show the comparison, and return more fields for the JSON summary."""
@@ -170,13 +194,13 @@ class Finetuning:
         return fields
 
     def _compare(self, run_folder: Path) -> tuple[dict[str, Any], list[str]]:
-        from coterie.launch.jobs.finetune import probe_result
+        from coterie.launch.evaluation.probes import probe_result
 
         fields: dict[str, Any] = {}
         lines = [""]
         closing = None
         if self.before and (sample := self.prepared.sample):
-            after = probe_result(run_folder, self.prepared, self.job.root)
+            after = probe_result(run_folder, self.prepared, self.job.root, self.own)
             texts = {"before": self.before.response, "after": after.response}
             fields["sample"] = {"prompt": sample.prompt, **texts, "expected": sample.expected}
             lines = _labelled(fields["sample"])

@@ -6,12 +6,14 @@ import gc
 import importlib
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 KERNEL_SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 TORCH_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 LARGE_BLOCK_BYTES = 31 << 20  # glibc adapts to blocks of up to 32 MiB.
+RARE_COLLECTION_OBJECTS = 200_000
 
 
 def import_torch(*users: str) -> None:
@@ -32,6 +34,17 @@ def import_torch(*users: str) -> None:
         gc.freeze()
     finally:
         gc.enable()
+
+
+@contextmanager
+def rare_collections() -> Iterator[None]:
+    """Collect garbage rarely, in a block that imports large libraries as it needs them."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(RARE_COLLECTION_OBJECTS)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 def allow_cpu_fallback() -> None:

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
+from coterie.llm.models.remembered import remembered
 from coterie.llm.models.seeds import seeded
 from coterie.llm.models.skeleton import new_model
 from coterie.llm.models.tiny_copy import WINDOW
@@ -31,6 +32,7 @@ _Comparison = tuple[str, Tensor | None, Tensor | None]  # a name, the result, an
 _passed: set[tuple[str, bool]] = set()  # A server checks each new version of its weights.
 
 
+@remembered
 def check_architecture(source: ModelSource, generates: bool = False) -> None:
     """Raise JobError unless shards of a model give the results of the whole model.
 

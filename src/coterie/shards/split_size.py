@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.models.description import blocks_of
+from coterie.llm.models.remembered import remembered
 from coterie.llm.models.size import model_size
 from coterie.llm.models.skeleton import empty_model, placeholder, replace_tensors
 from coterie.model_split import ModelSize, Shard
@@ -26,13 +27,18 @@ def split_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
     """
     size = model_size(source, lora, generates)
     check_architecture(source, generates)
+    return replace(size, cut_values=_cut_values(source))
+
+
+@remembered
+def _cut_values(source: ModelSource) -> tuple[tuple[int, int], ...]:
     model = empty_model(source)
     flow = traits_of(source).flow
     replace_tensors(model, _without_values)
     blocks = blocks_of(model)
     with refusing_failures(source, "a shard of it"):
         columns = CausalShard(model, blocks, Shard(0, 0, False), ShardOptions(), flow).columns
-    return replace(size, cut_values=tuple((cut, columns.width(cut)) for cut in (0, *flow.cuts)))
+    return tuple((cut, columns.width(cut)) for cut in (0, *flow.cuts))
 
 
 def _without_values(tensor: Tensor) -> Tensor:

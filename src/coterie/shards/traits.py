@@ -9,6 +9,7 @@ import torch
 
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.models.description import blocks_of
+from coterie.llm.models.remembered import remembered
 from coterie.llm.models.tiny_copy import tiny_copy
 from coterie.llm.training.attention import can_share_prefixes, enable_packing, is_fused, is_packed
 from coterie.shards.flow import Flow, trace_flow
@@ -29,15 +30,23 @@ _known: dict[str, Traits] = {}
 
 
 def traits_of(source: ModelSource) -> Traits:
-    """Measure an architecture once in each process. Raise JobError if it has no tiny copy."""
+    """Measure an architecture once. Raise JobError if it has no tiny copy."""
     if source_key(source) not in _known:
-        with torch.inference_mode(False):
-            tiny, model = tiny_copy(source)
-            flow = trace_flow(model.requires_grad_(), blocks_of(model))
-            enable_packing(model)
-        traits = Traits(flow, is_packed(model), tiny, is_fused(model), can_share_prefixes(model))
+        traits = _measured_traits(source)
+        tiny = replace(source, config=traits.tiny.config)  # A record may be of another revision.
+        traits = replace(traits, tiny=tiny)
         _known[source_key(source)] = _known[source_key(tiny)] = traits
     return _known[source_key(source)]
+
+
+@remembered
+def _measured_traits(source: ModelSource) -> Traits:
+    with torch.inference_mode(False):
+        tiny, model = tiny_copy(source)
+        flow = trace_flow(model.requires_grad_(), blocks_of(model))
+        enable_packing(model)
+    tiny = replace(tiny, config=json.loads(json.dumps(tiny.config, default=str)))
+    return Traits(flow, is_packed(model), tiny, is_fused(model), can_share_prefixes(model))
 
 
 def source_key(source: ModelSource) -> str:

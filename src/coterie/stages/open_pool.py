@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -27,7 +26,13 @@ from coterie.machine.throttle import Throttle, core_quotas, make_throttles
 from coterie.runs.log.process_logs import LOG_SUFFIX
 from coterie.stages.admission import ReplicaAdmission
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent
-from coterie.stages.processes import AgentStart, ReplicaCommand, ReplicaProcesses, share_machine
+from coterie.stages.processes import (
+    AGENT_COMMAND,
+    AgentStart,
+    ReplicaCommand,
+    ReplicaProcesses,
+    share_machine,
+)
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Welcome
@@ -35,8 +40,6 @@ from coterie.transport.control.port_forwarder import LOOPBACK
 from coterie.transport.data.calls import CallServer
 from coterie.transport.fetch.messages import WEIGHT_BLOCKS
 
-# With -P, files in the user's folder cannot shadow installed modules.
-AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.processes.stage_agent")
 # A local process that stays disconnected for this many checks is frozen, and gets restarted.
 NUM_FROZEN_CHECKS = 20
 CHECK_S = 1.0

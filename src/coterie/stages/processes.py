@@ -24,9 +24,14 @@ from coterie.machine.child_process import (
 from coterie.machine.devices import gpu_environment, visible_gpus
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.resources import granted_cores
+from coterie.machine.standby import Standby
 from coterie.transport.control.keys import JoinKey
 
 MAX_PAUSE_S = 30.0  # the longest delay before a restart
+STANDBY_POLL_S = 0.05
+# With -P, files in the user's folder cannot shadow installed modules.
+AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.processes.stage_agent")
+STANDBYS: list[Standby] = []  # that wait to become the agents of this process's next pool
 
 
 @dataclass(frozen=True)
@@ -71,19 +76,22 @@ def read_parent() -> AgentStart:
     return AgentStart(**values)
 
 
+def local_environments(num: int, device: str = "") -> list[dict[str, str]]:
+    """Give each process an equal share of the CPU cores, and a GPU unless `device` names one."""
+    gpus = () if ":" in device else visible_gpus()
+    threads = {"OMP_NUM_THREADS": str(max(1, int(granted_cores()) // max(1, num)))}
+    return [threads | (gpu_environment([gpus[n % len(gpus)]]) if gpus else {}) for n in range(num)]
+
+
 def share_machine(
     commands: Mapping[str, ReplicaCommand], device: str = ""
 ) -> dict[str, ReplicaCommand]:
-    """Give each process an equal share of the CPU cores, and a GPU unless `device` names one."""
-    gpus = visible_gpus()
-    num_threads = max(1, int(granted_cores()) // max(1, len(commands)))
-    shared = {}
-    for index, (name, command) in enumerate(commands.items()):
-        environment = {"OMP_NUM_THREADS": str(num_threads)}
-        if gpus and ":" not in device:
-            environment |= gpu_environment([gpus[index % len(gpus)]])
-        shared[name] = replace(command, environment={**environment, **command.environment})
-    return shared
+    """Add `local_environments` to the commands, whose own variables take precedence."""
+    shares = zip(commands.items(), local_environments(len(commands), device), strict=True)
+    return {
+        name: replace(command, environment={**share, **command.environment})
+        for (name, command), share in shares
+    }
 
 
 @dataclass(frozen=True)
@@ -101,7 +109,10 @@ class ReplicaProcesses:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Future[list[None]]]:
         """Run the processes. The future raises `JobError` if one cannot start."""
-        tasks = [asyncio.create_task(self._keep(*each)) for each in self.commands.items()]
+        begun = {name: _begin_standby(command) for name, command in self.commands.items()}
+        while STANDBYS:
+            STANDBYS.pop().close()
+        tasks = [asyncio.create_task(self._keep(name, begun[name])) for name in self.commands]
         all_tasks = asyncio.gather(*tasks)
         try:
             yield all_tasks
@@ -110,10 +121,12 @@ class ReplicaProcesses:
                 task.cancel()
             await asyncio.gather(all_tasks, *tasks, return_exceptions=True)
 
-    async def _keep(self, name: str, command: ReplicaCommand) -> None:
+    async def _keep(self, name: str, standby: Standby | None) -> None:
+        command = self.commands[name]
         starts = RestartCounter(time.monotonic())
         while True:
-            exit_code = await _run(command)
+            exit_code = await (_watch(standby) if standby else _run(command))
+            standby = None
             can_restart = starts.record_exit(time.monotonic()) and exit_code != EXIT_REFUSED
             if not can_restart and not self.has_served():
                 raise JobError(
@@ -134,6 +147,27 @@ def restart_pause_s(num_starts: int) -> float:
     [0.0, 1.0, 2.0, 4.0, 30.0]
     """
     return 0.0 if num_starts == 1 else min(2.0 ** min(num_starts - 2, 10), MAX_PAUSE_S)
+
+
+def _begin_standby(command: ReplicaCommand) -> Standby | None:
+    """Give a command to a process that was started for it in advance, if there is one."""
+    *program, name = command.arguments
+    for each in STANDBYS:
+        if command.log and (each.command, each.variables) == (program, command.environment):
+            STANDBYS.remove(each)
+            with command.log.open("ab") as log:
+                return each if each.begin([name], [log.fileno()], command.standard_input) else None
+    return None
+
+
+async def _watch(standby: Standby) -> int:
+    """Wait for the exit code of a process that has begun, and kill it if this task is cancelled."""
+    try:
+        while (exit_code := standby.process.poll()) is None:
+            await asyncio.sleep(STANDBY_POLL_S)
+        return int(exit_code)
+    finally:
+        standby.close()
 
 
 async def _run(command: ReplicaCommand) -> int:

@@ -9,9 +9,10 @@ import torch
 
 from coterie.agents.profiling import quick_start, speed
 from coterie.agents.profiling.quick_start import StepProfiler
-from coterie.agents.profiling.remembered import FOLDER_VARIABLE, StepRecords
+from coterie.agents.profiling.remembered import StepRecords
 from coterie.agents.welcome import make_hello
 from coterie.config.job import parse_job
+from coterie.machine.records import FOLDER_VARIABLE
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.transport.control.messages import ProbeSteps
 from tests.agents.conftest import run_on_virtual_clock

@@ -9,7 +9,6 @@ import typer
 
 from coterie.cli.help_screen import Command, Group
 from coterie.cli.output import AsJson, command_output
-from coterie.data.pretrained.model_cache import cache_folder, cached_models
 from coterie.errors import JobError, format_size
 from coterie.runs.log.event_text import printable
 
@@ -19,6 +18,8 @@ app = typer.Typer(cls=Group, invoke_without_command=True)
 @app.callback()
 def list_cache(context: typer.Context, as_json: AsJson = False) -> None:
     """List or clear received or converted models and tokenized data."""
+    from coterie.data.pretrained.model_cache import cache_folder, cached_models
+
     if context.invoked_subcommand is not None:
         return
     with command_output(as_json) as write_output:
@@ -48,6 +49,8 @@ def clear(
     as_json: AsJson = False,
 ) -> None:
     """Delete cached files. Backups of runs and your own downloads from the Hub are kept."""
+    from coterie.data.pretrained.model_cache import cached_models
+
     with command_output(as_json) as write_output:
         models = {model.name: model for model in cached_models()}
         if unknown := set(names or ()) - models.keys():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,6 +19,7 @@ from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_
 from coterie.errors import JobError
 from coterie.launch.inference.chat import MAX_TOKENS, ChatSettings, open_conversation
 from coterie.llm.responses.events import Event, Reasoning, Text
+from coterie.machine.torch_import import rare_collections
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import describe_version, printable
@@ -82,7 +84,8 @@ def chat(
     """
     with (
         command_output(as_json) as write_output,
-        open_conversation(source, options, runs) as conversation,
+        rare_collections(),
+        open_conversation(source, options, runs, message is not None) as conversation,
     ):
         model = conversation.model
         if not model.tokenizer.chat_template:
@@ -106,6 +109,7 @@ def chat(
                     raise
                 if isinstance(error, JobError):
                     print_error(str(error))
+        gc.freeze()  # Collecting the imported modules would delay the exit.
 
 
 def _messages(conversation: Conversation, is_interactive: bool) -> Iterator[str]:

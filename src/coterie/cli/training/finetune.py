@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
+import os
 import re
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, get_args
@@ -28,14 +30,17 @@ from coterie.errors import JobError
 from coterie.launch.display.screens import showing_run
 from coterie.launch.finetuning import Finetuning, write_job
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
-from coterie.launch.start.early_imports import fork_server
+from coterie.launch.start.early_imports import fork_server, split_standby
 from coterie.machine.keep_awake import keep_awake
 from coterie.machine.terminal import outliving_terminal
+from coterie.machine.torch_import import rare_collections
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
 
 if TYPE_CHECKING:
     from coterie.launch.jobs.finetune import FinetuningJob
+
+PEEKED_BYTES = 1 << 16
 
 
 @dataclass(frozen=True)
@@ -191,12 +196,29 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
         )
         return FinetuneSettings(**{f.name: values[f.name] for f in fields(FinetuneSettings)})
 
-    @property
-    def forks_agents(self) -> bool:
-        """Whether the options already show that local agent processes will hold the whole model."""
+    def early_processes(self, data: list[str]) -> AbstractContextManager[object]:
+        """Start the processes that the run will probably need. A wrong guess only costs time."""
+        if self.dry_run:
+            return nullcontext()
+        has_pairs = "chosen" in "".join(self.columns or ()) or _may_hold_pairs(data[0])
+        if self.stages or self.bits or self.rewards or self.teacher or has_pairs:
+            # A stage with a limit must not hold libraries that it may not need.
+            return split_standby(0 if self.memory else self.agents)
         has_processes = (self.agents or 0) > 1 or (self.invite and self.agents != 0)
-        uses_stages = self.stages or self.bits or self.rewards or self.teacher
-        return has_processes and not (self.dry_run or uses_stages)
+        return fork_server("language_model") if has_processes else nullcontext()
+
+
+def _may_hold_pairs(name: str) -> bool:
+    """Look for the fields of DPO at the start of a file, and at its end, where Parquet has them."""
+    with suppress(OSError, ValueError):
+        if os.path.isfile(name):  # Reading a pipe would take data from it.
+            with open(name, "rb") as file:
+                start = file.read(PEEKED_BYTES)
+                file.seek(max(0, os.path.getsize(name) - PEEKED_BYTES))
+                return any(
+                    b"chosen" in part and b"rejected" in part for part in (start, file.read())
+                )
+    return False
 
 
 def parse_columns(texts: list[str]) -> dict[str, str]:
@@ -252,8 +274,7 @@ def finetune(
         coterie finetune models/base faq.csv --full --epochs 2
         coterie finetune models/base problems.jsonl --reward number
     """
-    imports = fork_server("language_model") if options.forks_agents else nullcontext()
-    with command_output(as_json) as write_output, imports, keep_awake():
+    with command_output(as_json) as write_output, options.early_processes(data), keep_awake():
         if options.dry_run and (options.resume or options.resume_from or options.dashboard):
             raise JobError(
                 "--dry-run starts no run to resume or to show. Remove one of the options."
@@ -261,13 +282,24 @@ def finetune(
         if options.dry_run and options.invite:
             raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
         settings = options.settings()
-        path, prepared = write_job(model, data, settings, runs, write_output, options.dry_run)
+        with rare_collections():
+            path, prepared = write_job(model, data, settings, runs, write_output, options.dry_run)
+            gc.freeze()  # The next collection would scan all imported modules.
         if options.dry_run:
             _show_dry_run(path, prepared, write_output)
             return
         run = Finetuning.start(path, prepared, settings, runs, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(run.job, runs, run.resume_path, screen, write_output, run.finish, options.invite)
+        run_job(
+            run.job,
+            runs,
+            run.resume_path,
+            screen,
+            write_output,
+            run.finish,
+            options.invite,
+            on_built=run.on_built,
+        )
 
 
 def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput) -> None:

@@ -308,11 +308,12 @@ def run_job(
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None = None,
     invites: bool = False,
+    **options: Any,
 ) -> None:
     """Run a job, show its events, and exit with its exit code.
 
     After a successful run, `finish` receives its folder and returns more fields for the summary.
-    By default, a fine-tuning shows the comparison that its log holds.
+    By default, a fine-tuning shows the comparison that its log holds. `options` are for `launch`.
     """
     from coterie.machine.child_process import EXIT_INTERRUPTED
 
@@ -321,7 +322,7 @@ def run_job(
 
         gc.freeze()  # Collecting the imported modules would delay the exit.
         with screen as shown, showing_how_to_join(job, invites, shown, write_output) as show:
-            result = launch(job, runs=runs, resume=resume_path, show=show)
+            result = launch(job, runs=runs, resume=resume_path, show=show, **options)
     has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])
     may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
     if may_resume and (command := result.resume_command):

@@ -41,7 +41,9 @@ class ChatSettings(PlacementSettings):
 
 
 @contextmanager
-def open_conversation(source: str, options: ChatSettings, runs: Path) -> Iterator[Conversation]:
+def open_conversation(
+    source: str, options: ChatSettings, runs: Path, has_one_response: bool = False
+) -> Iterator[Conversation]:
     """Load the model in this process or on agents, and start a conversation."""
     options.check()
     if ignored := options.use_keys.keys() & PREDICTION_KEYS:
@@ -49,10 +51,14 @@ def open_conversation(source: str, options: ChatSettings, runs: Path) -> Iterato
             f"`{min(ignored)}` applies to predictions, not to chats. Remove it from --use."
         )
     from coterie.serving.models.conversation import Conversation
+    from coterie.serving.models.language_model import LanguageModel
 
     if chat_needs_agents(options, source, runs):
         with open_on_agents(source, options, runs) as model:
             yield Conversation.start(model, options.system)
     else:
         opened = options.with_draft(options.open_model(source, runs), runs)
+        is_simple = has_one_response and not (options.draft or options.context)
+        if is_simple and isinstance(opened, LanguageModel):
+            opened.expect_few_tokens(options.max_tokens_for(opened))
         yield Conversation.start(opened, options.system, options.speculation, options.context)

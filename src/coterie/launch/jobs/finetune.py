@@ -1,14 +1,13 @@
-"""Chooses the defaults of `coterie finetune`, and generates its sample responses."""
+"""Chooses the defaults of `coterie finetune`, and the sample that it shows."""
 
 from __future__ import annotations
 
-import gc
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from coterie.config.chat_options import DATA_VERSION, Vision
 from coterie.config.data_names import is_on_hub
@@ -21,12 +20,12 @@ from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
 from coterie.data.pretrained.gguf_files import refuse_gguf
 from coterie.data.pretrained.loading import load_config, load_tokenizer
-from coterie.errors import CoterieError, JobError
+from coterie.errors import JobError
 from coterie.launch.jobs.post_training_job import check_data
 from coterie.llm.chat.chat_prompt import chat_request
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_turn
 from coterie.llm.chat.image_inputs import job_vision
-from coterie.llm.generation.request import Request, Sampling
+from coterie.llm.generation.request import Request
 from coterie.llm.responses.chat_format import ChatFormat
 from coterie.llm.training_data.chat_examples import (
     IGNORED,
@@ -38,7 +37,6 @@ from coterie.llm.training_data.chat_marks import PairsFound
 from coterie.llm.training_data.chats import Chat
 from coterie.llm.training_data.example_text import Part, example_parts
 from coterie.llm.training_data.validation_split import MAX_VALIDATION_RECORDS
-from coterie.runs.comparison import RecordScores
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
@@ -52,7 +50,6 @@ MIN_STEPS = 60
 FINAL_LR_FACTOR = 0.1
 MAX_FACTS = 500  # Larger files are rarely meant to be learned by heart.
 FACT_EPOCHS = 20
-SAMPLE_TOKENS = 48
 TEXT_PROMPT_TOKENS = 24
 
 
@@ -324,64 +321,3 @@ def _end_token_warning(stop_ids: list[int], config: Any, tokenizer: Any) -> list
         "model's own end token. A base model may not learn it with LoRA. If responses do not "
         "stop, use the instruction-tuned model or --full."
     ]
-
-
-class Probe(NamedTuple):
-    """A model's response to the sample, and its losses unless they could not be computed."""
-
-    response: str
-    losses: RecordScores | None
-
-
-def probe_start(job: Job, prepared: FinetuningJob) -> Probe:
-    """Try the model from which a job starts, and free its memory for training."""
-    from coterie.machine.torch_device import best_device
-    from coterie.serving.loading.language_run import load_start
-
-    assert isinstance(job.task, LanguageModelSpec)
-    found = _probe(load_start(job.task, job.root, best_device()), prepared, job.root)
-    _free_memory()
-    return found
-
-
-def probe_result(run_folder: Path, prepared: FinetuningJob, root: str) -> Probe:
-    """Try the run's best weights, which `coterie chat` uses too."""
-    from coterie.machine.torch_device import best_device
-    from coterie.serving.loading.load import load_trained
-    from coterie.serving.loading.source import Source
-
-    _free_memory()
-    model = load_trained(Source.find(run_folder), device=best_device()).module
-    return _probe(model, prepared, root)
-
-
-def _probe(model: Any, prepared: FinetuningJob, root: str) -> Probe:
-    from coterie.llm.training.loss import example_losses
-
-    try:
-        losses = example_losses(model, prepared.held_out, job_vision(prepared.spec, root))
-    except (CoterieError, RuntimeError):  # Training does not depend on them.
-        losses = None
-    is_finite = losses is not None and all(map(math.isfinite, losses.means().values()))
-    return Probe(_respond(model, prepared), losses if is_finite else None)
-
-
-def _respond(model: Any, prepared: FinetuningJob) -> str:
-    """Generate the start of a response with greedy decoding."""
-    from coterie.llm.generation.engine import Engine
-
-    assert prepared.sample is not None
-    request = replace(prepared.sample.request, sampling=Sampling(0), max_tokens=SAMPLE_TOKENS)
-    try:
-        outputs = list(Engine(model, prepared.tokenizer).stream(request))
-    except CoterieError as error:  # Training does not depend on the sample.
-        return f"(No response was generated. {error})"
-    ellipsis = " ..." if outputs[-1].finish_reason == "length" else ""
-    return "".join(output.text for output in outputs).strip() + ellipsis
-
-
-def _free_memory() -> None:
-    from coterie.machine.torch_device import empty_cache
-
-    gc.collect()
-    empty_cache()  # Agents in other processes cannot use what this one has cached.

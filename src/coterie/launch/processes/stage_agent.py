@@ -18,6 +18,8 @@ from coterie.errors import EXIT_FAILED, EXIT_TERMINATED
 from coterie.machine.event_loop import run_with_sockets
 from coterie.machine.keep_awake import has_requests, keep_awake
 from coterie.machine.memory_limit import own_limit_bytes
+from coterie.machine.parent_process import die_with_parent
+from coterie.machine.standby import FLAG, receive_arguments
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_import import import_torch
 from coterie.stages.processes import AgentStart, read_parent
@@ -106,5 +108,19 @@ def _create(path: str, context: object) -> object:
     return pkgutil.resolve_name(path)(context)
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Run the local agent that the arguments name, or that a pool names later."""
+    if sys.argv[1] == FLAG:
+        from coterie.launch.split.split_standby import STAGE_MODULES
+
+        die_with_parent(int(sys.argv[2]))
+        with suppress(Exception):  # A service reports what cannot be imported, if it needs it.
+            import_torch(*STAGE_MODULES)
+        (log,) = receive_arguments()
+        for stream in (1, 2):
+            os.dup2(log, stream)
     run_local_agent(sys.argv[1])
+
+
+if __name__ == "__main__":
+    main()

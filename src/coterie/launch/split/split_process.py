@@ -13,6 +13,7 @@ from coterie.launch.start.coordinator_supervisor import ERROR_HEADING
 from coterie.machine.child_process import EXIT_INTERRUPTED, announce_own_exit
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.signals import receive_signals
+from coterie.machine.standby import FLAG, receive_arguments
 from coterie.machine.torch_import import import_torch
 from coterie.runs.folder.liveness import clear_mark
 from coterie.runs.folder.run_folder import RunRefused
@@ -60,4 +61,9 @@ def _abort(number: int, frame: object) -> None:
 if __name__ == "__main__":
     announce_own_exit()
     receive_signals()
+    if sys.argv[1] == FLAG:
+        from coterie.launch.split.split_standby import prepare
+
+        prepare(*sys.argv[2:])
+        receive_arguments()  # The file that comes with them holds the lock of the run folder.
     sys.exit(main(*sys.argv[1:]))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import date
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -29,7 +30,7 @@ from coterie.launch.split.split_choice import is_split
 from coterie.launch.start.caller_requests import CallerRequests, callers_functions, check_offered
 from coterie.launch.start.changed_scores import comparable_scores
 from coterie.launch.start.coordinator_supervisor import supervise_run
-from coterie.launch.start.early_imports import fork_server_for, stop_fork_server
+from coterie.launch.start.early_imports import fork_server_for, stop_fork_server, stop_split_standby
 from coterie.launch.start.script_mode import pin_script_mode
 from coterie.machine.devices import announce_device, may_use_gpu, visible_gpus
 from coterie.machine.keep_awake import keep_awake
@@ -56,11 +57,12 @@ from coterie.transport.control.admission import to_agent_name
 
 if TYPE_CHECKING:
     from coterie.launch.in_process.single_device import SingleDeviceRun
-    from coterie.training.learner import LearnerSetup
+    from coterie.training.learner import LearnerSetup, ModelLearner
 
 SCRIPT_START_TIMEOUT_S = 300.0  # a script first imports its modules and loads its data
 MODEL_LOAD_TIMEOUT_S = 900.0  # an agent may first have to download a language model
 Setups = Mapping[str, "LearnerSetup"]  # by task
+OnBuilt = Callable[["ModelLearner"], object]
 
 
 @outliving_terminal()
@@ -72,11 +74,13 @@ def launch(
     show: EventCallback,
     setups: Setups | None = None,
     reserved: Path | None = None,
+    on_built: OnBuilt | None = None,
 ) -> RunResult:
     """Run a job in a new folder under `runs`, or resume the run or checkpoint at `resume`.
 
     `setups` are tasks that are already built, for a job that trains in this process. `reserved` is
     an existing folder for a new run. Bad input raises a CoterieError and leaves no folder behind.
+    If one task trains in this process, `on_built` gets its learner before any checkpoint is loaded.
     """
     job, resume_point, has_shards = check_launch(job, resume)
     requests = CallerRequests() if callers_functions(job) else None
@@ -91,12 +95,14 @@ def launch(
             stop_fork_server()
             show = trackers.watching(show)
             return supervise_run(run_folder, resume, show, is_split=True, requests=requests)
+        stop_split_standby()
         if not is_in_process(job):
             with fork_server_for(job) as server:
                 return supervise_run(run_folder, resume, trackers.watching(show), server)
         stop_fork_server()
         import_torch()
-        train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
+        run_single = partial(_run_single_device, on_built=on_built)
+        train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else run_single
         with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
 
@@ -228,7 +234,11 @@ def _resolve_auto_values(job: Job) -> Job:
 
 
 def _run_single_device(
-    job: Job, run: RunRecorder, resume_point: ResumePoint | None, setups: Setups | None
+    job: Job,
+    run: RunRecorder,
+    resume_point: ResumePoint | None,
+    setups: Setups | None,
+    on_built: OnBuilt | None,
 ) -> RunEnd:
     from coterie.launch.in_process.single_device import SingleDeviceRun
     from coterie.machine.torch_device import best_device
@@ -238,6 +248,8 @@ def _run_single_device(
     try:
         (setup,) = setups.values() if setups else (setup_from_job(job, best_device()),)
         device_run = SingleDeviceRun(job, setup, run)
+        if on_built is not None:
+            on_built(device_run.learner)
         if resume_point is not None:
             device_run.restore(checkpoint.load(resume_point.checkpoint_folder))
     except CoterieError as error:

@@ -15,6 +15,7 @@ from typing import IO, Any
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.start.caller_requests import CallerRequests
+from coterie.launch.start.early_imports import SPLIT_COMMAND, take_split_standby
 from coterie.launch.start.run_keys import remove_keys
 from coterie.machine.child_process import (
     EXIT_DONE,
@@ -42,8 +43,6 @@ from coterie.transport.connection.listen_addresses import remember_interfaces
 # Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 COMMAND = (sys.executable, "-m", "coterie.launch.processes.coordinator_process")
-# With -P, files in the user's folder cannot shadow the libraries that a model needs.
-SPLIT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.split.split_process")
 RESTART_CODES = (EXIT_MODEL_LOST, EXIT_PARKED)
 ERROR_HEADING = "The run has failed:"  # Output before this line is not part of the error.
 
@@ -151,14 +150,19 @@ class _CoordinatorSupervisor:
         if self._requests:
             command.append("has caller")
         remember_interfaces()
-        popen = start_process(
-            command,
-            is_detached=True,
-            inherited=descriptors,
-            stdin=subprocess.PIPE if self._requests else subprocess.DEVNULL,
-            stdout=subprocess.PIPE if self._requests else None,
-            stderr=subprocess.PIPE,
-        )
+        standby = take_split_standby() if self._is_split and not self._requests else None
+        popen: subprocess.Popen[bytes]
+        if standby and standby.begin(command[len(SPLIT_COMMAND) :], descriptors):
+            popen = standby.process
+        else:
+            popen = start_process(
+                command,
+                is_detached=True,
+                inherited=descriptors,
+                stdin=subprocess.PIPE if self._requests else subprocess.DEVNULL,
+                stdout=subprocess.PIPE if self._requests else None,
+                stderr=subprocess.PIPE,
+            )
         if self._requests:
             self._requests.connect(popen)
         self._has_announced_exit = False

@@ -1,9 +1,10 @@
-"""Starts the agents' fork server early, so that it imports while the command prepares the run."""
+"""Starts a run's processes early, so that they import while the command prepares the run."""
 
 from __future__ import annotations
 
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
@@ -12,15 +13,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from coterie.machine.fork_client import ForkServer
+from coterie.machine.standby import Standby, can_stand_by
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
 
 FORK_VARIABLE = "COTERIE_FORK"
 Workload = Literal["script", "task", "language_model", "job_file"]
+# With -P, files in the user's folder cannot shadow the libraries that a model needs.
+SPLIT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.split.split_process")
 
 _NUM_AGENTS = re.compile(r"\b(?:agents|local)[:=] *(\d+)")
 _running: ContextVar[ForkServer | None] = ContextVar("fork_server", default=None)
+_coordinator: ContextVar[Standby | None] = ContextVar("split_coordinator", default=None)
 
 
 def can_fork() -> bool:
@@ -83,6 +88,34 @@ def workload_of(job: Job) -> tuple[Workload, Path | str]:
         return "language_model", ""
     # Of several modules, any one might prepare the environment for the imports of the others.
     return "task", Path(job.root, f"{own[0]}.py") if len(own) == 1 else ""
+
+
+@contextmanager
+def split_standby(num_agents: int | None) -> Iterator[None]:
+    """Start the coordinator and the stages of a language model before its job is known."""
+    if can_stand_by():
+        with suppress(OSError):
+            standby = Standby(SPLIT_COMMAND, {})
+            standby.spawn("" if num_agents is None else str(num_agents), stderr=subprocess.PIPE)
+            _coordinator.set(standby)
+    try:
+        yield
+    finally:
+        stop_split_standby()
+
+
+def take_split_standby() -> Standby | None:
+    """Return the coordinator that `split_standby` has started, which the caller must end."""
+    standby = _coordinator.get()
+    _coordinator.set(None)
+    return standby
+
+
+def stop_split_standby() -> None:
+    """End processes that were started for a run that turns out to have no stages."""
+    if standby := take_split_standby():
+        standby.close()
+        standby.process.stderr.close()
 
 
 def stop_fork_server() -> None:

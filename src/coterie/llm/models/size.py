@@ -15,7 +15,8 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.models.activation_size import SavedValues, tables
 from coterie.llm.models.cache_size import CacheSize, cache_sizes
 from coterie.llm.models.description import blocks_of, encoder_tensors
-from coterie.llm.models.skeleton import empty_model, with_empty_adapter
+from coterie.llm.models.remembered import remembered
+from coterie.llm.models.skeleton import empty_model, with_chosen_targets, with_empty_adapter
 from coterie.llm.quantization.quantized import is_from_gguf
 from coterie.llm.quantization.quantized_model import stored_bits
 from coterie.llm.quantization.rounding_plan import Rounding, rounding_plan
@@ -32,6 +33,11 @@ def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
 
     Caches are measured only for a model that `generates`, because that takes seconds.
     """
+    return _measured_size(source, with_chosen_targets(source, lora), generates)
+
+
+@remembered
+def _measured_size(source: ModelSource, lora: LoraSpec | None, generates: bool) -> ModelSize:
     base = empty_model(source)
     blocks = blocks_of(base)
     unused = unused_tensors(base) & {*base.parameters()}
@@ -74,6 +80,7 @@ def unused_tensors(base: nn.Module) -> set[Tensor]:
     return {tensor for tensor in encoder_tensors(base) if not tensor.requires_grad}
 
 
+@remembered
 def trained_layout(source: ModelSource, lora: LoraSpec | None) -> Layout:
     """Return the names and shapes of the whole model's trainable parameters, in their order."""
     return Layout.of(with_empty_adapter(empty_model(source), lora))

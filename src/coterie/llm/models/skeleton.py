@@ -20,9 +20,10 @@ from coterie.llm.models.description import (
     freeze_encoders,
     model_class,
 )
+from coterie.llm.models.remembered import remembered
 from coterie.llm.models.seeds import seeded
 from coterie.llm.quantization.quantized import quantization_of, without_quantization
-from coterie.llm.training.lora_targets import with_adapter
+from coterie.llm.training.lora_targets import choose_targets, with_adapter
 
 
 def empty_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
@@ -83,6 +84,19 @@ def _loads_code(source: ModelSource, config: Any, auto_class: str) -> bool:
     if known is not None and not known.__module__.startswith("transformers."):
         return False
     return source.trust_remote_code and auto_class in getattr(config, "auto_map", ())
+
+
+def with_chosen_targets(source: ModelSource, lora: LoraSpec | None) -> LoraSpec | None:
+    """Name the layers of an adapter, unless it has them, so that they are chosen only once."""
+    if lora is None or lora.targets:
+        return lora
+    return lora.model_copy(update={"targets": chosen_targets(source, lora)})
+
+
+@remembered
+def chosen_targets(source: ModelSource, lora: LoraSpec) -> list[str]:
+    """Return the layers that a new adapter trains."""
+    return choose_targets(empty_model(source), lora)
 
 
 def with_empty_adapter(model: Any, lora: LoraSpec | None) -> Any:

@@ -22,6 +22,7 @@ from coterie.llm.constraints.rules import OutputRules
 from coterie.llm.generation.adapters import selecting
 from coterie.llm.generation.base_engine import BaseEngine, end_tokens, model_context_tokens
 from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.llm.generation.plain_engine import PlainEngine, is_faster_without_preparation
 from coterie.llm.generation.request import Output, Request, Sampling
 from coterie.llm.generation.speculation.draft_model import DraftModel
 from coterie.llm.generation.text import as_outputs, token_bytes
@@ -100,6 +101,11 @@ class LanguageModel(TextGenerator):
             except UnsupportedModel as error:
                 self._engine.append(str(error))
         return self._engine[0] if isinstance(self._engine[0], str) else ""
+
+    def expect_few_tokens(self, num_tokens: int) -> None:
+        """Generate without preparing an engine, if that is faster for this many tokens in all."""
+        if not self._engine and is_faster_without_preparation(self.module, num_tokens):
+            self._engine.append(PlainEngine(self.module.float(), self.tokenizer))
 
     @property
     def engine(self) -> BaseEngine:

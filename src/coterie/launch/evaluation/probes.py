@@ -1,0 +1,106 @@
+"""Scores the model of `coterie finetune` before and after training, and generates its sample."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import math
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.errors import CoterieError
+from coterie.launch.jobs.finetune import FinetuningJob
+from coterie.llm.chat.image_inputs import job_vision
+from coterie.llm.generation.plain_engine import PlainEngine
+from coterie.llm.generation.request import Sampling
+from coterie.llm.training.loss import example_losses
+from coterie.machine.devices import visible_gpus
+from coterie.machine.precision import training_dtype, tuned_dtype
+from coterie.machine.torch_device import best_device, empty_cache, fork_random_state
+from coterie.runs.comparison import RecordScores
+
+SAMPLE_TOKENS = 48
+
+
+class Probe(NamedTuple):
+    """A model's response to the sample, and its losses unless they could not be computed."""
+
+    response: str
+    losses: RecordScores | None
+
+
+def can_reuse_model(job: Job) -> bool:
+    """Return whether this process will train a model in the type in which it is compared."""
+    spec = job.task
+    assert isinstance(spec, LanguageModelSpec)
+    num_local = len(visible_gpus()) if job.agents.local == "auto" else job.agents.local
+    if num_local > 1 or job.agents.remote:
+        return False
+    given = spec.precision, best_device()
+    return spec.lora is None or training_dtype(*given) == tuned_dtype(*given)
+
+
+def probe_start(job: Job, prepared: FinetuningJob, own: nn.Module | None = None) -> Probe:
+    """Try the model from which a job starts. `own` is that model, if it is about to train here."""
+    from coterie.serving.loading.language_run import load_start
+
+    assert isinstance(job.task, LanguageModelSpec)
+    model = None
+    if own is not None:
+        # Generation leaves state in some layers, so only the weights are shared with training.
+        with suppress(RuntimeError, TypeError):  # A model's own code may hold what has no copy.
+            model = copy.deepcopy(own, {id(each): each for each in own.parameters()})
+    with fork_random_state():
+        model = load_start(job.task, job.root, best_device()) if model is None else model
+        found = _probe(model, prepared, job.root)
+    del model
+    _free_memory()
+    return found
+
+
+def probe_result(
+    run_folder: Path, prepared: FinetuningJob, root: str, own: nn.Module | None = None
+) -> Probe:
+    """Try the run's best weights, which `coterie chat` uses too. `own` has trained them here."""
+    from coterie.serving.loading.load import load_trained, read_weights
+    from coterie.serving.loading.source import Source
+
+    source = Source.find(run_folder)
+    _free_memory()
+    if own is None:
+        return _probe(load_trained(source, device=best_device()).module, prepared, root)
+    own.zero_grad()
+    own.load_state_dict(read_weights(source.weights().path))
+    return _probe(own, prepared, root)
+
+
+def _probe(model: Any, prepared: FinetuningJob, root: str) -> Probe:
+    try:
+        losses = example_losses(model, prepared.held_out, job_vision(prepared.spec, root))
+    except (CoterieError, RuntimeError):  # Training does not depend on them.
+        losses = None
+    is_finite = losses is not None and all(map(math.isfinite, losses.means().values()))
+    return Probe(_respond(model, prepared), losses if is_finite else None)
+
+
+def _respond(model: Any, prepared: FinetuningJob) -> str:
+    """Generate the start of a response with greedy decoding."""
+    assert prepared.sample is not None
+    request = replace(prepared.sample.request, sampling=Sampling(0), max_tokens=SAMPLE_TOKENS)
+    try:
+        outputs = list(PlainEngine(model, prepared.tokenizer).stream(request))
+    except CoterieError as error:  # Training does not depend on the sample.
+        return f"(No response was generated. {error})"
+    ellipsis = " ..." if outputs[-1].finish_reason == "length" else ""
+    return "".join(output.text for output in outputs).strip() + ellipsis
+
+
+def _free_memory() -> None:
+    gc.collect()
+    empty_cache()  # Agents in other processes cannot use what this one has cached.
