@@ -116,13 +116,16 @@ def is_equal(first, second):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", ["--set task.lora.dropout=0.5", "--full", "--lr 30"])
+@pytest.mark.parametrize(
+    "options",
+    ["--set task.lora.dropout=0.5", "--full", "--set best.metric=test_loss --set best.mode=max"],
+)
 def test_the_model_that_trains_is_compared_as_a_loaded_one_is(options, monkeypatch):
     monkeypatch.setenv(PRECISION_VARIABLE, "float32")
     options = [*options.split(), "--epochs=3", "--validation=0.3"]
     own, _ = finetune(*options, "--agents=1")
     best = read_score(Path(own["folder"], "best.safetensors"))
-    assert (best.num_steps < own["steps"]) == ("--lr" in options)
+    assert (best.num_steps < own["steps"]) == ("best.mode=max" in options)
     uncompared, _ = finetune(*options, "--agents=1", "--no-compare")
     assert is_equal(weights(own), weights(uncompared))
     assert own["metrics"] == uncompared["metrics"]
