@@ -1,9 +1,12 @@
 """Compare the cost of an all-reduce step in Coterie, in PyTorch DDP and in an older Coterie.
 
-Two processes with one thread each train the same character transformer over loopback.
+Two processes with one thread each train the same model over loopback. It is a character
+transformer, or one of the models of `training.small_models` on random images.
 
 The "step" part drives Coterie's worker without a coordinator. Each process alternates between a few
-DDP steps and a few Coterie steps, so that changes in the machine's speed affect both alike. The
+DDP steps and a few Coterie steps, so that changes in the machine's speed affect both alike. Three
+controls take turns with them: DDP with one bucket, which cannot overlap its all-reduce with the
+backward pass, processes that only wait for each other in each step, and independent processes. The
 "run" part times `coterie train` with two local agents, in turns with two DDP processes.
 
 With `--baseline`, a second pair of processes runs the Coterie that is installed in another Python,
@@ -21,8 +24,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,10 +43,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks import ROOT
 from benchmarks.common import shakespeare
 from benchmarks.common.report import Row, environment, make_parser, print_table, progress
+from benchmarks.training import small_networks
 
 NUM_RANKS = 2
 WARM_UP_STEPS = 10  # DDP rebuilds its buckets after the first step
 SIZES = {"narrow": 144, "wide": 384}  # widths that give 1.03 and 7.2 million parameters
+IMAGE_BATCH = 128
 MARKS = (60, 180)  # a whole run is timed between these steps
 NUM_WINDOWS = 8000  # enough that no epoch ends, and no evaluation runs, between the marks
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
@@ -52,37 +58,63 @@ Turn = dict[str, Cost]  # by arm
 
 
 def network(size: str) -> nn.Module:
+    if size not in SIZES:
+        return small_networks.model(size)
     shakespeare.WIDTH = SIZES[size]
     return shakespeare.network()
 
 
-def train_set() -> TensorDataset:
-    text = shakespeare.encoded()
-    return shakespeare.windows(text[: len(text) * 9 // 10], NUM_WINDOWS)
+def samples(size: str, num: int = NUM_WINDOWS) -> TensorDataset:
+    if size in SIZES:
+        text = shakespeare.encoded()
+        return shakespeare.windows(text[: len(text) * 9 // 10], num)
+    images = torch.rand(num, 1, small_networks.SIDE, small_networks.SIDE)
+    return TensorDataset(images, torch.arange(num) % small_networks.NUM_CLASSES)
 
 
-def test_set() -> TensorDataset:
-    return shakespeare.windows(shakespeare.encoded(), 2)
+def loss(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    return nn.functional.cross_entropy(logits.flatten(0, -2), targets.flatten())
+
+
+def batch_of(size: str) -> int:
+    return shakespeare.BATCH if size in SIZES else IMAGE_BATCH
 
 
 # -- one rank ------------------------------------------------------------------------------------
 
 
-class DdpLoop:
-    """A plain DDP training loop with default settings."""
+class PlainLoop:
+    """A plain training loop. `wrap` is applied to the model, and `wait` precedes each update."""
 
-    def __init__(self, size: str) -> None:
+    def __init__(
+        self,
+        size: str,
+        wrap: Callable[[nn.Module], nn.Module] = lambda model: model,
+        wait: Callable[[], object] = lambda: None,
+    ) -> None:
         torch.manual_seed(0)
-        self.model, self.data = DistributedDataParallel(network(size)), train_set()
+        self.model = wrap(network(size))
+        self.data = samples(size)
+        self.wait = wait
         self.optimizer = torch.optim.Adam(self.model.parameters(), lr=shakespeare.LEARNING_RATE)
-        self.batches = shakespeare.batches(0, NUM_WINDOWS, shakespeare.BATCH // NUM_RANKS)
+        self.batches = shakespeare.batches(0, NUM_WINDOWS, batch_of(size) // NUM_RANKS)
 
     def run(self, num_steps: int) -> None:
         for _ in range(num_steps):
-            x_BT, y_BT = self.data[next(self.batches)]
+            inputs, targets = self.data[next(self.batches)]
             self.optimizer.zero_grad()
-            shakespeare.loss(self.model(x_BT), y_BT).backward()
+            loss(self.model(inputs), targets).backward()
+            self.wait()
             self.optimizer.step()
+
+
+def plain_loops(size: str) -> dict[str, PlainLoop]:
+    return {
+        "independent": PlainLoop(size),
+        "barrier": PlainLoop(size, wait=dist.barrier),
+        "one bucket": PlainLoop(size, partial(DistributedDataParallel, bucket_cap_mb=1024)),
+        "ddp": PlainLoop(size, DistributedDataParallel),
+    }
 
 
 class NullChannel:
@@ -105,27 +137,30 @@ def timed(turn: Turn, arm: str, num_steps: int) -> Iterator[None]:
     turn[arm] = {"cpu_s": cpu_s / num_steps, "wall_s": (time.perf_counter() - wall_s) / num_steps}
 
 
-def coordinator_messages(contact: str, size: str, num_steps: int) -> Iterator[Any]:
-    """Play the coordinator: run and print one turn of both arms for each line on stdin."""
+def coordinator_messages(contact: str, size: str, num_steps: int, role: str) -> Iterator[Any]:
+    """Play the coordinator: run and print one turn of all arms for each line on stdin."""
     from coterie.transport.control.messages import Block, Membership, Stop
 
     members, contacts = tuple(f"agent-{rank}" for rank in range(NUM_RANKS)), [None] * NUM_RANKS
     dist.all_gather_object(contacts, contact)
     yield Membership(version=1, members=members, contacts=tuple(contacts))
-    ddp, num_done = DdpLoop(size), 0
+    loops = plain_loops(size) if role == "current" else {}
+    batch = batch_of(size)
+    num_done = 0
     while sys.stdin.readline():
         turn: Turn = {}
         num = num_steps if num_done else WARM_UP_STEPS
-        start = num_done * shakespeare.BATCH % (NUM_WINDOWS // 2)
-        with timed(turn, "ddp", num):
-            ddp.run(num)
+        start = num_done * batch % (NUM_WINDOWS // 2)
+        for arm, loop in loops.items():
+            with timed(turn, arm, num):
+                loop.run(num)
         with timed(turn, "coterie", num):
             yield Block(
                 term=1,
                 first_round=num_done + 1,
                 data_epoch=0,
-                spans=((start, start + num * shakespeare.BATCH),),
-                shares=dict.fromkeys(members, shakespeare.BATCH // NUM_RANKS),
+                spans=((start, start + num * batch),),
+                shares=dict.fromkeys(members, batch // NUM_RANKS),
                 every=1,
                 strategy="chain(Reduce())",
             )
@@ -134,7 +169,7 @@ def coordinator_messages(contact: str, size: str, num_steps: int) -> Iterator[An
     yield Stop(reason="done")
 
 
-def run_worker(size: str, num_steps: int) -> None:
+def run_worker(size: str, num_steps: int, role: str) -> None:
     """Run Coterie's worker on the messages of `coordinator_messages`."""
     from coterie.agents.group.worker import Worker
     from coterie.agents.runtime import effects
@@ -143,13 +178,13 @@ def run_worker(size: str, num_steps: int) -> None:
     from coterie.training.learner import LearnerSetup, ModelLearner
     from coterie.transport.control.keys import CoordinatorKeys
 
-    task = Supervised("overhead", lambda: network(size), train_set, test_set, shakespeare.loss)
+    task = Supervised("overhead", lambda: network(size), samples(size), samples(size, 2), loss)
     lr = shakespeare.LEARNING_RATE
     learner = ModelLearner(LearnerSetup(task, lambda params: torch.optim.Adam(params, lr=lr)))
     name, channel = f"agent-{dist.get_rank()}", NullChannel()
     transports = AgentTransports("127.0.0.1", CoordinatorKeys.make().join_key, name, channel.inbox)
     perform = AgentEffectExecutor(name, channel, transports, lambda seconds: 0.0)
-    messages = coordinator_messages(transports.p2p_transport.contact, size, num_steps)
+    messages = coordinator_messages(transports.p2p_transport.contact, size, num_steps, role)
 
     def execute(effect: Any) -> Any:
         return next(messages) if isinstance(effect, effects.ReceiveMessage) else perform(effect)
@@ -162,10 +197,10 @@ def run_rank(args: argparse.Namespace) -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # as agents do
     dist.init_process_group("gloo", args.store, rank=args.rank, world_size=NUM_RANKS)
-    if args.role == "both":
-        run_worker(args.size, args.steps)
+    if args.role != "ddp":
+        run_worker(args.size, args.steps, args.role)
     else:
-        ddp, turn = DdpLoop(args.size), Turn()
+        ddp, turn = PlainLoop(args.size, DistributedDataParallel), Turn()
         ddp.run(MARKS[0])
         sys.stdin.readline()
         with timed(turn, "ddp", MARKS[1] - MARKS[0]):
@@ -212,14 +247,17 @@ def in_turn(pythons: Mapping[str, str], number: int) -> list[str]:
 
 
 def time_steps(pythons: Mapping[str, str], size: str, args: argparse.Namespace) -> Iterator[Turn]:
-    options = "--role", "both", "--size", size, "--steps", str(args.steps)
+    options = "--size", size, "--steps", str(args.steps), "--role"
     with ExitStack() as stack:
-        ranks = {arm: stack.enter_context(start_ranks(p, *options)) for arm, p in pythons.items()}
+        ranks = {
+            arm: stack.enter_context(start_ranks(p, *options, arm)) for arm, p in pythons.items()
+        }
         for each in ranks.values():
             take_turn(each)  # warm-up
         for number in range(args.turns):
             turns = {arm: take_turn(ranks[arm]) for arm in in_turn(pythons, number)}
-            yield {"ddp": turns["current"]["ddp"]} | {a: t["coterie"] for a, t in turns.items()}
+            ours = {arm: turn.pop("coterie") for arm, turn in turns.items()}
+            yield turns["current"] | ours
 
 
 def time_runs(pythons: Mapping[str, str], size: str, args: argparse.Namespace) -> Iterator[Turn]:
@@ -236,11 +274,12 @@ def time_command(python: str, size: str) -> Cost:
         "name": "overhead",
         "task": {
             "model": {"call": f"{module}:network", "with": {"size": size}},
-            **{role: f"{module}:{role}_set" for role in ("train", "test")},
-            "loss": "benchmarks.common.shakespeare:loss",
+            "train": {"call": f"{module}:samples", "with": {"size": size}},
+            "test": {"call": f"{module}:samples", "with": {"size": size, "num": 2}},
+            "loss": f"{module}:loss",
         },
         "optimizer": {"call": "torch.optim:Adam", "with": {"lr": shakespeare.LEARNING_RATE}},
-        "batch": shakespeare.BATCH,
+        "batch": batch_of(size),
         "strategy": "all-reduce",
         "until": {"steps": MARKS[1] + 50},
         "agents": {"local": NUM_RANKS, "use_all": True},
@@ -276,8 +315,8 @@ def cost_between_marks(log: Path, process: subprocess.Popen[bytes]) -> Cost:
 def as_rows(turn: Turn) -> Iterator[Row]:
     for clock, key in (("CPU", "cpu_s"), ("wall", "wall_s")):
         ms = {arm: 1e3 * cost[key] for arm, cost in sorted(turn.items())}
-        ratios = {f"current ÷ {arm}": ms["current"] / ms[arm] for arm in ms if arm != "current"}
-        yield {"clock": clock, **{f"{arm}, ms": value for arm, value in ms.items()}, **ratios}
+        for arm, value in ms.items():
+            yield {"clock": clock, "arm": arm, "ms": value, "speed ÷ DDP": ms["ddp"] / value}
 
 
 def installed_coterie(python: str) -> str:
@@ -291,7 +330,8 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=12, help='turns of the "step" part')
     parser.add_argument("--steps", type=int, default=25, help="steps per arm and turn")
     parser.add_argument("--runs", type=int, default=5, help='turns of the "run" part')
-    parser.add_argument("--size", choices=SIZES, help="time only this model")
+    sizes = [*SIZES, *small_networks.MODELS]
+    parser.add_argument("--size", choices=sizes, help="time only this model")
     for name, kind in (("--role", str), ("--store", str), ("--rank", int)):
         parser.add_argument(name, type=kind, help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -306,7 +346,9 @@ def main() -> None:
         for part, measure, num in (("step", time_steps, args.turns), ("run", time_runs, args.runs)):
             progress(f"{size} model: {num} turns of the {part} part")
             rows = (row for turn in measure(pythons, size, args) for row in as_rows(turn))
-            print_table(f"Time per step, {size} model, {part} part", rows if num else (), "clock")
+            print_table(
+                f"Time per step, {size} model, {part} part", rows if num else (), "clock arm"
+            )
 
 
 if __name__ == "__main__":

@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 Method = Literal["direct", "scatter"]
+# Agents on one machine sum in shared memory. These figures include the time spent in Python.
+LOCAL_ROUND_TRIP_S = 1e-3
+LOCAL_BYTES_PER_S = 1e9
 
 
 class AllReducePlan(NamedTuple):

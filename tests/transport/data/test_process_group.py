@@ -136,6 +136,53 @@ def test_streamed_sums_are_complete_and_in_place(group: list[Peer]) -> None:
         assert all(map(lambda a, b: a is b, summed, parts[peer.name])), "in place"
 
 
+def streamed(peer: Peer, parts: list[torch.Tensor], between: bool = False) -> list[torch.Tensor]:
+    """Sum parts as a backward pass does, with denormals flushed and perhaps other sums between."""
+    can_flush = torch.set_flush_denormal(True)
+    sums = peer.transport.stream_all_reduce()
+    for part in parts:
+        sums.add(part)
+        if between:
+            assert peer.transport.all_reduce(torch.ones(7)).tolist() == [3.0] * 7
+    summed = sums.finish()
+    assert (sys.float_info.min / 2 == 0) == can_flush
+    return summed
+
+
+@pytest.mark.parametrize("between", [False, True])
+def test_deferred_sums_equal_those_in_the_background(
+    group: list[Peer], between: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie.transport.data.process_group.MAX_DEFERRED_BYTES", 1 << 21)
+    for sizes in ([5], [5, 300_000], [5, 300_000, 300_000]):  # The last part is never deferred.
+        rows = [[torch.randn(size) for size in sizes] for _ in group]
+        for parts in rows:
+            parts[0][0] = 1e-41
+        expected = [a + b + c for a, b, c in zip(*rows, strict=True)]
+        total(group)  # This sets up the shared memory.
+        pairs = zip(group, rows, strict=True)
+        for summed in results([p.begin(streamed, p, parts, between) for p, parts in pairs]):
+            assert all(map(torch.equal, summed, expected))
+
+
+@pytest.mark.parametrize("cause", ["the membership has changed", "has left"])
+def test_a_deferred_sum_can_be_aborted(group: list[Peer], cause: str) -> None:
+    ann, bob, cy = group
+    total(group)
+    sums = ann.transport.stream_all_reduce()
+    sums.add(torch.ones(3))
+    begun = ann.begin(sums.finish)
+    for peer in (bob, cy) if cause == "has left" else ():
+        peer.transport.leave()
+    if cause != "has left":
+        ann.inbox.put(NEWS)
+    with pytest.raises(Aborted, match=cause):
+        begun.result(DEADLINE_S)
+    ann.inbox.get(0)
+    form([ann, bob], number=2)
+    assert total([ann, bob]) == [2.0, 2.0]
+
+
 def test_sent_bytes_are_counted(group: list[Peer]) -> None:
     before = [peer.transport.sent_bytes for peer in group]
     results([p.begin(p.transport.all_gather, torch.ones(10)) for p in group])

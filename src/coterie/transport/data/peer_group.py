@@ -5,9 +5,11 @@ Tensors are contiguous and in main memory.
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from queue import SimpleQueue
 
 import torch
@@ -17,6 +19,7 @@ from coterie.transport.data.peer_channel import PeerChannel
 from coterie.transport.data.peer_streams import PeerLost
 from coterie.transport.data.peer_sums import Sums
 from coterie.transport.data.peer_tensors import bytes_of
+from coterie.transport.data.shared_memory_sums import AwaitPeer
 
 Work = Future[None]
 
@@ -37,6 +40,8 @@ class PeerGroup:
         self._lock = threading.Lock()
         self._is_closed = False
         self._failure: Exception | None = None
+        self._deferred: list[tuple[Tensor, Work]] = []
+        self._last_started: Work | None = None
 
     def all_reduce(self, vector: Tensor, prepare: Callable[[], object] = lambda: None) -> Work:
         """Sum the members' tensors in place, once `prepare` has returned in the background."""
@@ -47,6 +52,28 @@ class PeerGroup:
             self._sums.all_reduce(vector_N)
 
         return self.start(add)
+
+    def defer_all_reduce(self, vector: Tensor) -> Work | None:
+        """Keep a sum for `run_deferred`, or return None unless it can run in shared memory next.
+
+        If another operation is started first, the sum runs in the background before that one.
+        """
+        is_idle = self._last_started is None or self._last_started.done()
+        if not (is_idle and self._sums.shares_memory):
+            return None
+        self._deferred.append((vector.data.view(-1), work := Work()))
+        return work
+
+    def run_deferred(self, await_peer: AwaitPeer) -> None:
+        """Run the deferred sums in this thread. `await_peer` may raise to leave the group."""
+        flushes_denormals = not sys.float_info.min / 2
+        torch.set_flush_denormal(False)  # as in the background
+        try:
+            while self._deferred:
+                vector_N, work = self._deferred.pop(0)
+                self._run(partial(self._sums.all_reduce, vector_N, await_peer), work)
+        finally:
+            torch.set_flush_denormal(flushes_denormals)
 
     def all_to_all(self, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> Work:
         """Send `outgoing[j]` to rank j, and fill `incoming[j]` with what rank j sends."""
@@ -64,7 +91,12 @@ class PeerGroup:
 
     def start(self, call: Callable[[], object]) -> Work:
         """Run a function in the background, after the earlier ones."""
-        work: Work = Future()
+        while self._deferred:
+            vector_N, work = self._deferred.pop(0)
+            self._enqueue(partial(self._sums.all_reduce, vector_N), work)
+        return self._enqueue(call, Future())
+
+    def _enqueue(self, call: Callable[[], object], work: Work) -> Work:
         with self._lock:
             if self._is_closed:
                 work.set_exception(self._failure or PeerLost("this side has left the group"))
@@ -74,6 +106,7 @@ class PeerGroup:
                 self._thread = threading.Thread(target=self._serve, daemon=True)
                 self._thread.start()
             self._calls.put((call, work))
+            self._last_started = work
         return work
 
     def close(self) -> None:

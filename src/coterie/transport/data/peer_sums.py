@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.all_reduce_cost import choose_all_reduce
+from coterie.all_reduce_cost import LOCAL_BYTES_PER_S, LOCAL_ROUND_TRIP_S, choose_all_reduce
 from coterie.transport.data.peer_channel import RESULTS, PeerChannel
 from coterie.transport.data.peer_tensors import (
     as_vector,
@@ -25,12 +25,12 @@ from coterie.transport.data.peer_tensors import (
     receive_slices,
     slices_of,
 )
-from coterie.transport.data.shared_memory_sums import SharedMemorySums, share_memory
+from coterie.transport.data.shared_memory_sums import AwaitPeer, SharedMemorySums, share_memory
 from coterie.transport.link_probe import LinkEstimate
 
 FIGURES = struct.Struct("<dd")
 UNMEASURED = LinkEstimate(round_trip_s=0.02, bytes_per_s=12.5e6)
-ONE_MACHINE = LinkEstimate(round_trip_s=1e-3, bytes_per_s=1e9)  # with the time spent in Python
+ONE_MACHINE = LinkEstimate(LOCAL_ROUND_TRIP_S, LOCAL_BYTES_PER_S)
 MIN_MEASURED_BYTES = 1 << 20
 MAX_SUMS_PER_AGREEMENT = 64
 
@@ -55,8 +55,13 @@ class Sums:
         self._shared: SharedMemorySums | None = None
         self._is_closed = False
 
-    def all_reduce(self, vector_N: Tensor) -> None:
-        """Sum the members' vectors in place."""
+    @property
+    def shares_memory(self) -> bool:
+        """Whether an earlier sum has set up shared memory."""
+        return self._shared is not None
+
+    def all_reduce(self, vector_N: Tensor, await_peer: AwaitPeer | None = None) -> None:
+        """Sum the members' vectors in place. Only sums in shared memory call `await_peer`."""
         channel = self._channel
         memory = bytes_of(vector_N)
         dtype = vector_N.dtype
@@ -65,7 +70,7 @@ class Sums:
             if self._is_closed:
                 self.close()
         if self._shared is not None:
-            self._shared.all_reduce(memory, dtype)
+            self._shared.all_reduce(memory, dtype, await_peer)
             return
         if self._leader != channel.rank:
             sends = [channel.send(self._leader, each) for each in slices_of(memory)]

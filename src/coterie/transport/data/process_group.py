@@ -10,8 +10,11 @@ or when the coordinator puts an urgent message into the agent's inbox.
 
 from __future__ import annotations
 
+import multiprocessing.connection
+import socket
 import sys
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
@@ -22,8 +25,10 @@ import torch
 from torch import Tensor
 
 from coterie.errors import Aborted, PeerUnreachable
+from coterie.machine.active_wait import wait_actively
 from coterie.machine.addresses import host_of, peer_endpoint
 from coterie.machine.host_copies import copy_from_host, start_copy_to_host, to_device
+from coterie.machine.resources import granted_cores
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
 from coterie.transport.data.address_store import AddressStore, AddressStoreServer
@@ -31,10 +36,13 @@ from coterie.transport.data.nccl import NcclGroup, NcclWork, c10d, have_own_gpus
 from coterie.transport.data.peer_channel import DIRECT, NCCL_STORE, PeerChannel
 from coterie.transport.data.peer_group import PeerGroup, Work
 from coterie.transport.data.peer_links import PeerLinks
-from coterie.transport.data.peer_streams import PeerSilent
+from coterie.transport.data.peer_streams import PeerLost, PeerSilent
 from coterie.transport.data.peer_tensors import bytes_of
 
 NCCL_POLL_S = 0.5  # between two checks of a sum that NCCL has not finished
+MAX_DEFERRED_BYTES = 1 << 23  # The sums of a larger gradient are worth a thread's wake-ups.
+MAX_ACTIVE_WAIT_S = 0.1  # Waking up costs little in comparison with a longer wait.
+INBOX_POLL_S = 0.01
 NCCL_FAILED = "NCCL failed, so GPUs use main memory: {}. To find the cause, set NCCL_DEBUG=WARN."
 
 
@@ -55,6 +63,7 @@ class PeerToPeerTransport:
         self._nccl_groups: dict[tuple[str, ...], NcclGroup | None] = {}  # None: they cannot use it
         self._nccl_store: AddressStoreServer | None = None
         self._can_use_nccl = c10d.is_nccl_available()
+        self._has_own_core = False  # Otherwise an active wait takes time from a computation.
         self.sent_bytes = 0  # before any overhead of the collective operations
 
     @property
@@ -80,6 +89,7 @@ class PeerToPeerTransport:
         self.links.introduce(contacts, replaces=True)
         channel = call_or_abort(lambda: PeerChannel(self.links, name, by_member, me))
         self._membership = _Membership(name, members, devices, {members: PeerGroup(channel)})
+        self._has_own_core = granted_cores() >= len(members)
 
     def all_reduce(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> Tensor:
         """Sum the agents' vectors in place. The result is bitwise identical on all of them."""
@@ -98,8 +108,7 @@ class PeerToPeerTransport:
 
     def stream_all_reduce(self) -> AllReduceStream:
         """Return a stream that starts several sums one by one and waits for all at the end."""
-        self._require_membership()
-        return AllReduceStream(self)
+        return AllReduceStream(self, self._group(()), self._inbox, self._has_own_core)
 
     def all_gather(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> list[Tensor]:
         """Return the agents' vectors in the group's order. All must have the same length."""
@@ -304,21 +313,48 @@ class _Membership(NamedTuple):
 
 
 class AllReduceStream:
-    """Sums that run while later tensors are computed. All agents start them in the same order."""
+    """Sums that run while later tensors are computed. All agents start them in the same order.
 
-    def __init__(self, transport: PeerToPeerTransport) -> None:
+    Small sums in shared memory take less time than waking another thread, so `finish` runs them.
+    """
+
+    def __init__(
+        self, transport: PeerToPeerTransport, group: PeerGroup, inbox: Inbox, has_own_core: bool
+    ) -> None:
         self._transport = transport
+        self._group = group
+        self._inbox = inbox
+        self._max_active_s = MAX_ACTIVE_WAIT_S if has_own_core else 0.0
+        self._began_s = time.perf_counter()
+        self._num_bytes = 0
         self._works: list[tuple[Any, Tensor]] = []
 
     def add(self, part: Tensor) -> None:
         """Start the sum of a tensor, in place."""
-        self._works.append((self._transport.start_all_reduce(part), part))
+        self._num_bytes += part.nbytes
+        may_defer = part.is_cpu and part.is_contiguous() and self._num_bytes <= MAX_DEFERRED_BYTES
+        if may_defer and (work := self._group.defer_all_reduce(part)):
+            self._transport.sent_bytes += part.nbytes
+            self._works.append((_InPlace(work, part, part), part))
+        else:
+            self._works.append((self._transport.start_all_reduce(part), part))
 
     def finish(self) -> list[Tensor]:
         """Wait for the sums in the order of `add`, or raise Aborted if one fails."""
+        now_s = time.perf_counter()
+        # An active wait never uses more CPU time than the computation before it.
+        active_s = min(now_s - self._began_s, self._max_active_s)
+        self._group.run_deferred(partial(self._await_peer, now_s + active_s))
         for work, _ in self._works:
             self._transport.wait(work)
         return [part for _, part in self._works]
+
+    def _await_peer(self, active_until_s: float, connection: socket.socket) -> None:
+        has_arrived = partial(multiprocessing.connection.wait, [connection])
+        wait_actively(partial(has_arrived, 0), active_until_s - time.perf_counter())
+        while not has_arrived(INBOX_POLL_S):
+            if self._inbox.has_urgent():
+                raise PeerLost("the membership has changed")
 
 
 def _start_on_gpus(group: NcclGroup, vector_N: Tensor) -> _OnGpus:

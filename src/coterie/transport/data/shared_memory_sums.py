@@ -14,7 +14,7 @@ import socket
 import struct
 import tempfile
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 
 import torch
@@ -40,6 +40,8 @@ SIZE = struct.Struct("<Q")
 YES = memoryview(b"1")
 NO = memoryview(b"")
 
+AwaitPeer = Callable[[socket.socket], None]  # returns once the socket can be read
+
 
 class SharedMemorySums:
     """Blocking sums in the order of ranks. `sockets` lead to the first member, or from it."""
@@ -57,14 +59,16 @@ class SharedMemorySums:
         # Closing a descriptor while a thread uses it could send data to an unrelated file.
         weakref.finalize(self, _close_all, sockets).atexit = False
 
-    def all_reduce(self, memory: memoryview, dtype: torch.dtype) -> None:
+    def all_reduce(
+        self, memory: memoryview, dtype: torch.dtype, await_peer: AwaitPeer | None = None
+    ) -> None:
         """Sum the members' vectors in place."""
         for start in range(0, len(memory), self._block_bytes):
             own = memory[start : start + self._block_bytes]
             self._blocks, self._spare_blocks = self._spare_blocks, self._blocks
             blocks = [block[: len(own)] for block in self._blocks]
             blocks[self._rank][:] = own
-            self._wait_for_all(len(memory))
+            self._wait_for_all(len(memory), await_peer)
             if (self._size - 2) * len(own) <= MAX_REPEATED_BYTES:
                 if self._rank:
                     own[:] = blocks[0]
@@ -73,7 +77,7 @@ class SharedMemorySums:
             numel = len(own) // dtype.itemsize
             first, end = (numel * (self._rank + i) // self._size * dtype.itemsize for i in (0, 1))
             _add(blocks[0][first:end], [block[first:end] for block in blocks[1:]], dtype)
-            self._wait_for_all(len(memory))
+            self._wait_for_all(len(memory), await_peer)
             own[:] = blocks[0]
 
     def close(self) -> None:
@@ -82,13 +86,13 @@ class SharedMemorySums:
             with suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)
 
-    def _wait_for_all(self, num_bytes: int) -> None:
+    def _wait_for_all(self, num_bytes: int, await_peer: AwaitPeer | None) -> None:
         *others, last = self._sockets
         message = SIZE.pack(num_bytes)
         for each in others:
-            _expect(each, message)
+            _expect(each, message, await_peer)
         last.sendall(message)  # The last member only needs to know that all others have arrived.
-        _expect(last, message)
+        _expect(last, message, await_peer)
         for each in others:
             each.sendall(message)
 
@@ -160,7 +164,9 @@ def _add(total: memoryview, parts: Sequence[memoryview], dtype: torch.dtype) -> 
             combine_serially(Tensor.add_, vector, torch.frombuffer(part, dtype=dtype))
 
 
-def _expect(connection: socket.socket, message: bytes) -> None:
+def _expect(connection: socket.socket, message: bytes, await_peer: AwaitPeer | None) -> None:
+    if await_peer is not None:
+        await_peer(connection)
     if len(received := connection.recv(len(message), socket.MSG_WAITALL)) < len(message):
         raise PeerLost("a member on this machine has left the group")
     if received != message:
