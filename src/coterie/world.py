@@ -96,6 +96,7 @@ class Link:
     b: str
     latency_s: float
     bytes_per_s: float
+    is_local: bool = False  # whether both are on one machine, where sums use shared memory
 
     def joins(self, members: frozenset[str]) -> bool:
         """Return whether both ends of the link are in `members`."""

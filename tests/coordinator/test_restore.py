@@ -75,6 +75,7 @@ def lose_a_member(h: Any) -> None:
 def silence_a_member(h: Any) -> None:
     h.silent.add("b")
     h.run_until(lambda: h.events_of("agent", state="suspected"))
+    h.sample_s["a"] = 0.0009  # It has to evaluate, because the harness lets b return too early.
     h.run_until(lambda: h.run.progress.ledger.num_epochs > 2)
     h.silent.clear()
 

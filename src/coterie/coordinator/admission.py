@@ -121,6 +121,7 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
     membership.known_machines[name] = machine
     if run.has_begun and is_same_machine and name in membership.known_devices:
         member.device = membership.known_devices[name]  # later reports refine this estimate
+        member.granted_cores = membership.known_grants.get(name)
     elif run.measurements.is_probing:
         run.outbox.send(name, run.make_step_probe())
 

@@ -13,12 +13,14 @@ import pytest
 from coterie.coordinator.decisions.measurements import (
     MIN_REPORTS,
     awaits_more_jumps,
+    can_probe_links,
     has_sudden_change,
     max_step_time_noise,
     update_estimates,
 )
 from coterie.coordinator.state.progress import AwaitedBest
 from coterie.planner.partition.batch_shares import exact_shares, step_s
+from coterie.transport.control import messages
 from tests.support.coordinator_harness import BATCH
 from tests.support.reports import ENDLESS, feed
 
@@ -37,7 +39,7 @@ def test_estimates_follow_after_a_few_reports(harness):
     assert "a" not in run.measurements.member_timings
 
 
-@pytest.mark.parametrize(("step_s", "expected_s"), [(2.6, 2.5), (9.0, 2.0)])
+@pytest.mark.parametrize(("step_s", "expected_s"), [(2.6, 2.55), (9.0, 2.0)])
 def test_one_long_round_corrects_all_estimates_or_none(harness, step_s, expected_s):
     h = harness(until=ENDLESS).run_until_training()
     members = h.run.membership.members
@@ -73,6 +75,27 @@ def test_steps_beside_the_transfer_of_large_weights_on_one_machine_are_no_change
     for _ in range(2):
         feed(h, "a", 0.1)
     assert has_sudden_change(h.run) == is_change
+
+
+@pytest.mark.parametrize(("saved_round", "is_change"), [(9_999, False), (9_998, True)])
+def test_one_round_after_a_checkpoint_cannot_confirm_a_change(harness, saved_round, is_change):
+    h = harness(until=ENDLESS).run_until_training()
+    h.run.results.last_saved_round = saved_round
+    feed(h, "a", 0.1, num_steps=2, compute_timings=((8, 1, 0.1), (8, 1, 0.1)))
+    assert has_sudden_change(h.run) == is_change
+
+
+@pytest.mark.parametrize("is_one_machine", [True, False])
+def test_agents_on_one_machine_sum_exactly_although_their_links_are_slow(harness, is_one_machine):
+    h = harness(2, strategy="auto", until=ENDLESS)
+    h.bytes_per_s[frozenset("ab")] = 2e7
+    for port, name in enumerate(h.names, 1):
+        h.send_hello(name, f"here:{port}" if is_one_machine else "")
+        h.send(name, h.task_ready(shape=(70_000,)))
+    h.default_sample_s = 0.002
+    h.run_until_sent(messages.Block)
+    assert (h.run.planning.plan.strategy == "chain(Reduce())") == is_one_machine
+    assert can_probe_links(h.run) != is_one_machine
 
 
 def test_a_script_is_planned_anew_once_all_its_first_estimates_are_corrected(harness):

@@ -82,6 +82,16 @@ def test_a_slow_agent_is_profiled_at_growing_intervals(harness):
     assert h.events_of("decision")[-1]["cause"] == "measured speeds changed"
 
 
+def test_an_agent_with_short_steps_soon_returns_after_a_disturbed_measurement(harness):
+    h = harness(strategy="auto", until=ENDLESS)
+    h.sample_s["c"] = 0.05
+    h.connect().run_until_sent(messages.Block)
+    assert h.run.planning.left_out == {"c"}
+    del h.sample_s["c"]
+    h.run_until(lambda: "c" in h.run.planning.plan.shares)
+    assert h.now_s < FIRST_WAIT_S / 4
+
+
 def test_a_deviating_member_whose_memory_is_needed_stays(harness):
     h = harness(until=ENDLESS).run_until_training()
     for name in "abc":

@@ -347,15 +347,25 @@ def test_comparisons_use_rounds_that_count(harness):
 def test_a_comparison_with_equal_shares_ends(harness):
     h = harness(2, baselines=["equal"], until=ENDLESS).connect()
     h.run_until(lambda: h.events_of("window"))
+    h.run_until(lambda: h.run.measurements.throughput.arm == "ours")
     assert COMPARISON_S <= h.now_s < COMPARISON_S + 2.0
-    assert h.run.measurements.throughput.arm == "ours"
 
 
-def test_comparisons_do_not_change_estimates(harness):
+def test_a_comparison_with_long_rounds_takes_only_two(harness):
+    h = harness(2, baselines=["equal"], strategy="local-sgd(20)", until=ENDLESS)
+    h.default_sample_s = 0.005
+    h.connect().run_until(lambda: h.events_of("window"))
+    assert h.run.progress.ledger.committed == 2
+    assert h.events_of("window")[0]["per_s"] > 0
+
+
+def test_comparisons_correct_the_estimates(harness):
     h = harness(2, baselines=["equal"], until=ENDLESS)
     h.sample_s["b"] = 0.01
-    h.connect()
-    h.run_until(lambda: h.events_of("window"))
+    h.run_until_training()
+    h.sample_s["b"] = 0.007
+    h.run_until(lambda: h.run.measurements.throughput.arm == "ours")
+    assert h.run.membership.members["b"].device.step_s(16) == pytest.approx(0.114, rel=0.1)
     assert h.run.measurements.member_timings == {}
 
 

@@ -51,6 +51,15 @@ def test_a_returning_member_is_listed_after_up_to_date_ones(harness):
     assert h.run.membership.num_rejoined == 1
 
 
+def test_a_returning_agent_is_planned_with_its_former_cpu_quota(harness):
+    h = harness(until=ENDLESS).run_until_training()
+    h.run.membership.members["a"].granted_cores = 0.25
+    h.kill("a")
+    h.run_until_sent(messages.Block)
+    h.connect("a")
+    assert h.run.world.device("a").cores == 0.25
+
+
 def test_a_newcomer_waits_until_the_group_has_recovered(harness):
     h = harness(until=ENDLESS, strategy="auto").run_until_training()
     h.connect("d")

@@ -119,7 +119,7 @@ def test_a_jump_has_more_weight_than_noise():
     predicted_s = LAPTOP.step_s(64)
     noise = observe_step(LAPTOP_LINE, 64, 1.6 * predicted_s).predict(64) / predicted_s
     jump = observe_step(LAPTOP_LINE, 64, 1.7 * predicted_s).predict(64) / predicted_s
-    assert noise == pytest.approx(1 + 0.6 / 1.8)  # the probe counts as one measurement
+    assert noise == pytest.approx(1 + 0.6 * 4 / 4.8)  # The probe is a quarter of a measurement.
     assert jump == pytest.approx(1 + 0.7 * 0.7)
 
 

@@ -14,6 +14,7 @@ from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import Measurements
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import has_large_weights
+from coterie.planner.cost.communication import profile_of
 from coterie.planner.cost.goodput import predict
 from coterie.planner.cost.speed_update import (
     JUMP_LOG_RATIO,
@@ -80,6 +81,13 @@ def _is_storing(run: Run, name: str) -> bool:
     return is_own and awaited is not None and awaited.member == name and has_large_weights(run)
 
 
+def _overlaps_checkpoint(run: Run, report: RoundReport) -> bool:
+    """Return whether the agent was sending its state when these rounds began."""
+    partial = run.results.partial_checkpoint
+    saved_round = partial.after_round if partial else run.results.last_saved_round
+    return saved_round > 0 and report.first_round == saved_round + 1
+
+
 def _record_timings(run: Run, name: str, report: RoundReport) -> None:
     batch = max(1, round(report.num_samples / report.num_steps))
     # An agent that was given long samples is not slow, so times are those of average samples.
@@ -91,6 +99,8 @@ def _record_timings(run: Run, name: str, report: RoundReport) -> None:
         for num, steps, seconds in report.compute_timings
         if steps > 0 and seconds > 0 and math.isfinite(seconds)
     ]
+    if _overlaps_checkpoint(run, report):  # Only the next report can confirm a jump.
+        timings = [(batch, step_s)]
     if _is_pipelined(run.planning.strategy, report.cohort):
         timings = _to_whole_steps(run, name, report, timings)
         if not timings:
@@ -368,7 +378,17 @@ def can_probe_links(run: Run) -> bool:
     """Return whether links may be measured again, which must not happen during a checkpoint."""
     is_synchronous = len(run.membership.group.members) > 1 and not run.planning.is_asynchronous
     is_due = run.now_s >= run.measurements.next_link_probe_s
-    return is_due and is_synchronous and run.results.is_saved and not run.job.deterministic
+    is_allowed = is_due and is_synchronous and run.results.is_saved and not run.job.deterministic
+    return is_allowed and _uses_links(run)
+
+
+def _uses_links(run: Run) -> bool:
+    strategy = run.planning.strategy
+    if strategy is None or run.layout is None:
+        return True
+    present = run.membership.members.keys() & run.membership.group.members
+    is_one_machine = len(set(map(run.membership.host_of, present))) == 1
+    return not (is_one_machine and profile_of(strategy, run.layout).is_all_reduce)
 
 
 def should_probe_links(run: Run) -> bool:

@@ -25,6 +25,7 @@ from coterie.runs.log import events
 from coterie.transport.control.messages import RoundReport
 
 FIRST_WAIT_S = 60.0  # until an excluded agent is retried; doubles each time
+SECOND_OPINION_STEPS, MIN_SECOND_OPINION_S = 4, 3.0  # until an idle agent is first timed again
 PROBATION_TRUST = 1 / 4  # the weight of a readmitted agent until it has reported enough
 
 
@@ -81,8 +82,9 @@ def readmit_on_probation(run: Run, name: str) -> None:
 def reprobe_left_out(run: Run) -> None:
     """Ask idle agents to time their steps again, at doubling intervals.
 
-    Idle agents send no reports, but may have been slow only temporarily. The interval is reset once
-    an agent has trained for longer than it.
+    Idle agents send no reports, but may have been slow only temporarily. One disturbed measurement
+    can leave an agent out, so the first interval is short if its steps are. The interval is reset
+    once an agent has trained for longer than it.
     """
     planning = run.planning
     present = planning.left_out & run.membership.members.keys()
@@ -93,7 +95,10 @@ def reprobe_left_out(run: Run) -> None:
         if name in left_out or wait.until_s > run.now_s
     }
     for name in sorted(left_out):
-        first = Exclusion(run.now_s + FIRST_WAIT_S, FIRST_WAIT_S)
+        device = run.membership.members[name].device
+        steps_s = SECOND_OPINION_STEPS * device.step_s(run.job.batch) if device else math.inf
+        first_s = min(FIRST_WAIT_S, max(MIN_SECOND_OPINION_S, steps_s))
+        first = Exclusion(run.now_s + first_s, FIRST_WAIT_S)
         wait = planning.reprobe_waits.setdefault(name, first)
         if wait.until_s <= run.now_s:
             wait.wait_s *= 2

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from coterie.config.best_metric import WantedWeights, best_metric_of
+from coterie.coordinator.decisions.measurements import update_estimates
 from coterie.coordinator.decisions.replanning import check_plan
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.schedule import (
@@ -56,13 +57,22 @@ COMPARISON_S = 2.5  # baselines are measured briefly and repeatedly, because spe
 def run_comparisons(run: Run) -> Steps:
     """Measure the job's baselines: each agent alone, and equal shares."""
     yield from drain_rounds(run)
+    yield from _learn_from_reports(run)
     for arm in run.job.baselines:
         if run.is_interrupted:
             break
         yield from (measure_solo(run) if arm == "solo" else measure_equal_shares(run))
-    run.measurements.member_timings.clear()
+    yield from _learn_from_reports(run)  # Other batch sizes reveal the fixed cost of a step.
     if not run.membership.is_aborted:  # otherwise the recovery restarts the measurement
         run.measurements.throughput.begin("ours", run.planning.decisions[-1].number)
+
+
+def _learn_from_reports(run: Run) -> Steps:
+    """Update the estimates from all agents' reports, before the batch sizes change."""
+    yield from _await_reports(run)
+    if not run.is_interrupted:
+        update_estimates(run)
+    run.measurements.member_timings.clear()
 
 
 def measure_solo(run: Run) -> Steps:

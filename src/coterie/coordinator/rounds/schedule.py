@@ -251,12 +251,22 @@ def wait_for_block(run: Run, first_round: int) -> Wait:
 
 def train_for(run: Run, shares: Mapping[str, int], seconds: float) -> Steps:
     """Train with the given shares for a while, and wait until those rounds are committed."""
-    until_s = run.now_s + seconds
-    while run.now_s < until_s and not (run.is_interrupted or run.reached_limit()):
+    ledger = run.progress.ledger
+    began_s = run.now_s
+    num_before = ledger.committed
+
+    def is_enough_issued() -> bool:
+        """Count the rounds that are still queued, since each may take longer than `seconds`."""
+        num_done = ledger.committed - num_before
+        num_issued = ledger.next_round - 1 - num_before
+        is_timed = num_done > 0 and num_issued > 1  # The first round is not timed.
+        return is_timed and (run.now_s - began_s) * num_issued / num_done >= seconds
+
+    while not (is_enough_issued() or run.is_interrupted or run.reached_limit()):
         if run.membership.leaving_names:
             break
         first_round = issue_block(run, shares)
-        if first_round == run.progress.ledger.next_round:  # every epoch is issued
+        if first_round == ledger.next_round:  # every epoch is issued
             break
         yield wait_for_block(run, first_round)
     yield from drain_rounds(run)

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from dataclasses import asdict, replace
+from dataclasses import replace
 from itertools import combinations
+from typing import Any
 
 from coterie.coordinator.set_aside import set_aside
 from coterie.coordinator.state.agents import Liveness
@@ -318,4 +319,5 @@ def _record_link(run: Run, link: Link, is_assumed: bool = False) -> None:
     run.set_link(link, is_assumed)
     survey.outdated.discard(frozenset((a, b)))
     survey.remove(a, b)
-    run.outbox.log(events.LinkMeasured(**asdict(link), assumed=is_assumed))
+    figures: dict[str, Any] = {"latency_s": link.latency_s, "bytes_per_s": link.bytes_per_s}
+    run.outbox.log(events.LinkMeasured(a=a, b=b, **figures, assumed=is_assumed))

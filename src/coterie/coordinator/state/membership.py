@@ -175,6 +175,7 @@ class GroupMembership(AgentRegistry):
         self.last_pids: dict[str, int] = {}  # for every agent that has ever connected
         self.reported_dead: set[str] = set()
         self.known_devices: dict[str, Device] = {}  # kept for lost agents, in case they return
+        self.known_grants: dict[str, float | None] = {}  # the cores that these estimates hold for
         self.known_machines: dict[str, tuple[str, float]] = {}  # by agent: machine and cores
         self.dial_results: dict[tuple[str, str], bool] = {}  # whether one host reaches another
         self.survey = LinkSurvey()

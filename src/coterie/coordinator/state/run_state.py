@@ -129,7 +129,12 @@ class Run(BaseRun):
         devices = [self.membership.as_observed(device) for device in measured]
         devices = [self.membership.survey.with_server_link(device) for device in devices]
         names = frozenset(device.name for device in devices)
-        links = [link for link in self.measurements.links.values() if link.joins(names)]
+        hosts = {name: self.membership.host_of(name) for name in self.membership.members}
+        links = [
+            replace(link, is_local=True) if hosts[link.a] == hosts[link.b] else link
+            for link in self.measurements.links.values()
+            if link.joins(names)
+        ]
         return World(
             tuple(sorted(devices, key=lambda d: d.name)),
             tuple(sorted(links, key=lambda k: (k.a, k.b))),
@@ -259,6 +264,7 @@ class Run(BaseRun):
             return
         if member.device is not None:
             membership.known_devices[name] = member.device
+            membership.known_grants[name] = member.granted_cores
         was_needed = self.remove_member(name)
         self.has_agent_left = reason == messages.LeaveRequest.REASON
         membership.suspects.pop(name, None)

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 
+from coterie.all_reduce_cost import LOCAL_BYTES_PER_S, LOCAL_ROUND_TRIP_S
 from coterie.planner.partition import batch_shares
 from coterie.planner.partition.pipelines import pipeline_step_s
 from coterie.sync.exchange import Exchange, LinkSpeed, Payload, Reduce, bottleneck_speed
@@ -30,6 +31,9 @@ BACKWARD_FRACTION = 2 / 3  # the backward pass costs twice as much as the forwar
 # CPU time of a synchronisation and of each byte. An agent with part of a core waits for it.
 SYNC_CORE_S = 9e-3
 CORE_S_PER_BYTE = 1.5e-9
+# This replaces the former after local steps on one machine. If agents meet in every step, the
+# pauses of their quotas cost as much as shared memory saves.
+LOCAL_SYNC_CORE_S = 3e-3
 GROUP_REDUCE = Reduce()  # how a fast-link group averages each gradient
 SERVER_SYNC_S, SERVER_BYTES_PER_S = 5e-3, 2e8  # a server's time per round, and its total bandwidth
 
@@ -54,6 +58,13 @@ class StrategyProfile:
     num_buckets: int  # in which gradients are summed during the backward pass
     full_payload: Payload  # all gradients, uncompressed
     shared_payload: Payload  # the shared parameters, uncompressed
+
+    @cached_property
+    def is_all_reduce(self) -> bool:
+        """Whether a synchronisation is an all-reduce among all agents, without packets."""
+        is_direct = isinstance(self.exchange, Reduce) and self.exchange.transport == "peer-to-peer"
+        are_summable = all(payload.summable for payload in self.payloads)
+        return is_direct and are_summable and self.worker_grouping is None
 
     @property
     def fast_link_groups(self) -> Islands | None:
@@ -199,7 +210,14 @@ def transfer_times_s(profile: StrategyProfile, cohort: Cohort) -> list[float]:
     link_speed = cohort.link_speed
     if profile.exchange.transport == "server" and not cohort.world.cut_off:
         link_speed = speed_via_server(link_speed, num_members)
+    if sums_in_shared_memory(profile, cohort.world.links):
+        link_speed = LinkSpeed(LOCAL_ROUND_TRIP_S / 2, LOCAL_BYTES_PER_S)
     return [price_at(payload, num_members, link_speed) for payload in profile.payloads]
+
+
+def sums_in_shared_memory(profile: StrategyProfile, links: Sequence[Link]) -> bool:
+    """Return whether a synchronisation bypasses these links, so that their speed is irrelevant."""
+    return profile.is_all_reduce and all(link.is_local for link in links)
 
 
 def _alone_s(profile: StrategyProfile, payload: Payload, device: Device) -> float:
@@ -269,12 +287,14 @@ def core_wait_s(profile: StrategyProfile, cohort: Cohort) -> float:
     0.036
     """
     num_bytes = mean_s([float(payload.num_bytes) for payload in profile.payloads])
-    return core_sharing_s(num_bytes, cohort.min_cores) if cohort.num_members > 1 else 0.0
+    is_cheap = profile.steps_per_sync > 1 and sums_in_shared_memory(profile, cohort.world.links)
+    fixed_s = LOCAL_SYNC_CORE_S if is_cheap else SYNC_CORE_S
+    return core_sharing_s(num_bytes, cohort.min_cores, fixed_s) if cohort.num_members > 1 else 0.0
 
 
-def core_sharing_s(num_bytes: float, cores: float) -> float:
+def core_sharing_s(num_bytes: float, cores: float, fixed_s: float = SYNC_CORE_S) -> float:
     """Predict how long an agent with a fraction of a core is throttled while it exchanges data."""
-    return (SYNC_CORE_S + CORE_S_PER_BYTE * num_bytes) * (1 / min(1.0, cores) - 1)
+    return (fixed_s + CORE_S_PER_BYTE * num_bytes) * (1 / min(1.0, cores) - 1)
 
 
 def hidden_s(profile: StrategyProfile, transfer_s: Sequence[float], one_step_s: float) -> float:

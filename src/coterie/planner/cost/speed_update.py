@@ -10,8 +10,8 @@ from coterie.world import Device
 
 JUMP_LOG_RATIO = 0.5  # a factor of 1.65: a larger change is not noise
 JUMP_WEIGHT = 0.7
-# A probe and a jump are short, so each counts as a single measurement.
-SCALE_UNCERTAINTY = 1.0
+# A probe runs on cold memory and a jump is short, so each counts as part of a measurement.
+SCALE_UNCERTAINTY = 4.0
 SPLIT_UNCERTAINTY = 1.0  # variance of the split into a and c, relative to one measurement
 
 
