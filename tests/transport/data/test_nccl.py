@@ -28,6 +28,7 @@ class OnGpu(Tensor):
     """A tensor that says it is on a GPU, while Gloo finds its values in main memory."""
 
     is_cuda = True
+    is_cpu = False
 
 
 class Nccl:
