@@ -37,6 +37,8 @@ def find_alternative(run: Run) -> Option | None:
     if run.fraction() > LATEST_TRIAL_FRACTION:
         return None
     plan = planning.plan
+    if len(plan.shares) == 1:  # Another strategy would alter the updates and save no time.
+        return None
     decision = planning.decisions[-1]
     current_per_s = run.measurements.throughput.by_decision[decision.number].samples_per_s
     if not current_per_s or is_jump(current_per_s, plan.throughput_per_s):
