@@ -207,7 +207,11 @@ def test_a_link_that_gets_ten_times_slower_is_probed_again_and_changes_the_plan(
     assert rates["a", "b"] == rates["b", "c"] == pytest.approx(4e5, rel=0.05)
 
 
-def test_members_agree_after_local_steps_before_they_average_gradients() -> None:
+def test_members_agree_after_local_steps_before_they_average_gradients(monkeypatch) -> None:
+    # Timed rounds hide their exchanges, so only a routine measurement finds the faster links.
+    for module in ("state.planning", "rounds.regroup"):
+        monkeypatch.setattr(f"coterie.coordinator.{module}.ROUTINE_PROBE_INTERVAL_S", CHANGE_AT_S)
+
     def adam(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.Adam(parameters)
 

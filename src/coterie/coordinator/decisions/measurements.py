@@ -391,12 +391,23 @@ def _uses_links(run: Run) -> bool:
     return not (is_one_machine and profile_of(strategy, run.layout).is_all_reduce)
 
 
+def is_routine_probe_due(run: Run) -> bool:
+    """Return whether `auto` must measure the links to find out if they have become faster.
+
+    An exchange that computation hides takes no visible time, however fast it is.
+    """
+    strategy = run.planning.strategy
+    if strategy is None or not strategy.overlap or run.planning.requested_strategy:
+        return False
+    return run.elapsed_s >= run.measurements.routine_probe_elapsed_s
+
+
 def should_probe_links(run: Run) -> bool:
-    """Return whether the measured synchronisation times contradict the probed links."""
+    """Return whether the synchronisation times contradict the probed links, or hide them."""
     measurements = run.measurements
     if not can_probe_links(run):
         return False
-    if measurements.has_doubtful_links:
+    if measurements.has_doubtful_links or is_routine_probe_due(run):
         return True
     slope = measurements.sync_cost.slope
     plan = run.planning.plan

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import NoReturn
 
+from coterie.coordinator.decisions.measurements import is_routine_probe_due
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.replanning import decide_plan
 from coterie.coordinator.main_process import follow_group
@@ -19,7 +20,7 @@ from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
 from coterie.coordinator.rounds.survey_links import survey_group_again
 from coterie.coordinator.state.membership import GroupMembership
-from coterie.coordinator.state.planning import SYNC_COST_PRIOR
+from coterie.coordinator.state.planning import ROUTINE_PROBE_INTERVAL_S, SYNC_COST_PRIOR
 from coterie.coordinator.state.run_report import log_final, log_ledger
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
@@ -127,17 +128,21 @@ def _can_finish_round(run: Run, num_members: int) -> bool:
 
 
 def reprobe_links(run: Run) -> Steps:
-    """Measure the links again, because they no longer explain the synchronisation times.
+    """Measure the links again, because the synchronisation times contradict or hide them.
 
-    The interval until the next such measurement doubles each time.
+    After each contradiction, the interval until the next measurement doubles.
     """
     yield from drain_rounds(run)
     if run.is_interrupted:
         return
-    text = "measuring the links again, because synchronisation times have changed"
-    run.outbox.log(events.LinksDoubted(text=text))
     measurements = run.measurements
-    measurements.link_probe_interval_s *= 2
+    if is_routine_probe_due(run):
+        cause = "they may have become faster"
+    else:
+        cause = "synchronisation times have changed"
+        measurements.link_probe_interval_s *= 2
+    run.outbox.log(events.LinksDoubted(text=f"measuring the links again, because {cause}"))
+    measurements.routine_probe_elapsed_s = run.elapsed_s + ROUTINE_PROBE_INTERVAL_S
     measurements.has_doubtful_links = False
     measurements.next_link_probe_s = run.now_s + measurements.link_probe_interval_s
     yield from survey_group_again(run)

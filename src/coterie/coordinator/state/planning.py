@@ -21,6 +21,7 @@ SYNC_COST_PRIOR = OnlineRegression(
     intercept=0.0, slope=1.0, intercept_variance=0.02**2, slope_variance=1.0
 )
 LINK_PROBE_INTERVAL_S = 10.0  # doubled whenever probing finds no change
+ROUTINE_PROBE_INTERVAL_S = 1800.0  # of training with exchanges that computation hides
 
 _parse = lru_cache(maxsize=64)(parse)
 
@@ -103,6 +104,7 @@ class Measurements:
         self.links: dict[frozenset[str], Link] = {}
         self.has_doubtful_links = False  # synchronisation times contradict them
         self.next_link_probe_s = 0.0
+        self.routine_probe_elapsed_s = ROUTINE_PROBE_INTERVAL_S
         self.link_probe_interval_s = LINK_PROBE_INTERVAL_S
         self.sync_cost = SYNC_COST_PRIOR  # regresses measured on predicted times
         self.first_sync_overhead_s = FIRST_SYNC_OVERHEAD_S

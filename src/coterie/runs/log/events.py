@@ -756,7 +756,7 @@ class LinkMeasured(Record, kind="link"):
 
 
 class LinksDoubted(Record, kind="doubt"):
-    """Links are measured again because synchronisation times have changed."""
+    """Links are measured again because they may have changed."""
 
     text: str
     """A description for the screen."""
