@@ -222,7 +222,8 @@ def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
     if where(path).startswith(("coterie/runs/", "coterie/scripts/ranks/restore/")):
         return
     # These times are stored, and must outlast a reboot.
-    if where(path).startswith("coterie/pool/") or path.stem in ("pause", "changed_scores"):
+    stored = ("pause", "changed_scores", "records")
+    if where(path).startswith("coterie/pool/") or path.stem in stored:
         return
     read = [
         node.lineno

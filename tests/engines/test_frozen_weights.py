@@ -99,7 +99,7 @@ def test_an_idle_agent_beside_the_coordinator_provides_them() -> None:
 
 def test_an_agent_that_takes_over_is_not_sent_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coterie.coordinator.rounds.evaluate_and_save.MAX_COPYING_FRACTION", 1.0)
-    run = Metered(job("auto", 12.0), setup(), world(latency_s=0.2), [Fault("a", 25.0)])
+    run = Metered(job("auto", 12.0), setup(), world(latency_s=0.2), [Fault("a", 18.0)])
     outcome = run.run(LIMIT_S)
     assert any(e["kind"] == "takeover" and e["resumed_round"] > 0 for e in outcome.events)
     assert run.num_bases == {"a": 1}

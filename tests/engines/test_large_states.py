@@ -53,7 +53,7 @@ def test_nothing_is_copied_or_saved_for_having_left_agents_out_at_first() -> Non
 
 
 def test_an_idle_agent_begins_anew_where_there_is_no_copy_yet() -> None:
-    outcome = on_slow_links(Fault("a", 24.0)).run(LIMIT_S)
+    outcome = on_slow_links(Fault("a", 17.0)).run(LIMIT_S)
     (takeover,) = [event for event in outcome.events if event["kind"] == "takeover"]
     assert takeover["text"].startswith("b resumes from step 0, and ")
     assert outcome.summary["epochs"] == 12
@@ -61,7 +61,7 @@ def test_an_idle_agent_begins_anew_where_there_is_no_copy_yet() -> None:
 
 
 def test_a_newcomer_that_gets_no_work_gets_no_state() -> None:
-    run = on_slow_links(Fault("c", 22.0, 0.5))
+    run = on_slow_links(Fault("c", 15.2, 0.5))
     outcome = run.run(LIMIT_S)
     assert all(
         "c" not in group.members for group in run.of(messages.Membership) if group.version > 1

@@ -31,6 +31,13 @@ MAX_PAUSE_S = 30.0  # the longest delay before a restart
 STANDBY_POLL_S = 0.05
 # With -P, files in the user's folder cannot shadow installed modules.
 AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.processes.stage_agent")
+STAGE_MODULES = (
+    "coterie.stages.measure",
+    "coterie.stages.training.stage",
+    "transformers.modeling_utils",
+    "transformers.models.auto.modeling_auto",
+    "peft",  # comes last, because it may be missing
+)
 STANDBYS: list[Standby] = []  # that wait to become the agents of this process's next pool
 
 

@@ -111,7 +111,7 @@ def _create(path: str, context: object) -> object:
 def main() -> None:
     """Run the local agent that the arguments name, or that a pool names later."""
     if sys.argv[1] == FLAG:
-        from coterie.launch.split.split_standby import STAGE_MODULES
+        from coterie.stages.processes import STAGE_MODULES
 
         die_with_parent(int(sys.argv[2]))
         with suppress(Exception):  # A service reports what cannot be imported, if it needs it.

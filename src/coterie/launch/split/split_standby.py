@@ -13,11 +13,7 @@ from coterie.machine.fork_safety import fork_hazard, stop_thread_pools
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.standby import Standby
 from coterie.machine.torch_import import import_torch
-from coterie.stages.processes import AGENT_COMMAND, STANDBYS, local_environments
-
-# PEFT comes last, because it may be missing.
-LIBRARIES = ("transformers.modeling_utils", "transformers.models.auto.modeling_auto", "peft")
-STAGE_MODULES = ("coterie.stages.measure", "coterie.stages.training.stage", *LIBRARIES)
+from coterie.stages.processes import AGENT_COMMAND, STAGE_MODULES, STANDBYS, local_environments
 
 
 def prepare(launcher_pid: str, num_agents: str, _padding: str) -> None:

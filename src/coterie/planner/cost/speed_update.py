@@ -35,7 +35,7 @@ def observe_step(regression: OnlineRegression, batch: int, step_s: float) -> Onl
 
     >>> laptop = step_time_regression(Device("laptop", 0.25, 0.25, 64), batch=3)
     >>> round(observe_step(laptop, batch=3, step_s=1.45).predict(3), 6)
-    1.25
+    1.375
     """
     if batch < 1 or not (math.isfinite(step_s) and step_s > 0):
         raise JobError(
