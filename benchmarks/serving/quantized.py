@@ -1,35 +1,51 @@
 """Compare generation in 16, 8 and 4 bits with llama.cpp, in speed, memory and perplexity.
 
 Each side has a process of its own with the same number of threads, and the sides take turns. Both
-read the same prompts and choose tokens greedily, without HTTP, speculation or a cached prefix.
+read the same prompts and choose tokens greedily, without speculation.
 
 The peer is the package llama-cpp-python, which pip compiles for this CPU. `--gguf` names the files
 from llama.cpp's converter and quantizer, with {} in place of F16, Q8_0 and Q4_0.
 
 The limit is the rate at which this machine can read the bytes of the GGUF file from memory.
 Coterie's memory is what its process gains by loading the model and generating a token, including
-ONNX Runtime and the tokenizer. For llama.cpp, only the size of the file is counted.
+llvmlite and the tokenizer. For llama.cpp, only the size of the file is counted.
+
+With `--server`, `coterie serve` and llama.cpp's server respond over HTTP instead, and the rate of
+eight clients includes their prompts. The resident memory of both is then read after all requests.
+Coterie's libraries are measured in a process that only imports them, and llama.cpp's are the pages
+of its shared objects.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import multiprocessing
+import subprocess
+import sys
 import time
 import timeit
+import urllib.request
 from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import psutil
 
+from benchmarks.common.ranks import free_port
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 
 FORMATS = {16: "F16", 8: "Q8_0", 4: "Q4_0"}
 PROMPT_TOKENS, NUM_CLIENTS, CLIENT_TOKENS = 256, 8, 32
+IMPORTS = (
+    "import psutil, llvmlite.binding, transformers.models.llama.modeling_llama, coterie.cli, "
+    "coterie.serving.http.server, coterie.serving.loading.load_engine; "
+    "print(psutil.Process().memory_info().rss)"
+)
 
 Prompts = list[list[int]]
 _side: Any = None
@@ -122,6 +138,44 @@ class LlamaCpp:
         return np.ctypeslib.as_array(self._api.llama_get_logits(self._context), shape)
 
 
+class Server:
+    def __init__(self, stack: ExitStack, *command: str) -> None:
+        port = free_port()
+        self._url = f"http://127.0.0.1:{port}"
+        quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        self.process = stack.enter_context(subprocess.Popen([*command, "--port", str(port)], **quiet))
+        stack.callback(self.process.kill)
+
+    def wait(self) -> None:
+        while self.process.poll() is None:
+            with suppress(OSError):
+                self._stream([5, 6], 2)
+                return
+            time.sleep(0.3)
+        raise RuntimeError(f"The server has ended. Run it by hand: {self.process.args}")
+
+    def rate(self, prompts: Prompts, num_tokens: int) -> float:
+        """Return the tokens per second, which for one client start at its first token."""
+        start_s = time.perf_counter()
+        with ThreadPoolExecutor(len(prompts)) as clients:
+            first_s = min(clients.map(self._stream, prompts, [num_tokens] * len(prompts)))
+        if len(prompts) == 1:
+            return (num_tokens - 1) / (time.perf_counter() - first_s)
+        return len(prompts) * num_tokens / (time.perf_counter() - start_s)
+
+    def _stream(self, prompt: list[int], num_tokens: int) -> float:
+        """Read a whole response, and return the time of its first token."""
+        body = {"prompt": prompt, "max_tokens": num_tokens, "temperature": 0, "ignore_eos": True}
+        body |= {"stream": True, "stream_options": {"include_usage": True}}
+        headers = {"Content-Type": "application/json"}
+        url = f"{self._url}/v1/completions"
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers)
+        with urllib.request.urlopen(request) as response:
+            lines = [(time.perf_counter(), x[5:]) for x in response if x.startswith(b"data: {")]
+        assert json.loads(lines[-1][1])["usage"]["completion_tokens"] == num_tokens
+        return lines[0][0]
+
+
 def rates(prompts: Prompts, num_new: int, start_s: float, read_s: float) -> tuple[float, float]:
     return sum(map(len, prompts)) / (read_s - start_s), num_new / (time.perf_counter() - read_s)
 
@@ -176,6 +230,43 @@ def measure(bits: int, windows: Prompts, args: argparse.Namespace) -> Iterator[R
             yield row("perplexity", math.exp(ours.mean()), math.exp(theirs.mean()), **error)
 
 
+def measure_servers(bits: int, windows: Prompts, args: argparse.Namespace) -> Iterator[Row]:
+    import torch
+
+    gguf = args.gguf.format(FORMATS[bits])
+    own = [gguf] if args.same_file else [args.model, "--bits", str(bits)]
+    options = ["--threads", str(torch.get_num_threads()), "--parallel", str(NUM_CLIENTS)]
+
+    def row(figure: str, ours: float, theirs: float) -> Row:
+        names = {"model": Path(own[0]).name, "bits": bits, "figure": figure}
+        return {**names, "Coterie": ours, "llama.cpp": theirs, "ratio": ours / theirs}
+
+    with ExitStack() as stack:
+        sides = [
+            Server(stack, sys.executable, "-m", "coterie.cli", "serve", *own, "--no-speculation"),
+            Server(stack, args.server, "--model", gguf, *options),
+        ]
+        for each in sides:
+            each.wait()
+        for turn in range(args.repeats):
+            progress(f"{bits} bits, turn {turn + 1}")
+            order = -1 if turn % 2 else 1
+            found = [each.rate(windows[:1], args.tokens) for each in sides[::order]]
+            yield row("one HTTP client, tokens/s", *found[::order])
+            start = turn * CLIENT_TOKENS % PROMPT_TOKENS
+            prompts = [each[start : start + CLIENT_TOKENS] for each in windows[1 : 1 + NUM_CLIENTS]]
+            found = [each.rate(prompts, args.tokens // 2) for each in sides[::order]]
+            yield row("eight HTTP clients, tokens/s", *found[::order])
+        processes = [psutil.Process(each.process.pid) for each in sides]
+        ours, theirs = (each.memory_info().rss / 1e6 for each in processes)
+        shared_bytes = sum(x.rss for x in processes[1].memory_maps() if ".so" in x.path)
+    yield row("server, MB", ours, theirs)
+    imported_bytes = int(subprocess.check_output([sys.executable, "-c", IMPORTS]))
+    yield row(
+        "server without libraries, MB", ours - imported_bytes / 1e6, theirs - shared_bytes / 1e6
+    )
+
+
 def read_windows(model: str, paths: list[Path]) -> Prompts:
     """Cut texts into prompts, and take one from each text in turn."""
     from transformers import AutoTokenizer
@@ -190,6 +281,7 @@ def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct")
     parser.add_argument("--gguf", help="the peer's files, as in model-{}.gguf")
+    parser.add_argument("--server", help="the path of llama-server, to compare the servers")
     parser.add_argument("--same-file", action="store_true", help="let Coterie open them as well")
     parser.add_argument("--texts", nargs="+", type=Path, help="for prompts and perplexity")
     parser.add_argument("--bits", nargs="+", type=int, choices=FORMATS, default=[*FORMATS])
@@ -200,8 +292,9 @@ def main() -> None:
     if not args.show and not (args.gguf and args.texts):
         parser.error("Name the files with --gguf and --texts.")
     results = Results(args, [])
+    compare = measure_servers if args.server else measure
     for bits in [] if args.show else args.bits:
-        results.add(measure(bits, read_windows(args.model, args.texts), args))
+        results.add(compare(bits, read_windows(args.model, args.texts), args))
     print_table("Coterie and llama.cpp", results.measured, by="model bits figure")
 
 

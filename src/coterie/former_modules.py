@@ -245,6 +245,8 @@ FORMER = {
     "launch.single_device": "engines.in_process.single_device",
     "launch.split_run": ".split_loop",
     "launch.train": "engines.train",
+    "llm.generation.compiled_blocks": ".block_graph .cpu_kernels .integer_block",
+    "llm.kernels.program": ".graph",
     "machine.addresses": ".listen_address .local_address .borrowed_socket transport.control.dial",
     "machine.child_process": "engines.processes.child_process",
     "machine.signals": "engines.processes.signals",

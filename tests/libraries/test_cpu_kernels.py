@@ -11,11 +11,12 @@ from torch import nn
 
 from coterie.data.pretrained.weights import open_weights
 from coterie.errors import JobError
-from coterie.llm.generation import block_graph, choose_runner, cpu_kernels
+from coterie.llm.generation import choose_runner, compiled_blocks
 from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.generation.scheduler import Allocate, Batch, Chunk
-from coterie.llm.kernels import graph, packed_matrix, product
+from coterie.llm.kernels import block_code, code, packed_matrix, processor, product, program
 from coterie.llm.quantization.frozen import frozen_weight
 from coterie.llm.quantization.integer_rounding import round_matrix
 from coterie.machine import mapped_files
@@ -39,10 +40,12 @@ def use_kernel(monkeypatch):
 
 @pytest.fixture
 def new_trials():
-    product._choose.cache_clear()
-    product._warn_once.cache_clear()
+    caches = product._problem, product._warn_once, processor.this_processor
+    for each in caches:
+        each.cache_clear()
     yield
-    product._choose.cache_clear()
+    for each in caches:
+        each.cache_clear()
 
 
 def normal(*shape):
@@ -61,8 +64,8 @@ def start(model, max_batch_tokens=23, **options):
     return Engine(model, words(), EngineOptions(max_batch_tokens=max_batch_tokens, **options))
 
 
-def num_compiled(model):
-    return len(cpu_kernels.integer_blocks(model.modules()))
+def is_compiled(runner):
+    return getattr(runner, "compiled", None) is not None
 
 
 @pytest.mark.parametrize(("bits", "tolerance"), [(4, 0.1), (8, 0.01)])
@@ -82,7 +85,7 @@ def test_a_row_has_the_same_product_beside_any_others(bits, width, has_offsets):
     if has_offsets:
         matrix = replace(matrix, scales=-matrix.scales.half(), offsets=matrix.scales.flip(0))
     (layer,) = packed(matrix)
-    assert {each.name for each in packed_matrix.packed_kernels([layer])} == {"int8"}
+    assert packed_matrix.packed_kernels([layer]) == {"int8"}
     alone = layer(rows[:1])
     assert torch.cat([layer(each) for each in rows.split(3)]).equal(layer(rows))
     assert layer(rows[:3]).equal(layer(rows[:4])[:3])
@@ -107,7 +110,7 @@ def test_columns_with_outliers_stay_exact_in_the_cache_and_the_kernels(use_kerne
     assert matrix.rows(torch.tensor([9, 3])).equal(matrix.dense()[[9, 3]])
     torch.testing.assert_close(packed(matrix)[0](normal(1, 96)), normal(1, 96) @ matrix.dense().T)
     engine = start(load(tmp_path))
-    assert num_compiled(engine.module) == 2
+    assert is_compiled(engine._runner)
     respond(engine, reference, [random_tokens(9, 0)])
 
 
@@ -131,24 +134,37 @@ def test_only_a_common_shift_of_rounded_logits_passes_the_check(monkeypatch, tmp
         start(load(tmp_path, 8))
 
 
-def test_matrices_are_divided_among_sessions(monkeypatch, tmp_path):
-    monkeypatch.setattr(packed_matrix, "SESSION_BYTES", 9000)
+def test_a_matrix_is_packed_without_a_temporary_file(monkeypatch, tmp_path):
     (tmp_path / "file").touch()  # No temporary file can be written below it.
     monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "file"))
-    matrices = [round_matrix(normal(height, 64), 8) for height in (31, 32, 33, 401, 34)]
-    layers, rows = packed(*matrices), normal(3, 64)
-    assert len(layers[3].weight.matrices[0].parts) == 4
-    for layer, matrix in zip(layers, matrices, strict=True):
-        # The runtime would expand a matrix that it has not packed, and then round no activations.
-        assert layer(rows).equal(packed(matrix)[0](rows))
-        assert product.is_close(layer(rows), rows @ matrix.dense().T, 0.02)
+    (layer,) = packed(matrix := round_matrix(normal(31, 64), 8))
+    assert product.is_close(layer(normal(3, 64)), normal(3, 64) @ matrix.dense().T, 0.02)
+    with pytest.raises(ValueError, match="64 inputs"):
+        layer(normal(3, 32))
+
+
+@pytest.mark.parametrize("missing", ["avx", "avx512vnni", "avx2"])
+def test_older_processors_give_the_same_products(missing, new_trials, monkeypatch, caplog):
+    features = processor._host_features()
+    if not features.get("avx2"):
+        pytest.skip("This CPU cannot imitate an older one of the x86 family.")
+    matrices = [round_matrix(normal(45, 64), bits) for bits in (8, 4)]
+    expected = [layer(normal(15, 64)) for layer in packed(*matrices)]
+    removed = ("avx512", "avx10", "avxvnni") if missing == "avx" else missing
+    features = {name: has and not name.startswith(removed) for name, has in features.items()}
+    monkeypatch.setattr(processor, "_host_features", lambda: features)
+    processor.this_processor.cache_clear()
+    product._problem.cache_clear()
+    for layer, each in zip(packed(*matrices), expected, strict=True):
+        assert product.is_close(layer(normal(15, 64)), each, 0.02 if missing == "avx2" else 0)
+    assert ("lacks AVX2" in caplog.text) == (missing == "avx2")
 
 
 def test_a_kernel_that_is_wrong_or_missing_is_not_used(use_kernel, new_trials, monkeypatch, caplog):
     use_kernel("")
     monkeypatch.setitem(product.TOLERANCES, "int8", 1e-6)
-    assert product.kernel_for(round_matrix(normal(32, 64), 4)).name == "float32"
-    monkeypatch.setattr(graph, "import_onnxruntime", lambda: __import__("not_installed"))
+    assert product.integer_panels(round_matrix(normal(32, 64), 4)).kernel_name == "float32"
+    monkeypatch.setattr(code, "_compiled", lambda *_: __import__("not_installed"))
     (layer,) = packed(matrix := round_matrix(normal(32, 64), 8))
     torch.testing.assert_close(layer(normal(3, 64)), normal(3, 64) @ matrix.dense().T)
     assert "Quantized weights are slow here" in caplog.text
@@ -160,10 +176,10 @@ def test_a_kernel_that_is_wrong_or_missing_is_not_used(use_kernel, new_trials, m
 @pytest.mark.parametrize(
     ("family", "changes", "expected"),
     [
-        ("llama", GROUPED | {"attention_bias": True, "mlp_bias": True}, (2, "packed")),
-        ("qwen3", GROUPED | WINDOW, (2, "packed")),
-        ("gpt2", FAMILIES["gpt2"], (0, "packed")),
-        ("gpt_oss", FAMILIES["gpt_oss"] | {"num_hidden_layers": 2}, (0, "lockstep")),
+        ("llama", GROUPED | {"attention_bias": True, "mlp_bias": True}, (True, "packed")),
+        ("qwen3", GROUPED | WINDOW, (True, "packed")),
+        ("gpt2", FAMILIES["gpt2"], (False, "packed")),
+        ("gpt_oss", FAMILIES["gpt_oss"] | {"num_hidden_layers": 2}, (False, "lockstep")),
     ],
 )
 def test_models_respond_as_with_expanded_weights(
@@ -172,7 +188,7 @@ def test_models_respond_as_with_expanded_weights(
     use_kernel("float32")
     saved(family, tmp_path, **changes | LONG)
     engine, reference = start(load(tmp_path)), load(tmp_path)
-    assert (num_compiled(engine.module), engine.path) == expected
+    assert (is_compiled(engine._runner), engine.path) == expected
     prompt = random_tokens(60, 0)
     respond(engine, reference, [prompt], num_tokens=75)
     respond(engine, reference, [(*prompt, 3), random_tokens(1, 1), random_tokens(30, 2)])
@@ -182,19 +198,19 @@ def test_models_respond_as_with_expanded_weights(
     torch.testing.assert_close(logits(engine.module), wanted, atol=1e-3, rtol=0)
 
 
-def with_lora(folder):
+def with_lora(folder, bits=4):
     import peft
 
     torch.manual_seed(0)
     config = peft.LoraConfig(r=2, target_modules=["k_proj", "down_proj"], init_lora_weights=False)
-    return peft.get_peft_model(load(folder), config).eval()
+    return peft.get_peft_model(load(folder, bits), config).eval()
 
 
 def test_an_adapter_is_compiled_unless_it_has_diverged(use_kernel, tmp_path):
     use_kernel("float32")
     saved("llama", tmp_path, **GROUPED)
     engine = start(with_lora(tmp_path))
-    assert num_compiled(engine.module) == 2
+    assert is_compiled(engine._runner)
     respond(engine, with_lora(tmp_path), [random_tokens(9, 0), random_tokens(3, 1)])
     use_kernel("int8")
     diverged = with_lora(tmp_path)
@@ -204,7 +220,36 @@ def test_an_adapter_is_compiled_unless_it_has_diverged(use_kernel, tmp_path):
         start(diverged)
 
 
-@pytest.mark.parametrize("bits", [4, 8])
+def test_compiled_blocks_follow_an_adapter_that_is_trained(tmp_path):
+    saved("llama", tmp_path, **GROUPED)
+    model, reference = with_lora(tmp_path, 16), with_lora(tmp_path, 16)
+    parameters = [
+        p for each in (model, reference) for n, p in each.named_parameters() if "lora_B" in n
+    ]
+    engine = start(model)
+    assert is_compiled(engine._runner)
+    respond(engine, reference, [random_tokens(9, 0)])
+    for each in parameters:
+        each.detach().mul_(-3)
+    for each in model.modules():
+        if isinstance(each, FastLinear):
+            each.read_adapter()
+    engine.reset()
+    respond(engine, reference, [random_tokens(9, 0)])
+
+
+@pytest.mark.parametrize("has_openmp", [True, False])
+def test_the_number_of_threads_changes_no_bit(has_openmp, tmp_path, monkeypatch):
+    saved("llama", tmp_path, **GROUPED | LONG)
+    request = Request(random_tokens(50, 0), Sampling(seed=0), 4, logprobs=0, ignore_eos=True)
+    expected = run_together(start(load(tmp_path)), [request])
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 3)
+    if not has_openmp:
+        monkeypatch.setattr(program, "_openmp", lambda: None)
+    assert run_together(start(load(tmp_path)), [request]) == expected
+
+
+@pytest.mark.parametrize("bits", [4, 8, 16])
 def test_batches_chunks_prefixes_and_drafts_change_no_bit(bits, tmp_path):
     saved("llama", tmp_path, **GROUPED | LONG)
     prompts = [random_tokens(9, 1) * 2, random_tokens(1, 2), random_tokens(31, 0) * 2]
@@ -220,24 +265,32 @@ def test_batches_chunks_prefixes_and_drafts_change_no_bit(bits, tmp_path):
     assert len({tuple((o.token, o.logprob) for o in outputs) for outputs in responses}) == 1
 
 
-@pytest.mark.parametrize("fault", ["arithmetic", "window"])
-def test_a_compiled_block_that_differs_is_not_trusted(fault, use_kernel, tmp_path, monkeypatch):
+def test_compiled_blocks_that_differ_are_not_trusted(use_kernel, tmp_path, monkeypatch):
     use_kernel("float32")
     saved("mistral", tmp_path, **GROUPED | LONG, sliding_window=20)
-    if fault == "window":
-        monkeypatch.setattr(cpu_kernels, "_window", lambda attention: None)
-    else:
-        monkeypatch.setattr(block_graph._Phases, "_norm", lambda self, rows, norm: rows)
-    respond(start(load(tmp_path)), load(tmp_path), [random_tokens(40, 0)])
+    monkeypatch.setattr(compiled_blocks._Step, "_normalized", lambda step, *_: step.hidden)
+    engine = start(load(tmp_path))
+    assert (is_compiled(engine._runner), engine.path) == (False, "packed")
+    respond(engine, load(tmp_path), [random_tokens(40, 0)])
 
 
-def test_shards_compute_what_the_whole_model_does(tmp_path):
+def test_the_gate_is_accurate_for_values_of_any_size():
+    gates = torch.cat([torch.linspace(-100, 100, 3997), torch.tensor([1e30, -1e30, torch.nan])])
+    values, step = torch.ones(1, 4000), program.Program(1)
+    step.add(code.compiled(block_code.gate, 4000), 1, {"gates": gates[None], "values": values})
+    step.run(1)
+    expected = nn.functional.silu(gates.double()).float()
+    torch.testing.assert_close(values[0], expected, rtol=5e-7, atol=1e-30, equal_nan=True)
+
+
+@pytest.mark.parametrize("bits", [4, 16])
+def test_shards_compute_what_the_whole_model_does(bits, tmp_path):
     source, _ = saved("llama", tmp_path, **GROUPED | {"num_hidden_layers": 3})
-    shards, tokens = built(source, bits=4, uses_integers=True), tuple(TOKENS.tolist())
+    shards, tokens = built(source, bits=bits, uses_integers=True), tuple(TOKENS.tolist())
     choices = [choose_shard_runner(each, open_weights(source), lambda: 10**9) for each in shards]
-    assert sum(num_compiled(each.model) for each in shards) == 3
+    assert [is_compiled(each.runner) for each in choices] == [bool(each.blocks) for each in shards]
     batch = Batch((Allocate(0, len(tokens), 0, 0),), (Chunk(0, 0, tokens, True),))
-    whole = start(load(tmp_path))._runner
+    whole = start(load(tmp_path, bits))._runner
     with torch.inference_mode():
         hidden = shards[-1].embed(TOKENS, torch.arange(len(tokens)))
         for choice in choices:

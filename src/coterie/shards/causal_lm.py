@@ -184,10 +184,6 @@ class CausalShard:
         """Return the shard's trainable parameters under their names in the whole model."""
         return adapter_weights(self.model)  # type: ignore[return-value]
 
-    def set_forward(self, block: nn.Module, forward: Callable[..., Tensor]) -> None:
-        """Compute one of the shard's blocks with another function."""
-        self._passes.set_forward(self.shard.start + self.blocks.index(block), block, forward)
-
     def new_cache(self) -> Any:
         """Return an empty KV cache for one sequence."""
         import transformers

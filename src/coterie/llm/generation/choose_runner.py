@@ -12,16 +12,14 @@ from dataclasses import replace
 from typing import Literal, NamedTuple, TypeVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from coterie.llm.generation.cache_layout import CacheLayout
-from coterie.llm.generation.cpu_kernels import KernelRunner, integer_blocks, kernel_names
-from coterie.llm.generation.integer_block import MIN_QUERIES
 from coterie.llm.generation.lockstep import Lockstep
 from coterie.llm.generation.lockstep_runner import LockstepRunner
 from coterie.llm.generation.packed_runner import PackedRunner
 from coterie.llm.generation.recurrent import forgetful_modules, keeps_state_in_modules
-from coterie.llm.generation.runner import ModelPart, Runner, all_modules, example_pass
+from coterie.llm.generation.runner import ModelPart, Runner, example_pass
 from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Snapshots
 from coterie.llm.generation.sequence_caches import rewind_tokens
 from coterie.llm.generation.standard_attention import (
@@ -30,6 +28,7 @@ from coterie.llm.generation.standard_attention import (
     standard_attention,
 )
 from coterie.llm.generation.tokenwise import find_tokenwise
+from coterie.llm.kernels.packed_matrix import packed_kernels
 from coterie.llm.kernels.product import INT8
 from coterie.llm.models.cache_size import (
     MANY_TOKENS,
@@ -106,7 +105,7 @@ def first_exact(
     Rounded activations can shift all logits of a token together, which changes no probability.
     """
     expected = example.expected_NW.float()
-    kernels = kernel_names(part)
+    kernels = packed_kernels(part.modules)
     is_precise = part.dtype.itemsize >= 4 and INT8 not in kernels
     tolerance = FLOAT32_TOLERANCE if is_precise else HALF_TOLERANCE
     is_finite = expected.isfinite()  # Some models forbid tokens with a logit of minus infinity.
@@ -119,7 +118,7 @@ def first_exact(
             if has_logits and INT8 in kernels:
                 found += expected.logsumexp(1, True) - found.logsumexp(1, True)
             if torch.allclose(found, expected, rtol=0, atol=float(allowed)):
-                return choice._replace(runner=KernelRunner(choice.runner)) if kernels else choice
+                return choice
             _LOGGER.debug("The %s path is off by %s.", choice.path, (found - expected).abs().max())
         except Exception:  # An unknown architecture can fail in any way.
             _LOGGER.debug("The %s path failed.", choice.path, exc_info=True)
@@ -131,17 +130,15 @@ def first_exact(
 def packed_choices(
     part: ModelPart,
     layers: dict[int, Attention] | None,
+    compilable: Sequence[nn.Module],
     release_memory: Callable[[], None] | None = None,
 ) -> Iterator[Choice]:
-    """Yield the packed runner, if the attention is standard and compiled blocks agree with it."""
-    blocks = integer_blocks(all_modules(part))
-    longest = part.context_tokens
-    if layers is not None and all(
-        min(each.window or longest, longest) == (layers[each.layer].window or longest)
-        for each in blocks
-    ):
-        num_padding = MIN_QUERIES - 1 if blocks else 0
-        yield Choice(PackedRunner(part, layers, release_memory, num_padding), "packed")
+    """Yield the packed runners if the attention is standard, and first that of compiled blocks."""
+    if layers is None:
+        return
+    if compilable and part.device.type == "cpu" and part.dtype == torch.float32:
+        yield Choice(PackedRunner(part, layers, release_memory, compilable), "packed")
+    yield Choice(PackedRunner(part, layers, release_memory), "packed")
 
 
 def lockstep_choices(part: ModelPart) -> Iterator[Choice]:

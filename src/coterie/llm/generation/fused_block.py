@@ -1,21 +1,24 @@
 """Computes the transformer block of Llama and its relatives on the CPU with few calls to torch.
 
 For a small model that decodes, the overhead of the calls takes almost as long as the matrix
-products. This block joins the projections that share an input, and works in place.
+products. This block joins the projections that share an input, and works in place. It serves the
+models that `CompiledBlocks` cannot compute, such as those with several adapters.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 from coterie.llm.generation.linear import FastLinear, linear_weights
-from coterie.llm.generation.packed_runner import PackedBatch
+
+if TYPE_CHECKING:
+    from coterie.llm.generation.packed_runner import PackedBatch
 
 # `FusedBlock` repeats the arithmetic of these classes. All other blocks run their own code.
 BLOCKS = ("LlamaDecoderLayer", "MistralDecoderLayer", "Qwen2DecoderLayer", "Qwen3DecoderLayer")
@@ -106,22 +109,22 @@ class _RmsNorm:
         return values.div(lengths.hypot_(self._floor)).mul_(self._weight)
 
 
-class _Columns(nn.Module):
+class Columns(nn.Module):
     """Stands in for one of several joined layers in ordinary calls, so that no copy is kept."""
 
     def __init__(self, joined: FastLinear, start: int, end: int) -> None:
         super().__init__()
-        self._joined = joined
-        self._columns = slice(start, end)
+        self.joined = joined
+        self.columns = slice(start, end)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        outputs: Tensor = self._joined(inputs)
-        return outputs[..., self._columns].contiguous()
+        outputs: Tensor = self.joined(inputs)
+        return outputs[..., self.columns].contiguous()
 
 
 def is_standard_block(block: Any) -> bool:
     """Check whether a module is a block with the standard structure, whatever its weights are."""
-    if type(block).__name__ not in BLOCKS or getattr(block, "mlp", None) is None:
+    if type(block).__name__ not in BLOCKS:
         return False
     if {type(block.self_attn).__module__, type(block.mlp).__module__} != {type(block).__module__}:
         return False
@@ -144,7 +147,7 @@ def _join(parent: nn.Module, *names: str) -> FastLinear:
     joined = FastLinear(layers)
     start = 0
     for name, layer in zip(names, layers, strict=True):
-        setattr(parent, name, _Columns(joined, start, start + len(layer.weight_OI)))
+        setattr(parent, name, Columns(joined, start, start + len(layer.weight_OI)))
         start += len(layer.weight_OI)
     return joined
 

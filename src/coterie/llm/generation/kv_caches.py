@@ -24,10 +24,7 @@ class Held(NamedTuple):
 
 
 class KvCaches:
-    """The cache of each sequence for layers of one shape.
-
-    `like` has room only for the padding that attention may write after a sequence's last token.
-    """
+    """The cache of each sequence for layers of one shape, which the empty tensor `like` has."""
 
     def __init__(self, layers: Sequence[int], like: Tensor, window: int | None) -> None:
         self.layers = layers
@@ -59,7 +56,7 @@ class KvCaches:
         held = self._held[chunk.id]
         size = len(chunk.tokens)
         if self.window is not None:
-            room = held.tensor.shape[-2] - self._like.shape[-2]
+            room = held.tensor.shape[-2]
             slack = max(size, SLACK_TOKENS)
             if chunk.start + size > held.first + room or room > self.window + slack:
                 held = self._held[chunk.id] = self._copy(held, chunk.start, None, slack)
@@ -75,8 +72,7 @@ class KvCaches:
         return 0 if self.window is None else max(0, position + 1 - self.window)
 
     def _empty(self, room: int) -> Tensor:
-        *leading, num_heads, num_padding, head_size = self._like.shape
-        room += num_padding
+        *leading, num_heads, _, head_size = self._like.shape
         if self._like.is_cpu:
             return self._like.new_empty((*leading, num_heads, room, head_size))
         # A GPU copies many sequences with one kernel only if their tokens are contiguous.

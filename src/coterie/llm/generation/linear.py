@@ -1,9 +1,9 @@
 """Speeds up the linear layers of a language model on the CPU, without changing their weights.
 
 Decoding reads every weight for every token, so its speed is limited by memory bandwidth. Most
-checkpoints have 16-bit weights, but most CPUs compute slowly in 16 bits. FBGEMM's kernel reads
-float16 weights and computes in float32, which halves the traffic and keeps float32's accuracy.
-PyTorch lacks it on Windows and ARM, where each product converts the weights in slices instead.
+checkpoints have 16-bit weights, but most CPUs compute slowly in 16 bits. The kernels of
+`llm.kernels` read such weights and compute in float32, which halves the traffic and keeps float32's
+accuracy. The fallback is FBGEMM's kernel, and without that each product converts the weights.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from coterie.llm.generation.adapters import (
     add_selected,
     lora_reader,
 )
+from coterie.llm.kernels.product import Panels, float_panels
 from coterie.llm.quantization.frozen import FrozenWeight, PlainMatrix
 from coterie.machine.torch_internals import float16_product
 
@@ -61,7 +62,8 @@ class FastLinear(nn.Module):
     def __init__(self, layers: Sequence[LinearWeights]) -> None:
         super().__init__()
         weights = [layer.weight_OI for layer in layers]
-        packed = _pack(weights) if can_pack() else None
+        panels = _panels(weights)
+        packed = (panels, 1.0) if panels else _pack(weights) if can_pack() else None
         self.is_packed = packed is not None
         self.num_weights = sum(each.numel() for each in weights)
         self._product, self.scale = packed or (_unpacked_product(weights), 1.0)
@@ -75,6 +77,12 @@ class FastLinear(nn.Module):
         self._has_adapter = len(self._up_RO) > 0
         names = {name for layer in layers for name in layer.updates}
         self._updates = {name: _joined_update(layers, name, self.scale) for name in names}
+        self.panels = None if names else panels  # Only the calls of this module select adapters.
+
+    @property
+    def update(self) -> Update | None:
+        """The joined update of the layers' LoRA adapter, divided by `scale`."""
+        return Update(self._down_IR.t(), self._up_RO.t()) if self._has_adapter else None
 
     def read_adapter(self) -> None:
         """Join the present values of the layers' LoRA parameters."""
@@ -155,7 +163,7 @@ def replace_linear_layers(module: nn.Module, names: Iterable[str]) -> None:
 
 
 def can_pack() -> bool:
-    """Check whether 16-bit weights can be packed on this CPU."""
+    """Check whether FBGEMM can pack 16-bit weights on this CPU."""
     return float16_product(torch.ones(1, 1)) is not None
 
 
@@ -193,6 +201,11 @@ def slice_rows(num_inputs: int) -> int:
     return max(1, SLICE_VALUES // num_inputs // CHECKED_ROWS) * CHECKED_ROWS
 
 
+def _panels(weights: Sequence[Tensor]) -> Panels | None:
+    dtype = _exact_dtype(weights)
+    return dtype and float_panels(_joined(weights), dtype)
+
+
 def _pack(weights: Sequence[Tensor]) -> tuple[Product, float] | None:
     """Return the product with scaled float16 matrices and their scale, if they are exact."""
     largest = max(abs(float(end)) for weight_OI in weights for end in weight_OI.aminmax())
@@ -226,8 +239,7 @@ def _joined(weights: Sequence[Tensor]) -> Tensor:
 
 def _unpacked_product(weights: Sequence[Tensor]) -> Product:
     """Keep the weights in 16 bits if that is exact, and otherwise in float32."""
-    dtype = next((each for each in (torch.bfloat16, torch.float16) if _fit(weights, each)), None)
-    if dtype is None:
+    if (dtype := _exact_dtype(weights)) is None:
         return partial(_float32_product, _joined(weights).float())
     # `cat` copies even a single matrix, which may still be mapped from its file.
     matrix = PlainMatrix(torch.cat([each.to(dtype) for each in weights]).contiguous())
@@ -237,6 +249,10 @@ def _unpacked_product(weights: Sequence[Tensor]) -> Product:
         return parts[0] if len(parts) == 1 else torch.cat(parts, 1)
 
     return product
+
+
+def _exact_dtype(weights: Sequence[Tensor]) -> torch.dtype | None:
+    return next((each for each in (torch.bfloat16, torch.float16) if _fit(weights, each)), None)
 
 
 def _fit(weights: Sequence[Tensor], dtype: torch.dtype) -> bool:

@@ -11,10 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 
 from coterie.llm.generation.cache_layout import CacheLayout
+from coterie.llm.generation.compiled_blocks import CompiledBatch, CompiledBlocks
 from coterie.llm.generation.device_attention import DeviceBatch
 from coterie.llm.generation.kv_caches import SLACK_TOKENS, KvCaches
 from coterie.llm.generation.runner import ModelPart
@@ -33,7 +34,7 @@ class PackedRunner:
         layers: The attention of each of its layers, by the layer's index.
         release_memory: If it is given, each layer gets a tensor of its own, and this function is
             called after each has changed. Growing a cache then needs little additional memory.
-        num_padding: The tokens that attention may write after the last one of a sequence.
+        compiled: The part's blocks, if one program of the CPU's kernels is to compute them all.
     """
 
     def __init__(
@@ -41,7 +42,7 @@ class PackedRunner:
         part: ModelPart,
         layers: Mapping[int, Attention],
         release_memory: Callable[[], None] | None = None,
-        num_padding: int = 0,
+        compiled: Sequence[nn.Module] = (),
     ) -> None:
         self._part = part
         self._release_memory = release_memory
@@ -49,13 +50,11 @@ class PackedRunner:
         # Given a mask with four dimensions, the model does not spend time on building its own.
         self._unused_mask = torch.ones(1, 1, 1, 1, dtype=torch.bool, device=part.device)
         self._like = torch.empty(0, dtype=part.dtype, device=part.device)
-        self._recent: dict[object, Any] = {}
         groups: dict[object, list[int]] = {}
         for index, layer in layers.items():
             groups.setdefault(index if release_memory else layer, []).append(index)
-        self._caches = [
-            _caches(part, each, layers[each[0]], num_padding) for each in groups.values()
-        ]
+        self._caches = [_caches(part, each, layers[each[0]]) for each in groups.values()]
+        self.compiled = CompiledBlocks(compiled, self._caches) if compiled else None
         windows = (layer.window - 1 for layer in layers.values() if layer.window)
         sizes = tuple(map(_cache_size, layers.values()))
         self.layout = CacheLayout(
@@ -68,9 +67,11 @@ class PackedRunner:
             caches.apply(batch.changes)
             if self._release_memory:
                 self._release_memory()
-        packed: PackedBatch | DeviceBatch
-        if self._like.is_cpu:
-            packed = PackedBatch(batch.chunks, self._caches, self._recent)
+        packed: CompiledBatch | PackedBatch | DeviceBatch
+        if self.compiled:
+            packed = CompiledBatch(functools.partial(self.compiled, batch.chunks))
+        elif self._like.is_cpu:
+            packed = PackedBatch(batch.chunks, self._caches)
         else:
             packed = DeviceBatch(batch.chunks, self._caches, self._like)
         return self._part.forward_packed(
@@ -81,10 +82,12 @@ class PackedRunner:
         """Free all caches."""
         for caches in self._caches:
             caches.clear()
+        if self.compiled:
+            self.compiled.clear()
 
 
-def _caches(part: ModelPart, indices: list[int], layer: Attention, num_padding: int) -> KvCaches:
-    shape = (len(indices), 1, 2 * layer.num_heads, num_padding, layer.head_size)
+def _caches(part: ModelPart, indices: list[int], layer: Attention) -> KvCaches:
+    shape = (len(indices), 1, 2 * layer.num_heads, 0, layer.head_size)
     return KvCaches(indices, torch.empty(shape, dtype=part.dtype, device=part.device), layer.window)
 
 
@@ -98,10 +101,7 @@ def _cache_size(layer: Attention) -> CacheSize:
 class PackedBatch:
     """The chunks of one forward pass on the CPU, which the model hands to each of its layers."""
 
-    def __init__(
-        self, chunks: Sequence[Chunk], caches: Sequence[KvCaches], recent: dict[object, Any]
-    ) -> None:
-        self.recent = recent  # what fused blocks keep for later batches
+    def __init__(self, chunks: Sequence[Chunk], caches: Sequence[KvCaches]) -> None:
         self._layers: dict[int, tuple[int, list[_CachedChunk]]] = {}
         for each in caches:
             cached = [_CachedChunk(chunk, each) for chunk in chunks]
@@ -109,15 +109,6 @@ class PackedBatch:
         self.sizes = [len(chunk.tokens) for chunk in chunks]
         self.num_tokens = sum(self.sizes)
         self.shared: dict[object, Any] = {}  # what fused blocks compute once for all of them
-
-    def num_cached(self, layer: int) -> list[int]:
-        """Return how many tokens precede each chunk in the tensor of a layer's cache."""
-        return [chunk.start - chunk.held.first for chunk in self._layers[layer][1]]
-
-    def caches(self, layer: int) -> tuple[int, list[Tensor]]:
-        """Return a layer's row and each chunk's whole cache, for a block that attends by itself."""
-        row, chunks = self._layers[layer]
-        return row, [chunk.held.tensor for chunk in chunks]
 
     def attend(self, layer: int, query: Tensor, new: Tensor, scale: float | None) -> Tensor:
         """Cache the new keys and values, and return an output of (1, tokens, heads, head size).
@@ -145,7 +136,6 @@ class _CachedChunk:
         self._size = len(chunk.tokens)
         end = chunk.start + self._size
         self.held = held
-        self.start = chunk.start
         self._visible = caches.first_visible(chunk.start), end
         self._window = caches.window or end
         self._hidden: Tensor | None = None

@@ -38,4 +38,5 @@ def slow_weights(part: ModelPart) -> str:
         return EXPANDED.format(expanded.most_common(1)[0][0])
     if is_cpu and part.dtype.itemsize == 2:
         return SHORT_OF_MEMORY
-    return NO_FBGEMM if layers and not can_pack() else ""
+    is_slow = layers and not any(each.is_packed for each in layers) and not can_pack()
+    return NO_FBGEMM if is_slow else ""

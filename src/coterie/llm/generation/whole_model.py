@@ -22,7 +22,7 @@ from coterie.llm.generation.choose_runner import (
     packable_attention,
     packed_choices,
 )
-from coterie.llm.generation.cpu_kernels import use_cpu_kernels
+from coterie.llm.generation.compiled_blocks import bypass_blocks
 from coterie.llm.generation.fused_block import fuse_blocks
 from coterie.llm.generation.linear import replace_linear_layers, replaceable_layers
 from coterie.llm.generation.request import Limits
@@ -30,8 +30,9 @@ from coterie.llm.generation.runner import positions_of
 from coterie.llm.generation.scheduler import Batch, Chunk, Release, logit_rows
 from coterie.llm.generation.slow_weights import slow_weights
 from coterie.llm.generation.standard_attention import Attention
+from coterie.llm.kernels.packed_matrix import pack_matrices
 from coterie.llm.models.cache_size import cache_name
-from coterie.llm.models.description import blocks_of
+from coterie.llm.models.description import blocks_of, text_model
 from coterie.machine.host_copies import to_device
 from coterie.machine.mapped_files import file_backed, release_mapped_pages
 from coterie.machine.precision import FLOAT16_REMEDY
@@ -172,7 +173,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
     is_tokenwise = _has_tokenwise_adapters(module)
     if part.device.type == "cpu":
         _check_adapters(module)
-        use_cpu_kernels(part.model, lambda block, forward: setattr(block, "forward", forward))
+        pack_matrices([part.model])
     watch = functools.partial(part.imitate, lambda: _example(module, 2, limits))
     layers = replaceable_layers(part.model, watch) if is_tokenwise else []
     with torch.inference_mode():
@@ -193,7 +194,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
 def _choices(
     module: Any, part: WholeModel, attention: dict[int, Attention] | None
 ) -> Iterator[Choice]:
-    yield from packed_choices(part, attention)
+    yield from packed_choices(part, attention, bypass_blocks(text_model(part.model)))
     if is_tokenwise := _has_tokenwise_adapters(module):
         yield from lockstep_choices(part)
     reason = NO_CACHE if is_tokenwise else WHOLE_ADAPTER

@@ -1,131 +1,148 @@
-"""The product with an integer matrix, and the choice of its kernel by a trial on this CPU."""
+"""Lays out a matrix for the CPU's kernels, after a trial has shown that they compute it right."""
 
 from __future__ import annotations
 
 import functools
 import logging
 import os
-import time
-import timeit
-from collections.abc import Callable
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional
 
 from coterie.errors import JobError, quoted
-from coterie.llm.kernels.graph import CONTRIB, Graph
+from coterie.llm.kernels.code import FLOAT_BYTES, compiled
+from coterie.llm.kernels.processor import this_processor
+from coterie.llm.kernels.product_code import TILE_ROWS, TRAILER_BYTES, Format, multiply, round_rows
+from coterie.llm.kernels.program import Program
 from coterie.llm.quantization.integer_matrix import IntegerMatrix, pack_codes
 
 VARIABLE = "COTERIE_KERNEL"
 INT8 = "int8"
 FLOAT32 = "float32"
 PORTABLE = "portable"
-ACCURACY_LEVELS = {INT8: 4, FLOAT32: 1}
 TOLERANCES = {INT8: 0.02, FLOAT32: 1e-4}  # relative to the norm of each row of the output
-MIN_SPEEDUP = 2.0  # Kernels round differently, so noise in the times must not change the choice.
-# Odd sizes also reach the code for remainders.
-TRIAL_ROWS = 509
-TRIAL_BLOCKS = 7
+TRIAL_SHAPE = (71, 3)  # in outputs and blocks; odd sizes also reach the code for remainders
+TASKS_PER_THREAD = 3  # A thread that loses its core then leaves some of its share to the others.
 
 _LOGGER = logging.getLogger("coterie.serving")
 
 
-class Kernel(NamedTuple):
-    """A kernel. That named int8 rounds each block of an input row with a scale of its own."""
+class Panels:
+    """A copy of a matrix in the layout that the kernels read."""
 
-    name: str
-    min_rows: int = 1  # If 2, a single row sums in another order, and on some CPUs an odd last one.
+    def __init__(self, matrix: IntegerMatrix | Tensor, form: Format) -> None:
+        self.form = form
+        self.kernel_name = INT8 if form.rounds else FLOAT32
+        self.num_outputs, self.num_inputs = matrix.shape
+        self.kernel = compiled(multiply, form)
+        bias = interleaved(torch.zeros(self.num_outputs, 1, device="cpu"))
+        self.num_panels, _, panel_width = bias.shape
+        self.width = self.num_panels * panel_width  # of the output, with its padding
+        self.arguments: dict[str, Tensor | int] = {
+            "num_panels": self.num_panels,
+            "num_blocks": self.num_inputs // form.block_size,
+            "bias": bias,
+            **dict.fromkeys(("num_outliers", "columns", "outliers"), 0),
+        }
+        if isinstance(matrix, Tensor):
+            self.arguments["weights"] = interleaved(matrix, form.dtype)
+            return
+        codes = matrix.codes.clone() if matrix.codes.storage_offset() % 4 else matrix.codes
+        self.arguments["weights"] = interleaved(codes.flatten(1).view(torch.int32), torch.int32)
+        dtypes = {"scales": form.dtype, "zero_points": torch.uint8}
+        for name in matrix.tensors.keys() - {"codes", "columns"}:
+            self.arguments[name] = interleaved(
+                matrix.tensors[name], dtypes.get(name, torch.float32)
+            )
+        if matrix.columns is not None:
+            self.arguments |= {
+                "columns": matrix.columns.clone(),
+                "num_outliers": len(matrix.columns),
+            }
+
+    def __call__(self, rows_TI: Tensor) -> Tensor:
+        """Return the product with the matrix's transpose. No row affects another."""
+        if rows_TI.shape[1:] != (self.num_inputs,) or not rows_TI.is_cpu:
+            raise ValueError(f"A layer with {self.num_inputs} inputs got {tuple(rows_TI.shape)}.")
+        program = Program(len(rows_TI))
+        output = program.buffer("output", self.width)
+        add_products(program, [Product(self, rows_TI.float().contiguous(), output)])
+        program.run(len(rows_TI))
+        return output[:, : self.num_outputs].to(rows_TI.dtype).contiguous()
 
 
-def kernel_for(matrix: IntegerMatrix) -> Kernel | None:
-    """Return the kernel for a matrix, or None if PyTorch has to expand it for each product."""
-    wanted = os.environ.get(VARIABLE, "").strip().lower()
-    if wanted not in ("", INT8, FLOAT32, PORTABLE):
-        raise JobError(f"{VARIABLE} is {wanted!r:.40}. Set it to int8, float32 or portable.")
-    if wanted == PORTABLE or not matrix.codes.is_cpu:
+class Product(NamedTuple):
+    """A product in a program. The rows of `output` need room for the matrix's padding."""
+
+    matrix: Panels
+    source: Tensor
+    output: Tensor
+    accumulates: bool = False
+    bias_O: Tensor | None = None
+
+
+def add_products(program: Program, products: Sequence[Product]) -> None:
+    """Append products that do not depend on each other. Those that round have the same source."""
+    rounded: dict[tuple[int, int], Tensor] = {}
+    for matrix, source, *_ in products:
+        if (
+            matrix.form.rounds
+            and (key := (matrix.form.bits, matrix.form.block_size)) not in rounded
+        ):
+            num_blocks = matrix.num_inputs // matrix.form.block_size
+            width = num_blocks * (matrix.form.block_size + TRAILER_BYTES) // FLOAT_BYTES
+            rounded[key] = program.buffer(key, width, TILE_ROWS)
+            arguments = {"source": source, "rounded": rounded[key], "num_blocks": num_blocks}
+            program.add(compiled(round_rows, *key), program.row_tasks, arguments)
+    for index, (matrix, source, output, accumulates, bias_O) in enumerate(products):
+        arguments = {
+            **matrix.arguments,
+            "source": source,
+            "rounded": rounded.get((matrix.form.bits, matrix.form.block_size), 0),
+            "output": output,
+            "accumulates": accumulates,
+        }
+        if bias_O is not None:
+            arguments["bias"] = interleaved(bias_O[:, None])
+        num_tasks = min(matrix.num_panels, TASKS_PER_THREAD * program.num_threads)
+        program.add(matrix.kernel, num_tasks, arguments, waits=index == 0)
+
+
+def interleaved(values_OI: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:
+    """Return a matrix in the shape (panels, columns, rows of a panel), padded with zeros."""
+    width = 2 * this_processor().lanes
+    num_whole, num_left = divmod(len(values_OI), width)
+    shape = (num_whole + bool(num_left), values_OI.shape[1], width)
+    panels = torch.empty(shape, dtype=dtype, device="cpu")
+    whole, rest = values_OI.detach().split_with_sizes([num_whole * width, num_left])
+    panels[:num_whole] = torch.unflatten(whole, 0, (num_whole, width)).mT
+    panels[num_whole:].zero_()[..., :num_left] = rest.T
+    return panels
+
+
+def float_panels(weight_OI: Tensor, dtype: torch.dtype) -> Panels | None:
+    """Store a matrix in a floating-point type, or return None if there is no kernel for it."""
+    is_usable = _wanted() != PORTABLE and not _problem(Format(dtype))
+    return Panels(weight_OI, Format(dtype)) if is_usable else None
+
+
+def integer_panels(matrix: IntegerMatrix) -> Panels | None:
+    """Pack a matrix, or return None if PyTorch has to expand it for each product."""
+    if (wanted := _wanted()) == PORTABLE or not matrix.codes.is_cpu:
         return None
+    scales = matrix.scales
+    is_narrow = scales.dtype == torch.float32 and scales.bfloat16().float().equal(scales)
+    dtype = torch.bfloat16 if is_narrow else scales.dtype
     has_parts = matrix.zero_points is not None, matrix.offsets is not None
-    kernel = _choose(wanted, matrix.bits, matrix.block_size, *has_parts)
-    return kernel._replace(min_rows=2) if kernel and matrix.outliers is not None else kernel
-
-
-def add_product(graph: Graph, rows: str, matrix: IntegerMatrix, kernel: Kernel) -> str:
-    """Add the product of `rows`, of the shape (1, tokens, inputs), with the matrix's transpose."""
-    # The runtime packs these beside the codes, but also keeps the originals.
-    parts = [graph.constant(matrix.scales.float(), is_paged=True)]
-    if (zero_points := matrix.zero_points) is not None:
-        padded = functional.pad(zero_points, (0, zero_points.shape[1] % (8 // matrix.bits)))
-        parts.append(graph.constant(pack_codes(padded, matrix.bits), is_paged=True))
-    product = graph.op(
-        "MatMulNBits",
-        rows,
-        matrix.codes,
-        *parts,
-        domain=CONTRIB,
-        N=matrix.shape[0],
-        K=matrix.shape[1],
-        bits=matrix.bits,
-        block_size=matrix.block_size,
-        accuracy_level=ACCURACY_LEVELS[kernel.name],
-    )
-    if matrix.columns is not None and matrix.outliers is not None:
-        inputs = graph.op("Gather", rows, matrix.columns, axis=2)
-        product = graph.op("Add", product, graph.op("MatMul", inputs, matrix.outliers.T))
-    if matrix.offsets is None:
-        return product
-    blocks = graph.op("Reshape", rows, torch.tensor([0, 0, -1, matrix.block_size]))
-    sums = graph.op("ReduceSum", blocks, torch.tensor([3]), keepdims=0)
-    return graph.op("Add", product, graph.op("MatMul", sums, matrix.offsets.float().T))
-
-
-@functools.cache
-def _choose(
-    wanted: str, bits: int, block_size: int, has_zero_points: bool, has_offsets: bool
-) -> Kernel | None:
-    generator = torch.Generator().manual_seed(0)
-    blocks = (TRIAL_ROWS, TRIAL_BLOCKS)
-    integers = functools.partial(torch.randint, 2**bits, generator=generator, dtype=torch.uint8)
-    normal = functools.partial(torch.randn, generator=generator, dtype=torch.float32)
-    matrix = IntegerMatrix(
-        bits,
-        pack_codes(integers((*blocks, block_size)), bits),
-        normal(blocks),
-        integers(blocks) if has_zero_points else None,
-        normal(blocks) if has_offsets else None,
-    )
-    # A scale that rows share would erase the small row, and sums in 16 bits would saturate.
-    rows_1TI = normal((1, 3, matrix.shape[1]))
-    rows_1TI[0, 1].sign_().mul_(1000)
-    seconds = {}
     problem = ""
-    for name in [wanted] if wanted else ACCURACY_LEVELS:
-        try:
-            kernel, elapsed_s = _trial(name, matrix, rows_1TI)
-            seconds[kernel] = elapsed_s * (1 if name == INT8 else MIN_SPEEDUP)
-        except Exception as error:  # The runtime may be missing, or lack a kernel for this CPU.
-            problem = f"{quoted(error):.200}"
-    if not seconds:
-        _warn_once(problem)
-    return min(seconds, key=seconds.__getitem__, default=None)
-
-
-def _trial(name: str, matrix: IntegerMatrix, rows_1TI: Tensor) -> tuple[Kernel, float]:
-    """Check a kernel against the expanded matrix, and return it with the time of a product."""
-    graph = Graph(rows=torch.float32)
-    output = add_product(graph, "rows", matrix, Kernel(name))
-    session = graph.compile([output], num_threads=1)
-
-    def multiply(num_rows: int) -> Tensor:
-        return session.run(output, {"rows": rows_1TI[:, :num_rows].numpy()})
-
-    expected = rows_1TI @ matrix.dense().T
-    found = multiply(rows_1TI.shape[1])
-    if not is_close(found, expected, TOLERANCES[name]):
-        raise ValueError(f"the {name} kernel gives wrong products")
-    kernel = Kernel(name, 1 if multiply(1).equal(found[:, :1]) else 2)
-    return kernel, _shortest_s(lambda: multiply(kernel.min_rows))
+    for name in [wanted] if wanted else TOLERANCES:
+        form = Format(dtype, matrix.bits, matrix.block_size, *has_parts, rounds=name == INT8)
+        if not (problem := _problem(form)):
+            return Panels(matrix, form)
+    _warn_once(problem)
+    return None
 
 
 def is_close(found: Tensor, expected: Tensor, tolerance: float) -> bool:
@@ -134,14 +151,49 @@ def is_close(found: Tensor, expected: Tensor, tolerance: float) -> bool:
     return bool((errors <= tolerance**2 * sizes).all())
 
 
-def _shortest_s(run: Callable[[], object]) -> float:
-    return min(timeit.repeat(run, timer=time.perf_counter, repeat=10, number=1))
+def _wanted() -> str:
+    wanted = os.environ.get(VARIABLE, "").strip().lower()
+    if wanted not in ("", INT8, FLOAT32, PORTABLE):
+        raise JobError(f"{VARIABLE} is {wanted!r:.40}. Set it to int8, float32 or portable.")
+    return wanted
+
+
+@functools.cache
+def _problem(form: Format) -> str:
+    """Check a kernel against the expanded matrix, and return what is wrong with it."""
+    generator = torch.Generator().manual_seed(0)
+    integers = functools.partial(
+        torch.randint, 2**form.bits, generator=generator, dtype=torch.uint8
+    )
+    normal = functools.partial(torch.randn, generator=generator, dtype=torch.float32)
+    numbers = normal(TRIAL_SHAPE).to(form.dtype)
+    matrix: IntegerMatrix | Tensor = numbers
+    if form.bits:
+        matrix = IntegerMatrix(
+            form.bits,
+            pack_codes(integers((*TRIAL_SHAPE, form.block_size)), form.bits),
+            numbers,
+            integers(TRIAL_SHAPE) if form.has_zero_points else None,
+            normal(TRIAL_SHAPE) if form.has_offsets else None,
+        )
+    # A scale that rows share would erase the small rows, and sums in 16 bits would saturate.
+    rows_TI = normal((2 * TILE_ROWS - 1, matrix.shape[1]))
+    rows_TI[1].sign_().mul_(1000)
+    dense = matrix.float() if isinstance(matrix, Tensor) else matrix.dense()
+    try:
+        panels = Panels(matrix, form)
+        found = panels(rows_TI)
+    except Exception as error:  # The library may be missing, or the CPU may be too old.
+        return f"{quoted(error):.200}"
+    expected = rows_TI.double() @ dense.double().T
+    is_right = is_close(found, expected, TOLERANCES[panels.kernel_name])
+    return "" if is_right else f"the {panels.kernel_name} kernel gives wrong products"
 
 
 @functools.cache
 def _warn_once(problem: str) -> None:
     _LOGGER.warning(
-        "Quantized weights are slow here, because ONNX Runtime cannot multiply them (%s). Install "
-        "it with: pip install --upgrade 'coterie[llm]'",
+        "Quantized weights are slow here, because their kernels cannot be used (%s). They need a "
+        "CPU with AVX2 or 64-bit ARM, and llvmlite: pip install --upgrade 'coterie[llm]'",
         problem,
     )

@@ -22,7 +22,7 @@ from coterie.llm.generation.choose_runner import (
     packable_attention,
     packed_choices,
 )
-from coterie.llm.generation.cpu_kernels import integer_blocks, use_cpu_kernels
+from coterie.llm.generation.compiled_blocks import CompiledBatch, can_compile
 from coterie.llm.generation.fused_block import FusedBlock, can_fuse
 from coterie.llm.generation.linear import (
     SLICE_VALUES,
@@ -35,6 +35,7 @@ from coterie.llm.generation.runner import example_pass, positions_of
 from coterie.llm.generation.scheduler import Chunk
 from coterie.llm.generation.slow_weights import slow_weights
 from coterie.llm.generation.standard_attention import Attention
+from coterie.llm.kernels.packed_matrix import pack_matrices
 from coterie.llm.models.description import text_model
 from coterie.machine.memory_limit import release_freed_memory
 from coterie.machine.precision import FLOAT16_REMEDY
@@ -78,22 +79,20 @@ class ShardBlocks:
         """Compute chunks as one row. The input may be overwritten."""
         assert hidden_1TW is not None
         positions_T = torch.tensor(positions_of(chunks))
-        if not self.fused:
-            return _kept(self._shard.run_blocks(hidden_1TW, positions_T, **options))
+        batch = options["packed_batch"]
+        if not self.fused and not isinstance(batch, CompiledBatch):
+            return self._shard.run_blocks(hidden_1TW, positions_T, **options)
         hidden: Tensor = hidden_1TW.float()
         angles = self._text_model.get_submodule("rotary_emb")(hidden, positions_T[None])
+        if isinstance(batch, CompiledBatch):  # The next batch may come before this one is sent.
+            return batch.compute(hidden, angles).clone()
         for block in self.fused:
             hidden = block(hidden, position_embeddings=angles, **options)
-        return _kept(hidden)
+        return hidden
 
     def example_input(self, tokens: Sequence[int]) -> Tensor:
         """Return a random hidden state, whose rows depend only on their tokens."""
         return self._shard.random_input(EXAMPLE_TOKENS)[:, [*tokens]]
-
-
-def _kept(hidden: Tensor) -> Tensor:
-    """Copy an output, because compiled blocks may overwrite it before it has been sent."""
-    return hidden.clone() if hidden.is_cpu else hidden
 
 
 @torch.inference_mode()
@@ -103,9 +102,7 @@ def choose_shard_runner(
     """Optimize a shard in place, and return the fastest runner that reproduces its outputs."""
     part = ShardBlocks(shard)
     if shard.device.type == "cpu":
-        use_cpu_kernels(part.model, shard.set_forward)
-    if len(compiled := integer_blocks(part.modules)) == len(part.modules):
-        part.fused += compiled
+        pack_matrices([part.model])
     example = _example(part)
     attention = packable_attention(part)
     if shard.device.type == "cpu":
@@ -121,7 +118,8 @@ def choose_shard_runner(
 
 
 def _choices(part: ShardBlocks, attention: dict[int, Attention] | None) -> Iterator[Choice]:
-    yield from packed_choices(part, attention, release_freed_memory)
+    compilable = part.modules if can_compile(part.modules) else ()
+    yield from packed_choices(part, attention, compilable, release_freed_memory)
     yield from lockstep_choices(part)
 
 
