@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 import platform
 import sys
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 VNNI = "vnni"
@@ -27,7 +29,7 @@ def this_processor() -> Processor:
     """Describe this CPU, or raise an error if the kernels cannot run on it."""
     features = _host_features()
     flags = ",".join(f"{'+' if has else '-'}{name}" for name, has in features.items())
-    if platform.machine().lower() in ("arm64", "aarch64"):
+    if _is_arm():
         return Processor(4, DOTPROD if features.get("dotprod") else NEON, 32, flags)
     if not all(map(features.get, ("avx2", "fma", "f16c"))):
         raise ValueError("this CPU lacks AVX2")
@@ -55,9 +57,15 @@ def machine_code(text: str, name: str, processor: Processor) -> tuple[int, objec
 
 
 def _host_features() -> dict[str, bool]:
-    if sys.platform == "darwin" and platform.machine() == "arm64":
-        return {"dotprod": True}  # All of Apple's CPUs have it, and LLVM may list no features.
-    return dict(_llvm().get_host_cpu_features())
+    if not _is_arm():
+        return dict(_llvm().get_host_cpu_features())
+    with suppress(OSError):  # LLVM does not list this feature.
+        return {"dotprod": "asimddp" in Path("/proc/cpuinfo").read_text().split()}
+    return {"dotprod": sys.platform == "darwin"}
+
+
+def _is_arm() -> bool:
+    return platform.machine().lower() in ("arm64", "aarch64")
 
 
 @functools.cache

@@ -13,6 +13,7 @@ from array import array
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -142,8 +143,9 @@ def _address(values: array[int]) -> int:
 @functools.cache
 def _openmp() -> Callable[..., None] | None:
     """Return the function that starts torch's own threads, which would compete with any others."""
-    with suppress(AttributeError, OSError, TypeError):  # Windows, or a build with another pool
-        parallel: Any = ctypes.CDLL(None).GOMP_parallel
+    with suppress(AttributeError, OSError, ValueError):  # Windows, or a build with another pool
+        (library,) = Path(torch.__file__).with_name("lib").glob("libtorch_cpu.*")
+        parallel: Any = ctypes.CDLL(str(library)).GOMP_parallel  # is in one of its dependencies
         parallel.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_uint, ctypes.c_uint
         parallel.restype = None
         return functools.partial(parallel)
