@@ -143,7 +143,9 @@ class Server:
         port = free_port()
         self._url = f"http://127.0.0.1:{port}"
         quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-        self.process = stack.enter_context(subprocess.Popen([*command, "--port", str(port)], **quiet))
+        self.process = stack.enter_context(
+            subprocess.Popen([*command, "--port", str(port)], **quiet)
+        )
         stack.callback(self.process.kill)
 
     def wait(self) -> None:

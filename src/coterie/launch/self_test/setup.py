@@ -23,7 +23,7 @@ from coterie.transport.data.nccl import has_nccl
 LANGUAGE_PACKAGES = ("transformers", "peft")
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_PARAMS = 1_000_000_000  # The CPU trains it too, in float32.
-LIBRARIES = (*LANGUAGE_PACKAGES, "accelerate", "bitsandbytes", "onnxruntime", "numpy")
+LIBRARIES = (*LANGUAGE_PACKAGES, "accelerate", "bitsandbytes", "llvmlite", "numpy")
 VARIABLES = ("COTERIE_DEVICE", "COTERIE_PRECISION", "COTERIE_KERNEL")
 
 
