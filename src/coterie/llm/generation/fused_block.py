@@ -9,16 +9,13 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 from coterie.llm.generation.linear import FastLinear, linear_weights
-
-if TYPE_CHECKING:
-    from coterie.llm.generation.packed_runner import PackedBatch
 
 # `FusedBlock` repeats the arithmetic of these classes. All other blocks run their own code.
 BLOCKS = ("LlamaDecoderLayer", "MistralDecoderLayer", "Qwen2DecoderLayer", "Qwen3DecoderLayer")
@@ -64,7 +61,7 @@ class FusedBlock:
             self._head_norm = _RmsNorm(torch.stack(rows), epsilon)
 
     def __call__(self, hidden_1TH: Tensor, *args: Any, **options: Any) -> Any:
-        batch: PackedBatch | None = options.get("packed_batch")
+        batch = options.get("packed_batch")
         if batch is None:
             return self._original(self._block(), hidden_1TH, *args, **options)
         hidden_TH = hidden_1TH[0]
@@ -74,9 +71,7 @@ class FusedBlock:
         hidden_TH.add_(self._down.unscaled(functional.silu(gate).mul_(up)), alpha=self._down.scale)
         return hidden_1TH
 
-    def _attend(
-        self, normed_TH: Tensor, batch: PackedBatch, angles: tuple[Tensor, Tensor]
-    ) -> Tensor:
+    def _attend(self, normed_TH: Tensor, batch: Any, angles: tuple[Tensor, Tensor]) -> Tensor:
         qkv = self._qkv.unscaled(normed_TH)
         num_tokens = batch.num_tokens
         if self._qkv.bias_O is not None:
