@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from coterie.errors import Unavailable
 from coterie.llm.generation.request import Output, Request
+from coterie.machine.openmp import release_workers
 
 if TYPE_CHECKING:
     from coterie.llm.generation.base_engine import BaseEngine
@@ -43,6 +44,7 @@ class EngineThread:
         self._commands: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._started: dict[int, _Submission] = {}
         self._thread = threading.Thread(target=self._run, name="generation", daemon=True)
+        release_workers()  # The new thread gets its own.
         self._thread.start()
 
     @property
