@@ -274,6 +274,46 @@ def test_compiled_blocks_that_differ_are_not_trusted(use_kernel, tmp_path, monke
     respond(engine, load(tmp_path), [random_tokens(40, 0)])
 
 
+@pytest.mark.parametrize("change", ["hook", "pre_hook", "method", "model's method"])
+@pytest.mark.parametrize(("bits", "name"), [(16, "layers.1"), (4, "layers.1.mlp")])
+def test_hooks_and_replaced_methods_are_not_skipped(bits, name, change, tmp_path):
+    saved("llama", tmp_path, **GROUPED)
+    model, calls = load(tmp_path, bits), []
+    part = model.model if change == "model's method" else model.model.get_submodule(name)
+    if change.endswith("hook"):
+        getattr(part, f"register_forward_{change}")(lambda *_: calls.append(1))
+    else:
+        original = part.forward
+        part.forward = lambda *args, **options: calls.append(1) or original(*args, **options)
+    engine = start(model)
+    calls.clear()
+    run_together(engine, [Request((5, 6), Sampling(seed=0), 1)])
+    assert calls
+
+
+def test_a_damaged_matrix_never_reaches_a_kernel():
+    matrix = round_matrix(normal(32, 256), 8)
+    with pytest.raises(RuntimeError, match="size"):
+        product.integer_panels(replace(matrix, scales=matrix.scales[:9]))
+    with pytest.raises(IndexError):
+        product.integer_panels(replace(matrix, columns=torch.tensor([256]), outliers=normal(32, 1)))
+
+
+@pytest.mark.parametrize("sizes", [(64, 32, 5), (7, 64)])
+def test_layers_of_any_size_are_joined(sizes):
+    weights, rows = [normal(each, 19).bfloat16() for each in sizes], normal(3, 19)
+    found = product.float_panels(weights, torch.bfloat16)(rows)
+    torch.testing.assert_close(found, rows @ torch.cat(weights).float().T)
+
+
+def test_16_bit_weights_need_no_llvmlite(new_trials, monkeypatch, tmp_path):
+    monkeypatch.setattr(code, "_compiled", lambda *_: __import__("not_installed"))
+    saved("llama", tmp_path, **GROUPED)
+    engine = start(load(tmp_path, 16))
+    assert not is_compiled(engine._runner)
+    respond(engine, load(tmp_path, 16), [random_tokens(9, 0)])
+
+
 def test_the_gate_is_accurate_for_values_of_any_size():
     gates = torch.cat([torch.linspace(-100, 100, 3997), torch.tensor([1e30, -1e30, torch.nan])])
     values, step = torch.ones(1, 4000), program.Program(1)

@@ -14,4 +14,6 @@ def release_workers() -> None:
     With more workers than cores, GNU's runtime lets all of them sleep between two operators.
     """
     with suppress(AttributeError, OSError, TypeError):  # This build of torch has another pool.
-        ctypes.CDLL(None).omp_pause_resource_all(SOFT_PAUSE)
+        runtime = ctypes.CDLL(None)
+        if runtime.omp_get_max_threads() > 1:  # A forked process would wait for its parent's.
+            runtime.omp_pause_resource_all(SOFT_PAUSE)

@@ -110,6 +110,13 @@ def has_gradient_hooks(parameter: Tensor) -> bool:
     return any(getattr(parameter, name, True) for name in names)
 
 
+def has_forward_hooks(module: nn.Module) -> bool:
+    """Return whether a module has hooks other than the observers that transformers leaves."""
+    tables = (getattr(module, name, {0: 0}) for name in ("_forward_hooks", "_forward_pre_hooks"))
+    owners = (str(getattr(hook, "__module__", "")) for each in tables for hook in each.values())
+    return any(not each.startswith("transformers.") for each in owners)
+
+
 def saved_by(node: Any, name: str, *default: Any) -> Any:
     """Return a value that an autograd node saved for the backward pass, as `getattr` would."""
     return _node_attribute(node, f"_saved_{name}", *default)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.llm.generation.adapters import Update, lora_update
-from coterie.llm.generation.fused_block import PROJECTIONS, Columns, is_standard_block
+from coterie.llm.generation.fused_block import PROJECTIONS, Columns, FusedBlock, is_standard_block
 from coterie.llm.generation.kv_caches import KvCaches
 from coterie.llm.generation.linear import FastLinear, is_peft
 from coterie.llm.generation.scheduler import Chunk
@@ -90,10 +90,10 @@ class CompiledBlocks:
 def bypass_blocks(text_model: Any) -> Sequence[nn.Module]:
     """Let a text model take compiled batches and return its blocks, or none if it cannot."""
     blocks = [*getattr(text_model, "layers", ())]
-    # A model from another module than its blocks may do anything between them.
-    if len({type(each).__module__ for each in (text_model, *blocks)}) > 1 or not can_compile(
-        blocks
-    ):
+    # Code from another module than the blocks may do anything between them.
+    sources = {getattr(text_model.forward, "__module__", None), *(x.__module__ for x in blocks)}
+    is_plain = all(isinstance(vars(x).get("forward"), FusedBlock | None) for x in blocks)
+    if len(sources - {__name__}) > 1 or not is_plain or not can_compile(blocks):
         return ()
     from transformers.modeling_outputs import BaseModelOutputWithPast
 
@@ -199,7 +199,7 @@ class _Step:
             first.append(Product(matrix, source, output, total is not None, bias_O))
             if update is not None:
                 self.has_adapter = True
-                down, up = (float_panels(each, torch.float32) for each in update)
+                down, up = (float_panels([each], torch.float32) for each in update)
                 if not (down and up):
                     raise ValueError("There is no kernel for the adapter.")
                 low_rank = self._buffer(("low rank", len(outputs)), down.num_outputs)
@@ -232,7 +232,7 @@ def _layer(module: Any) -> _Layer | None:
 
 
 def _weights(norm: Any, width: int) -> Tensor:
-    weights: Tensor = norm.weight.detach().float().contiguous().view(width)
+    weights: Tensor = norm.weight.detach().view(width).to(torch.float32, copy=True)
     return weights
 
 

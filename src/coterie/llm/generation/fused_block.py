@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from coterie.llm.generation.linear import FastLinear, linear_weights
+from coterie.machine.torch_internals import has_forward_hooks
 
 # `FusedBlock` repeats the arithmetic of these classes. All other blocks run their own code.
 BLOCKS = ("LlamaDecoderLayer", "MistralDecoderLayer", "Qwen2DecoderLayer", "Qwen3DecoderLayer")
@@ -28,7 +29,8 @@ PROJECTIONS = (
 def fuse_blocks(blocks: Iterable[nn.Module]) -> None:
     """Make every block that has the standard structure use `FusedBlock` for packed batches."""
     for block in filter(can_fuse, blocks):
-        block.forward = FusedBlock(block)
+        if "forward" not in vars(block):
+            block.forward = FusedBlock(block)
 
 
 class FusedBlock:
@@ -122,6 +124,10 @@ def is_standard_block(block: Any) -> bool:
     if type(block).__name__ not in BLOCKS:
         return False
     if {type(block.self_attn).__module__, type(block.mlp).__module__} != {type(block).__module__}:
+        return False
+    # Hooks and replaced methods would be skipped.
+    parts = [*block.modules()]
+    if any(map(has_forward_hooks, parts)) or any("forward" in vars(each) for each in parts[1:]):
         return False
     norms = [part for name, part in block.named_modules() if name.endswith("norm")]
     is_silu = block.self_attn.config.hidden_act == "silu"

@@ -12,9 +12,9 @@ from coterie.machine.precision import MIN_WARNED_VALUES
 
 MIN_EXPANDED_FRACTION = 0.05  # of the weights; expanding one takes the time of many products
 EXPANDED = "Generation is slow, because quantized weights are expanded for every token. {}"
-NO_FBGEMM = (
-    "This build of PyTorch has no fast kernel for 16-bit weights on the CPU, which slows "
-    "generation. Use --bits 8 to generate faster."
+NO_KERNEL = (
+    "Generation is slow, because there is no fast kernel for 16-bit weights here. It needs a CPU "
+    "with AVX2 or 64-bit ARM, and llvmlite: pip install --upgrade 'coterie[llm]'"
 )
 SHORT_OF_MEMORY = (
     "The model computes in 16 bits, which is slow on most CPUs, because float32 would not fit into "
@@ -39,4 +39,4 @@ def slow_weights(part: ModelPart) -> str:
     if is_cpu and part.dtype.itemsize == 2:
         return SHORT_OF_MEMORY
     is_slow = layers and not any(each.is_packed for each in layers) and not can_pack()
-    return NO_FBGEMM if is_slow else ""
+    return NO_KERNEL if is_slow else ""

@@ -232,7 +232,6 @@ class Kernel(NamedTuple):
 
     address: int
     names: Sequence[str]
-    owner: object
 
 
 def compiled(write: Callable[..., None], *settings: object) -> Kernel:
@@ -244,8 +243,7 @@ def compiled(write: Callable[..., None], *settings: object) -> Kernel:
 def _compiled(write: Callable[..., None], settings: tuple[object], processor: Processor) -> Kernel:
     code = Code(processor)
     write(code, *settings)
-    address, owner = machine_code(code.text(), "kernel", processor)
-    return Kernel(address, code.names, owner)
+    return Kernel(machine_code(code.text(), "kernel", processor), code.names)
 
 
 def _type(element: str, lanes: int) -> str:

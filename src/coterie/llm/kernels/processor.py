@@ -14,6 +14,8 @@ AVX2 = "avx2"
 DOTPROD = "dotprod"
 NEON = "neon"
 
+_engines: list[object] = []  # They own the machine code, whose addresses any thread may hold.
+
 
 class Processor(NamedTuple):
     """What the kernels need to know about a CPU."""
@@ -38,11 +40,13 @@ def this_processor() -> Processor:
     return Processor(8, VNNI if features.get("avxvnni") else AVX2, 16, flags)
 
 
-def machine_code(text: str, name: str, processor: Processor) -> tuple[int, object]:
-    """Compile a module, and return the address of a function with the owner of its memory."""
+def machine_code(text: str, name: str, processor: Processor) -> int:
+    """Compile a module, and return the address of a function, which stays valid."""
     llvm = _llvm()
     target = llvm.Target.from_triple(llvm.get_process_triple())
-    machine = target.create_target_machine(llvm.get_host_cpu_name(), processor.features, jit=True)
+    # The name of an ARM core implies features, such as SVE, that its system may have switched off.
+    model = "generic" if _is_arm() else llvm.get_host_cpu_name()
+    machine = target.create_target_machine(model, processor.features, jit=True)
     module = llvm.parse_assembly(text)
     module.triple = llvm.get_process_triple()
     module.data_layout = str(machine.target_data)
@@ -53,7 +57,8 @@ def machine_code(text: str, name: str, processor: Processor) -> tuple[int, objec
     passes.run(module, llvm.create_pass_builder(machine, llvm.create_pipeline_tuning_options()))
     engine = llvm.create_mcjit_compiler(module, machine)
     engine.finalize_object()
-    return engine.get_function_address(name), engine
+    _engines.append(engine)
+    return int(engine.get_function_address(name))
 
 
 def _host_features() -> dict[str, bool]:
@@ -72,6 +77,7 @@ def _is_arm() -> bool:
 def _llvm() -> Any:
     from llvmlite import binding
 
+    binding.check_jit_execution()  # Where SELinux forbids generated code, running it would crash.
     binding.initialize_native_target()
     binding.initialize_native_asmprinter()
     return binding

@@ -30,37 +30,41 @@ _LOGGER = logging.getLogger("coterie.serving")
 
 
 class Panels:
-    """A copy of a matrix in the layout that the kernels read."""
+    """A copy of a matrix, or of consecutive groups of rows, in the layout that the kernels read."""
 
-    def __init__(self, matrix: IntegerMatrix | Tensor, form: Format) -> None:
+    def __init__(self, matrix: IntegerMatrix | Sequence[Tensor], form: Format) -> None:
         self.form = form
         self.kernel_name = INT8 if form.rounds else FLOAT32
-        self.num_outputs, self.num_inputs = matrix.shape
+        parts = [matrix] if isinstance(matrix, IntegerMatrix) else matrix
+        self.num_outputs = sum(each.shape[0] for each in parts)
+        (self.num_inputs,) = {each.shape[1] for each in parts}
+        num_blocks = self.num_inputs // form.block_size
         self.kernel = compiled(multiply, form)
         bias = interleaved(torch.zeros(self.num_outputs, 1, device="cpu"))
         self.num_panels, _, panel_width = bias.shape
         self.width = self.num_panels * panel_width  # of the output, with its padding
         self.arguments: dict[str, Tensor | int] = {
             "num_panels": self.num_panels,
-            "num_blocks": self.num_inputs // form.block_size,
+            "num_blocks": num_blocks,
             "bias": bias,
             **dict.fromkeys(("num_outliers", "columns", "outliers"), 0),
         }
-        if isinstance(matrix, Tensor):
-            self.arguments["weights"] = interleaved(matrix, form.dtype)
+        if not isinstance(matrix, IntegerMatrix):
+            self.arguments["weights"] = interleaved(*matrix, dtype=form.dtype)
             return
         codes = matrix.codes.clone() if matrix.codes.storage_offset() % 4 else matrix.codes
-        self.arguments["weights"] = interleaved(codes.flatten(1).view(torch.int32), torch.int32)
-        dtypes = {"scales": form.dtype, "zero_points": torch.uint8}
-        for name in matrix.tensors.keys() - {"codes", "columns"}:
-            self.arguments[name] = interleaved(
-                matrix.tensors[name], dtypes.get(name, torch.float32)
-            )
-        if matrix.columns is not None:
-            self.arguments |= {
-                "columns": matrix.columns.clone(),
-                "num_outliers": len(matrix.columns),
-            }
+        self.arguments["weights"] = interleaved(
+            codes.flatten(1).view(torch.int32), dtype=torch.int32
+        )
+        # The kernels check no bounds, so `expand` and indexing check those of a damaged file.
+        dtypes = {"scales": form.dtype, "zero_points": torch.uint8, "offsets": torch.float32}
+        for name in dtypes.keys() & matrix.tensors.keys():
+            numbers = matrix.tensors[name].expand(self.num_outputs, num_blocks)
+            self.arguments[name] = interleaved(numbers, dtype=dtypes[name])
+        if matrix.columns is not None and matrix.outliers is not None:
+            columns = torch.arange(self.num_inputs, device="cpu")[matrix.columns]
+            outliers = interleaved(matrix.outliers.expand(self.num_outputs, len(columns)))
+            self.arguments.update(columns=columns, outliers=outliers, num_outliers=len(columns))
 
     def __call__(self, rows_TI: Tensor) -> Tensor:
         """Return the product with the matrix's transpose. No row affects another."""
@@ -110,22 +114,25 @@ def add_products(program: Program, products: Sequence[Product]) -> None:
         program.add(matrix.kernel, num_tasks, arguments, waits=index == 0)
 
 
-def interleaved(values_OI: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:
-    """Return a matrix in the shape (panels, columns, rows of a panel), padded with zeros."""
+def interleaved(*parts: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:
+    """Join rows into the shape (panels, columns, rows of a panel), padded with zeros."""
     width = 2 * this_processor().lanes
-    num_whole, num_left = divmod(len(values_OI), width)
-    shape = (num_whole + bool(num_left), values_OI.shape[1], width)
-    panels = torch.empty(shape, dtype=dtype, device="cpu")
-    whole, rest = values_OI.detach().split_with_sizes([num_whole * width, num_left])
-    panels[:num_whole] = torch.unflatten(whole, 0, (num_whole, width)).mT
-    panels[num_whole:].zero_()[..., :num_left] = rest.T
+    if any(len(each) % width for each in parts[:-1]):
+        parts = (torch.cat(parts),)
+    counts = [-(-len(each) // width) for each in parts]
+    panels = torch.empty(sum(counts), parts[0].shape[1], width, dtype=dtype, device="cpu")
+    for own, values_OI in zip(panels.split_with_sizes(counts), parts, strict=True):
+        num_whole, num_left = divmod(len(values_OI), width)
+        whole, rest = values_OI.detach().split_with_sizes([num_whole * width, num_left])
+        own[:num_whole] = torch.unflatten(whole, 0, (num_whole, width)).mT
+        own[num_whole:].zero_()[..., :num_left] = rest.T
     return panels
 
 
-def float_panels(weight_OI: Tensor, dtype: torch.dtype) -> Panels | None:
-    """Store a matrix in a floating-point type, or return None if there is no kernel for it."""
+def float_panels(weights: Sequence[Tensor], dtype: torch.dtype) -> Panels | None:
+    """Join matrices in a floating-point type, or return None if there is no kernel for it."""
     is_usable = _wanted() != PORTABLE and not _problem(Format(dtype))
-    return Panels(weight_OI, Format(dtype)) if is_usable else None
+    return Panels(weights, Format(dtype)) if is_usable else None
 
 
 def integer_panels(matrix: IntegerMatrix) -> Panels | None:
@@ -167,7 +174,7 @@ def _problem(form: Format) -> str:
     )
     normal = functools.partial(torch.randn, generator=generator, dtype=torch.float32)
     numbers = normal(TRIAL_SHAPE).to(form.dtype)
-    matrix: IntegerMatrix | Tensor = numbers
+    matrix: IntegerMatrix | list[Tensor] = [numbers]
     if form.bits:
         matrix = IntegerMatrix(
             form.bits,
@@ -175,11 +182,13 @@ def _problem(form: Format) -> str:
             numbers,
             integers(TRIAL_SHAPE) if form.has_zero_points else None,
             normal(TRIAL_SHAPE) if form.has_offsets else None,
+            torch.tensor([5, 2, 40]),
+            normal(TRIAL_SHAPE),
         )
+    dense = matrix.dense() if isinstance(matrix, IntegerMatrix) else numbers
     # A scale that rows share would erase the small rows, and sums in 16 bits would saturate.
-    rows_TI = normal((2 * TILE_ROWS - 1, matrix.shape[1]))
+    rows_TI = normal((2 * TILE_ROWS - 1, dense.shape[1]))
     rows_TI[1].sign_().mul_(1000)
-    dense = matrix.float() if isinstance(matrix, Tensor) else matrix.dense()
     try:
         panels = Panels(matrix, form)
         found = panels(rows_TI)

@@ -90,10 +90,13 @@ class Program:
             parallel(work, _address(state), self.num_threads, 0)
             return
         function = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(work)
-        for _ in range(self.num_threads - 1):
-            # A late helper reads only the state, which its closure keeps alive.
-            _helpers(self.num_threads - 1).submit(lambda: function(_address(state)))
-        function(_address(state))
+        address = _address(state)
+        try:
+            for _ in range(self.num_threads - 1):
+                # A late helper reads only the state, which its closure keeps alive.
+                _helpers(self.num_threads - 1).submit(lambda: function(_address(state)))
+        finally:  # Even after Ctrl+C, the tasks must end before their memory can be freed.
+            function(address)
 
 
 def slot(slots: Value, number: int, element: str = INT) -> Value:
