@@ -102,6 +102,13 @@ def record_hooks(module, _):
     assert all(map(module.has_gradient_hooks, hooked_weights()))
 
 
+def forward_hooks(module, _):
+    layers = nn.ReLU(), nn.ReLU()
+    layers[0].register_forward_hook(print)
+    layers[1].register_forward_pre_hook(print)
+    assert all(map(module.has_forward_hooks, layers))
+
+
 def script_hooks(module, _):
     assert all(map(module.has_tensor_hooks, hooked_weights()))
 

@@ -34,6 +34,7 @@ CORE = [
     TORCH("compiled_module", "_orig_mod"),
     TORCH("views", errors="_base _version"),
     TORCH("record_hooks", "_backward_hooks _post_accumulate_grad_hooks"),
+    TORCH("forward_hooks", "_forward_hooks _forward_pre_hooks"),
     TORCH("script_hooks", errors="_backward_hooks _post_accumulate_grad_hooks"),
     TORCH("autograd_nodes", errors="_saved_ _input_metadata _C _functions"),
     TORCH("fake_tensors", errors="_subclasses FakeTensorMode FakeCopyMode _tools MemTracker"),

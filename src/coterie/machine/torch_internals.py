@@ -111,7 +111,7 @@ def has_gradient_hooks(parameter: Tensor) -> bool:
 
 
 def has_forward_hooks(module: nn.Module) -> bool:
-    """Return whether a module has hooks other than the observers that transformers leaves."""
+    """Return whether a module may have hooks other than the observers that transformers leaves."""
     tables = (getattr(module, name, {0: 0}) for name in ("_forward_hooks", "_forward_pre_hooks"))
     owners = (str(getattr(hook, "__module__", "")) for each in tables for hook in each.values())
     return any(not each.startswith("transformers.") for each in owners)

@@ -221,14 +221,15 @@ def _layer(module: Any) -> _Layer | None:
         columns = module.columns
         module = module.joined
     if isinstance(module, FastLinear):
-        return module.panels and _Layer(module.panels, module.bias_O, module.update, columns)
+        panels = module.panels
+        return None if panels is None else _Layer(panels, module.bias_O, module.update, columns)
     update = lora_update(module) if is_peft(module) else None
     base = module if update is None else module.base_layer
     if type(base) is not nn.Linear or not isinstance(base.weight, FrozenWeight):
         return None
-    matrix = base.weight.matrices[0]
-    is_packed = isinstance(matrix, PackedMatrix)
-    return _Layer(matrix.multiply, base.bias, update, columns) if is_packed else None
+    if not isinstance(matrix := base.weight.matrices[0], PackedMatrix):
+        return None
+    return _Layer(matrix.multiply, base.bias, update, columns)
 
 
 def _weights(norm: Any, width: int) -> Tensor:

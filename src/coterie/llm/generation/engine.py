@@ -65,8 +65,8 @@ class Engine(BaseEngine):
     """Generates with a module in this process.
 
     The module is optimized in place. It still computes logits and can `generate`, but it can no
-    longer be trained or saved. `path` names the way in which it is run. If that way is slow,
-    `slow_path` says why, and the engine logs it as a warning.
+    longer be trained or saved, and hooks that its blocks get later may be skipped. `path` names the
+    way in which it is run. If that way is slow, `slow_path` says why, and the engine logs it.
 
     If several adapters are attached to the module, `adapters` gives the tokenizer of each.
     Without a tokenizer, outputs have no text.

@@ -89,7 +89,7 @@ class FusedBlock:
         swapped = halves.flip(2)
         halves.mul_(cos).addcmul_(swapped, signed_sin)
         query, new = heads.transpose(1, 2).split_with_sizes(self._head_counts, 1)
-        output = batch.attend(self._layer, query, new, self._scale)
+        output: Tensor = batch.attend(self._layer, query, new, self._scale)
         return output.reshape(num_tokens, -1)
 
 

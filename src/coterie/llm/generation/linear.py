@@ -203,7 +203,7 @@ def slice_rows(num_inputs: int) -> int:
 
 def _panels(weights: Sequence[Tensor]) -> Panels | None:
     dtype = _exact_dtype(weights)
-    return dtype and float_panels(weights, dtype)
+    return None if dtype is None else float_panels(weights, dtype)
 
 
 def _pack(weights: Sequence[Tensor]) -> tuple[Product, float] | None:

@@ -90,11 +90,10 @@ class Product(NamedTuple):
 def add_products(program: Program, products: Sequence[Product]) -> None:
     """Append products that do not depend on each other. Those that round have the same source."""
     rounded: dict[tuple[int, int], Tensor] = {}
+    arguments: dict[str, Tensor | int]
     for matrix, source, *_ in products:
-        if (
-            matrix.form.rounds
-            and (key := (matrix.form.bits, matrix.form.block_size)) not in rounded
-        ):
+        key = matrix.form.bits, matrix.form.block_size
+        if matrix.form.rounds and key not in rounded:
             num_blocks = matrix.num_inputs // matrix.form.block_size
             width = num_blocks * (matrix.form.block_size + TRAILER_BYTES) // FLOAT_BYTES
             rounded[key] = program.buffer(key, width, TILE_ROWS)
