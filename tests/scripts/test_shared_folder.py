@@ -378,6 +378,25 @@ def test_a_file_that_arrives_after_it_was_reported_as_open_is_not_lost(machines,
     assert "has not sent" not in m.screen
 
 
+def test_an_earlier_main_process_deletes_nothing_on_other_machines(machines):
+    m = machines
+    m.run("laptop", "write('best.pt')")
+    m.send()
+    m.run("laptop", "os.remove('best.pt')", is_main=False)
+    m.syncs["laptop"].send(is_last=True)
+    assert contents(m.desk) == {"best.pt": "x"}
+
+
+def test_a_file_that_is_about_to_be_replaced_does_not_count_as_edited(machines):
+    m = machines
+    announce = "sys.audit('os.rename', 'next', 'log.csv', -1, -1)"  # as before the rename itself
+    m.run("laptop", f"write('log.csv', '1'); write('next', '1 2'); {announce}")
+    m.send()
+    (m.laptop / "next").replace(m.laptop / "log.csv")
+    m.exchange()
+    assert (contents(m.desk), m.screen) == ({"log.csv": "1 2"}, "")
+
+
 def test_an_agent_in_the_folder_of_the_run_shares_its_records(machines):
     own = machines.join("own", machines.desk)
     assert own.files.folder == machines.files.folder

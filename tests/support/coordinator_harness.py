@@ -69,6 +69,7 @@ class CoordinatorHarness:
         self.evaluation_s = 0.001
         self.num_script_epochs = 0  # that users' loops run
         self.evaluating: set[str] = set()  # scripts that do not start another epoch yet
+        self.move_obstacles: dict[str, str] = {}  # by the task of a `PrepareMove`
         self.save_pause_s = 0.0
         self.accuracy, self.loss = 0.5, 1.0
         self.silent: set[str] = set()  # alive, but send neither heartbeats nor replies
@@ -334,6 +335,12 @@ class CoordinatorHarness:
                 files = [f"state/{name}", *(["model"] if message.includes_model else [])]
                 for file in files:
                     yield from split_file(message.ticket, file, b"x")
+            case messages.PrepareMove(task=task):
+                num_steps = self.num_script_epochs * self.num_train // BATCH
+                yield messages.MovePrepared(
+                    obstacle=self.move_obstacles.get(task, ""),
+                    num_steps_left=num_steps - self.committed_rounds[name],
+                )
             case messages.Dismissal():
                 self._forget(name)
             case messages.Stop():

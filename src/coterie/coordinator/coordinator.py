@@ -28,6 +28,7 @@ from coterie.coordinator.state.agents import (
 from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.state.membership import ServerState
 from coterie.coordinator.state.planning import SYNC_COST_PRIOR
+from coterie.coordinator.state.progress import MainRole
 from coterie.coordinator.state.run_report import decision_from_event, progress_report
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
@@ -314,7 +315,11 @@ def _apply_plan_event(run: Run, event: Event) -> None:
             run.layout = Layout(tuple(event["names"]), shapes)
             sources = event.get("sources", ())
             run.task_sources = tuple((tuple(tasks), size) for tasks, size in sources)
+        case "main_process" if event.get("reason"):
+            role = run.progress.main_role = MainRole(event["member"], event["home"])
+            role.return_step = event["return_step"] or role.return_step
         case "main_process":
+            run.progress.main_role = MainRole()
             run.progress.earlier_main_agents.append(event["previous"])
         case "owners":
             run.planning.task_owners = dict(event["tasks"])

@@ -31,6 +31,7 @@ from coterie.coordinator.rounds.evaluate_and_save import (
     run_comparisons,
     take_last_loss,
 )
+from coterie.coordinator.rounds.move_main_process import move_if_due
 from coterie.coordinator.rounds.regroup import (
     admit_newcomers,
     choose_transport,
@@ -264,6 +265,7 @@ def train_next_block(run: Run) -> Steps:
         has_replanned = replan_if_better(run) or has_replanned
     if has_replanned:
         yield from match_group_to_plan(run)
+    yield from move_if_due(run)
     if alternative := find_alternative(run):
         yield from run_trial(run, alternative)
     if run.is_interrupted:

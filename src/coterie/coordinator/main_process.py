@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+
+from coterie.coordinator.state.progress import MainRole
 from coterie.coordinator.state.run_state import Run
 from coterie.runs.log import events
 
@@ -21,8 +24,19 @@ def required_agent(run: Run) -> str:
     if run.job.script is None:
         return ""
     names = (*run.membership.group.members, *sorted(run.planning.left_out))
-    first = min(filter(run.membership.members.__contains__, names), key=run.is_remote, default="")
+    present = filter(run.membership.members.__contains__, names)
+    first = min(present, key=run.rank_for_main_process, default="")
     return first if run.has_begun or run.is_local(first) else ""
+
+
+def resting_agents(run: Run) -> set[str]:
+    """Return the agents that must not train while the main process is away from their machine.
+
+    Their scripts would write into the folder to which its files come back.
+    """
+    role = run.progress.main_role
+    is_away = role.home and role.agent in run.membership.members
+    return {role.home, *(run.own_agents or ())} if is_away else set()
 
 
 def follow_group(run: Run) -> None:
@@ -33,10 +47,22 @@ def follow_group(run: Run) -> None:
         return
     name = group.members[0]
     if name != progress.main_agent and run.has_begun and progress.ledger.num_issued_steps:
-        text = f"The script's main process moves from {progress.main_agent} to {name}."
-        progress.main_moved_round = max(ack.round for ack in run.membership.group_acks.values())
-        progress.earlier_main_agents.append(progress.main_agent)
-        run.outbox.log(events.MainProcess(member=name, previous=progress.main_agent, text=text))
+        role = progress.main_role
+        if name != role.agent:
+            progress.main_role = role = MainRole(wait_s=role.wait_s)
+            progress.main_moved_round = max(ack.round for ack in run.membership.group_acks.values())
+            progress.earlier_main_agents.append(progress.main_agent)
+        text = f"The script's main process moves from {progress.main_agent} to {name}"
+        run.outbox.log(
+            events.MainProcess(
+                member=name,
+                previous=progress.main_agent,
+                text=f"{text}, because {role.reason}." if role.reason else f"{text}.",
+                reason=role.reason,
+                home=role.home,
+                return_step=int(role.return_step) if role.return_step < math.inf else 0,
+            )
+        )
     progress.main_agent = name
     release_output(run, name)
 
@@ -66,6 +92,11 @@ def summary_notes(run: Run) -> list[str]:
         notes.append(f"The script's main process moved from {path}. {LOST_STATE_NOTE}")
     elif run.is_auto_resumed:
         notes.append(f"The script was restarted from a checkpoint. {LOST_STATE_NOTE}")
+    if run.progress.main_role.home:
+        notes.append(
+            f"The script ended on {name}. Look there for files that it wrote outside the project "
+            "folder, or with native code or another program, because those are not sent."
+        )
     if _is_lost(run) or run.progress.main_moved_round >= run.progress.ledger.committed:
         notes.append(
             "The main process was lost or replaced after the last step, so the files that it "

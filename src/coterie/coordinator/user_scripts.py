@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_url_secrets
-from coterie.coordinator.main_process import release_output
+from coterie.coordinator.main_process import release_output, resting_agents
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
 from coterie.coordinator.rounds.script_shares import note_division
@@ -32,6 +32,7 @@ ScriptMessage = (
     | messages.EpochOrder
     | messages.StepLoss
     | messages.IndexMiscounted
+    | messages.MovePrepared
     | messages.BatchDivision
     | SharedValue
     | ScriptEndedEarly
@@ -55,6 +56,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _compare_order(run, name, message)
         case messages.IndexMiscounted():
             _handle_miscount(run, name, message)
+        case messages.MovePrepared():
+            run.progress.main_role.replies[name] = message
         case messages.StepLoss():
             run.progress.step_losses.add(name, message)
         case SharedValue(collected_in=(version, num_epochs)):
@@ -302,12 +305,14 @@ def _needs_final_state(run: Run, name: str) -> bool:
     """Return whether an idle agent's script should get the final weights and continue.
 
     A local script does not if another local agent has trained, because it would overwrite that
-    agent's files with results that lack the epochs it missed. A remote agent may use another
-    folder, so its script always continues.
+    agent's files with results that lack the epochs it missed. The same holds if the main process
+    has moved away from it. Other remote agents may use another folder, so their scripts continue.
     """
     membership = run.membership
     member = membership.members.get(name)
     if member is None or member.ready is None or run.final_failure or run.has_final_weights(name):
+        return False
+    if name in resting_agents(run):
         return False
     neighbours = (
         other

@@ -23,7 +23,10 @@ Event = Mapping[str, Any]
 MAX_LISTED_LINKS = 6  # More links are summarised.
 COMMON_FIELDS = frozenset({"seq", "time_s", "kind", "decision"})
 # Events between decisions.
-OBSERVATION_KINDS = frozenset({"trust", "grant", "doubt", "reach", "waiting", "quarantine"})
+OBSERVATION_KINDS = frozenset(
+    {"trust", "grant", "doubt", "reach", "waiting", "quarantine"}
+    | {"main_process", "main_process_stays"}
+)
 # Events that belong to a decision, and the key under which it lists their texts.
 LISTED_KINDS = {
     "trial": "trials",

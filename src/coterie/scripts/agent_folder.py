@@ -74,7 +74,9 @@ class AgentFolder:
             sync.fetch()
         atexit.register(lambda: sync.close() if os.getpid() == script[0] else None)
         before_leaving.append(sync.close)
-        WriteWatcher(sync.files, is_main, catch_up).install()
+        watcher = WriteWatcher(sync.files, is_main, catch_up)
+        watcher.exchange = sync.exchange
+        watcher.install()
         sync.start()
         since_s = min(_change_times_s(sync.files), default=None)
         return _guard_set_up(

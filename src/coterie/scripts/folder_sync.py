@@ -101,6 +101,14 @@ class FolderSync:
                 finally:
                     self._has_failed = not self._is_current
 
+    def exchange(self, fetches: bool) -> None:
+        """Fetch the files before this agent becomes the main process, or else send its own now."""
+        with self._lock:
+            if fetches:
+                self.fetch()
+            else:
+                self.send(is_last=True)
+
     def close(self) -> None:
         """Send the last files, and leave. Any thread may call it."""
         with self._closing, unwatched():

@@ -115,6 +115,9 @@ class WriteWatcher:
         self._prefix = os.path.join(files.project, "")
         self._writes: list[_Write] = []
         self._created: dict[str, None] = {}  # the newest absolute paths, also outside the project
+        # The first files and folders that were written, and whether each replaced a foreign file.
+        self.touched: dict[str, bool] = {}
+        self.exchange: Callable[[bool], object] = lambda fetches: None  # sends or fetches files now
         self._counts = Counter[Path]()
         self._crowded = set[Path]()
         self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
@@ -122,6 +125,7 @@ class WriteWatcher:
         self._poller: threading.Thread | None = None
         self._handlers: dict[str, Callable[..., object]] = {
             "open": self._on_open,
+            "os.mkdir": lambda path, *_: self._note_touched(os.path.realpath(_absolute(path))),
             "os.rename": self._on_rename,
             "os.link": functools.partial(self._on_rename, keeps_source=True),
             "os.symlink": self._on_symlink,
@@ -260,7 +264,7 @@ class WriteWatcher:
                 _thread.opened.append(write)
 
     def _on_touch(self, path: object, *_: object) -> None:
-        record = self.files.own(self._name(os.path.realpath(_absolute(path))))
+        record = self.files.own(self.name_of(os.path.realpath(_absolute(path))))
         if record and record.state != "open" and self._begin(path, truncates=False):
             self._start_polling()
 
@@ -274,12 +278,13 @@ class WriteWatcher:
         if not given or (os.path.exists(path) and not os.path.isfile(path)):
             return None
         stamp = stamp_of(path)
-        name = self._name(path)
+        name = self.name_of(path)
         own = self.files.own(name) if name else None
+        self._note_touched(path, is_replaced=bool(stamp and not own))
         if is_own := bool(truncates or own or path in self._created or stamp[:1] in ("", "0")):
             self._note_created(path)
         if not name:
-            if not path.startswith(self._prefix) and (name := self._name(given)):
+            if not path.startswith(self._prefix) and (name := self.name_of(given)):
                 self._withhold(name, OUTSIDE, stamp)
             return None
         if not is_own:
@@ -341,22 +346,23 @@ class WriteWatcher:
         for path in _files_at(source):
             self._copy_record(path, target + path[len(source) :], keeps_source)
         if not keeps_source:
-            self._forget(source, self._name(target) or None)
+            self._forget(source, self.name_of(target) or None)
 
     def _copy_record(self, source: str, target: str, keeps_source: bool) -> None:
-        old_name = self._name(source)
-        name = self._name(target)
+        old_name = self.name_of(source)
+        name = self.name_of(target)
         record = self.files.own(old_name) if old_name else None
         if record is None and source in self._created:
             record = new_record(name, "finished", stamp_of(source))
         if record is not None:
+            self._note_touched(target, os.path.lexists(target) and not self.files.own(name))
             self._note_created(target)
         else:
             self._created.pop(target, None)
         if name and record and self._has_room(name):
             moved = new_record(name, record.state, record.stamp, record.target)
             moved = replace(moved, written_ns=self._now_ns(), origin=record.origin, pid=record.pid)
-            self.files.records.put(moved)
+            self.files.records.put(replace(moved, replaced=stamp_of(target)))
             for write in () if keeps_source else self._writes:
                 if write.record.name == old_name:
                     write.record = moved
@@ -365,8 +371,8 @@ class WriteWatcher:
 
     def _on_symlink(self, src: Any, dst: object, dir_fd: int) -> None:
         link = _entry(dst, dir_fd)
-        target = self._name(_entry(os.path.join(os.path.dirname(link), os.fsdecode(src))))
-        name = self._name(link)
+        target = self.name_of(_entry(os.path.join(os.path.dirname(link), os.fsdecode(src))))
+        name = self.name_of(link)
         if name and target and not os.path.lexists(link) and self._is_main():
             self.files.records.put(new_record(name, "link", target=target))
 
@@ -379,22 +385,28 @@ class WriteWatcher:
         """Drop the records at a path, which is renamed to `target`, or deleted if that is empty."""
         for each in _files_at(path):
             self._created.pop(each, None)
-            if name := self._name(each):
+            if name := self.name_of(each):
                 self.files.records.drop(name)
+                if not self._is_main():  # Other machines keep their copy.
+                    self.files.exchanged.drop(name)
                 self._counts.subtract(Path(name).parents)
         is_folder = os.path.isdir(path) and not os.path.islink(path)
-        if is_folder and target is not None and (name := self._name(path)) and self._is_main():
+        if is_folder and target is not None and (name := self.name_of(path)) and self._is_main():
             self.files.records.put(new_record(f"{name}/", "moved", target=target))
 
     # -- which files count ------------------------------------------------------------------------
 
-    def _name(self, path: str) -> str:
+    def name_of(self, path: str) -> str:
         """Return the name of a path in the project folder, or "" if it is not watched."""
         name = path[len(self._prefix) :].replace(os.sep, "/")
         return name if path.startswith(self._prefix) and self.files.is_watched(name) else ""
 
     def _now_ns(self) -> int:
         return timestamp_ns() if self._is_main() else 0
+
+    def _note_touched(self, path: str, is_replaced: bool = False) -> None:
+        if len(self.touched) < MAX_FILES:
+            self.touched.setdefault(path, is_replaced)
 
     def _note_created(self, path: str) -> None:
         self._created[path] = None

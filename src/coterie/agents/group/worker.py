@@ -59,7 +59,9 @@ from coterie.transport.control.messages import (
     FinishSync,
     Goodbye,
     Membership,
+    MovePrepared,
     OfferEpoch,
+    PrepareMove,
     ProbeSteps,
     Realign,
     RunFailed,
@@ -81,6 +83,7 @@ class Worker(GroupMember):
     """The run loop of one agent, from its first order to its last."""
 
     profile_steps: Callable[..., effects.EffectGenerator[StepProfile]] = staticmethod(probe_steps)
+    prepare_move: Callable[[PrepareMove], MovePrepared]  # A script's agent sets it.
 
     def run_loop(self) -> effects.EffectGenerator[str]:
         """Carry out orders until told to stop, and return the reason."""
@@ -176,6 +179,9 @@ class Worker(GroupMember):
                 yield from self._evaluate(order)
             case OfferEpoch():
                 yield from self._begin_epoch(order)
+            case PrepareMove():
+                reply = yield effects.AwaitUserLoop(partial(self.prepare_move, order))
+                yield effects.SendMessage(reply)
             case SendState():
                 yield from self._save_state(order)
             case OfferWeights():

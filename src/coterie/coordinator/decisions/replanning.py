@@ -28,7 +28,7 @@ from coterie.coordinator.decisions.preferences import (
     refine_first_decision,
 )
 from coterie.coordinator.decisions.timed_support import timed_refusal
-from coterie.coordinator.main_process import required_agent
+from coterie.coordinator.main_process import required_agent, resting_agents
 from coterie.coordinator.owners import add_owners, assign_owners, log_owners
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.planning import Measurements, PlanningState
@@ -150,13 +150,14 @@ def _needs_common_rounds(run: Run) -> bool:
     return has_owners or counts_in_common or job.script is not None
 
 
-def plannable_world(run: Run) -> World:
+def plannable_world(run: Run, includes_home: bool = False) -> World:
     """Return the devices to plan for, which are the group and the idle agents.
 
     Newcomers are added once their links are known. Agents with deviating updates are left out.
     """
     present = {*run.membership.group.members, *run.planning.left_out}
     present -= run.planning.excluded_members(run.now_s)
+    present -= set() if includes_home else resting_agents(run)
     return _allowed_world(run).subset(tuple(sorted(present)))
 
 
@@ -249,8 +250,9 @@ def adopt_decision(run: Run, decision: Decision) -> None:
     )
     planning.equal_shares_per_s = equal_shares.throughput_per_s
     considered = {device.name for device in decision.world.devices}
-    excluded = planning.excluded_members(run.now_s) & run.membership.members.keys()
-    planning.left_out = (considered | excluded) - option.shares.keys()
+    excluded = planning.excluded_members(run.now_s) | resting_agents(run)
+    considered |= excluded & run.membership.members.keys()
+    planning.left_out = considered - option.shares.keys()
     run.measurements.member_timings.clear()
     run.measurements.prediction_errors.begin_interval()
     run.measurements.throughput.begin(
@@ -351,6 +353,18 @@ def check_plan(run: Run) -> None:
         planning.replan_cause = "measured speeds changed"
 
 
+def best_option(run: Run, world: World) -> Option:
+    """Return the option that a running job would choose for these devices."""
+    strategy = run.planning.strategy
+    assert run.layout is not None
+    assert strategy is not None
+    if run.planning.requested_strategy:
+        decision = choices.decide(world, run.layout, 0, "", (strategy,))
+    else:
+        decision = _choose_freely(run, world, 0, "")
+    return apply_trial_results(run.measurements, decision, run.now_s).chosen
+
+
 def _would_gain(run: Run, plan: Option) -> bool:
     """Return whether the best option is now clearly better than the plan."""
     world = plannable_world(run)
@@ -358,12 +372,7 @@ def _would_gain(run: Run, plan: Option) -> bool:
     strategy = run.planning.strategy
     assert layout is not None
     assert strategy is not None
-    if run.planning.requested_strategy:
-        decision = choices.decide(world, layout, 0, "", (strategy,))
-    else:
-        decision = _choose_freely(run, world, 0, "")
-    best = apply_trial_results(run.measurements, decision, run.now_s).chosen
-    best, _ = assign_owners(run, world, layout, best)
+    best, _ = assign_owners(run, world, layout, best_option(run, world))
     group = world if run.planning.is_asynchronous else world.subset(run.membership.group.members)
     current = predict(group, layout, strategy, plan.shares)
     is_same_group = (best.strategy, best.shares.keys()) == (current.strategy, plan.shares.keys())

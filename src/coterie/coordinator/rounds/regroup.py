@@ -13,7 +13,7 @@ from typing import NoReturn
 from coterie.coordinator.decisions.measurements import is_routine_probe_due
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.replanning import decide_plan
-from coterie.coordinator.main_process import follow_group
+from coterie.coordinator.main_process import follow_group, resting_agents
 from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
@@ -37,7 +37,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
     """Form a group, and wait until its members have joined and agree on the parameters."""
     membership = run.membership
     present = [name for name in members if name in membership.members]
-    present.sort(key=run.is_remote)  # the first member prints, evaluates and saves for the group
+    present.sort(key=run.rank_for_main_process)
     if not present:
         reason = "All agents that had the trained model have failed or left."
         fall_back_to_checkpoint(run, run.final_failure or reason)
@@ -293,6 +293,10 @@ def replan(run: Run, cause: str) -> Steps:
         if excluded := planning.excluded_members(run.now_s) & membership.members.keys():
             for name in sorted(excluded):  # better than waiting for agents that may never come
                 readmit_on_probation(run, name)
+            yield from replan(run, cause)
+            return
+        if resting_agents(run):
+            run.progress.main_role.home = ""
             yield from replan(run, cause)
             return
         planning.waiting_reason = str(error)

@@ -138,7 +138,10 @@ def _block_size(run: Run) -> tuple[int, int]:
         most = math.ceil(MAX_BLOCK_OVERRUN * block_s / measured_s) if measured_s else UNTIMED_ROUNDS
         num_rounds = min(num_rounds, most)
     num_issued = run.progress.ledger.num_issued_steps
-    limit = run.job.until.get("steps", math.inf)
+    role = run.progress.main_role
+    limit = min(run.job.until.get("steps", math.inf), role.trial_end_step)
+    if role.return_step > num_issued:
+        limit = min(limit, role.return_step)
     # A round ends with a script's last step, so that the script saves synchronised weights.
     stated = (each.ready.max_steps for each in run.membership.members.values() if each.ready)
     if (last_step := max(stated, default=0)) > num_issued:

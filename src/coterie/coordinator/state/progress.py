@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -13,6 +14,7 @@ from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state.shown_output import ShownOutput
 from coterie.coordinator.state.step_losses import StepLosses
 from coterie.coordinator.state.uploads import Uploads
+from coterie.planner.placement.main_process import Lead
 from coterie.runs.checkpoints.best_weights import BEST_FILE
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import FileData
@@ -20,9 +22,27 @@ from coterie.runs.checkpoints.weights_file import WeightsFile
 from coterie.runs.limits import RecentLoss
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.messages import BatchDivision, RoundReport, Scores
+from coterie.transport.control.messages import BatchDivision, MovePrepared, RoundReport, Scores
 
 MAX_KEPT_BREAKS = 8  # only those between two rounds can overlap a recovery
+
+
+@dataclass
+class MainRole:
+    """Where a script's main process has moved for speed, and when it may move again."""
+
+    agent: str = ""  # that was chosen for it
+    home: str = ""  # the agent that it has left, and to which it returns
+    reason: str = ""  # for the move to `agent`
+    lead: Lead = field(default_factory=Lead)
+    return_step: float = math.inf
+    is_return_due: bool = False
+    trial_end_step: float = math.inf
+    retry_s: float = 0.0
+    wait_s: float = 5.0  # until the next attempt, doubled before each use
+    awaits_epoch: bool = False  # whether to try again as soon as an epoch begins
+    replies: dict[str, MovePrepared] = field(default_factory=dict)
+    refusals: set[str] = field(default_factory=set)  # that were logged
 
 
 class TrainingProgress:
@@ -57,6 +77,7 @@ class TrainingProgress:
         self.finished_guests: set[str] = set()  # those of them that were told to leave
         self.late_members: set[str] = set()  # that joined the group during training
         self.main_agent = ""  # which runs the script's main process
+        self.main_role = MainRole()
         self.earlier_main_agents: list[str] = []
         self.main_moved_round = -1  # the last round before the newest change of that agent
         self.script_notes: list[str] = []  # warnings that the summary repeats

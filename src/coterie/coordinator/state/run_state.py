@@ -186,11 +186,17 @@ class Run(BaseRun):
     def speaks_for_all(self, name: str) -> bool:
         """Return whether an agent's reports on the whole run, such as its metrics, count.
 
-        Those of a remote agent count only if the group contains no agent that the run has started.
+        Those of a remote agent count only if the group contains no agent that the run has started,
+        or if a script's main process has moved to it.
         """
         membership = self.membership
         present = membership.members.keys() & set(membership.group.members)
-        return not self.is_remote(name) or all(map(self.is_remote, present))
+        is_chosen = name == self.progress.main_role.agent
+        return not self.is_remote(name) or is_chosen or all(map(self.is_remote, present))
+
+    def rank_for_main_process(self, name: str) -> tuple[bool, bool]:
+        """Return a sort key that puts first the agent that should print, evaluate and save."""
+        return name != self.progress.main_role.agent, self.is_remote(name)
 
     def has_work(self, name: str) -> bool:
         """Return whether an agent is in the group, or has uncommitted rounds of an earlier one."""

@@ -58,6 +58,7 @@ class Record:
     pid: int = 0  # of the process that has it open
     was_finished: bool = False  # before it was opened
     is_outdated: bool = False  # A lost machine has a newer version.
+    replaced: str = ""  # the stamp of the file that a rename is about to replace
 
 
 def stamp_of(path: str | Path) -> str:

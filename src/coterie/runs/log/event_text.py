@@ -381,6 +381,7 @@ _LABELS: Mapping[str, str] = {
     "kept": "efficiency",
     "approximate": "note",
     "main_process": "moved",
+    "main_process_stays": "note",
     "noise": "batch size",
     "offence": "rejected",
     "peak_memory": "memory",
@@ -395,7 +396,7 @@ _LABELS: Mapping[str, str] = {
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "noise", "kept", "quarantine", "quorum"),
     *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
-    *("approximate", "backup", "main_process", "mode", "ranks", "roles"),
+    *("approximate", "backup", "main_process", "main_process_stays", "mode", "ranks", "roles"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),

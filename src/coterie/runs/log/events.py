@@ -978,6 +978,21 @@ class MainProcess(Record, kind="main_process"):
     """The agent that ran the main process before."""
     text: str
     """A description for the screen."""
+    reason: str = ""
+    """Why the run has chosen to move it, or "" after a failure."""
+    home: str = ""
+    """The agent to which it will return, if any."""
+    return_step: int = 0
+    """The step from which it returns for the end of training."""
+
+
+class MainProcessStays(Record, kind="main_process_stays"):
+    """A script's main process should move, but files or state would be lost."""
+
+    member: str
+    """The agent that keeps it."""
+    text: str
+    """The obstacle."""
 
 
 class Agreed(Record, kind="agreed"):

@@ -51,6 +51,7 @@ def patch(package: ModuleType) -> None:
     library.patch(package.LightningModule, "lr_scheduler_step", _step_scheduler)
     library.patch(package.callbacks.ModelCheckpoint, "format_checkpoint_name", _checkpoint_name)
     library.patch(package, "loggers.csv_logs.ExperimentWriter._check_log_dir_exists", _open_csv)
+    library.patch(package, "loggers.csv_logs.ExperimentWriter.save", _save_csv)
     prepare = "trainer.connectors.data_connector._DataConnector.prepare_data"
     library.patch(package, prepare, lambda _, run, own: prepare_data_in_turns(run, own))
     library.patch(package, "loops._TrainingEpochLoop.on_advance_end", _check_stop)
@@ -156,6 +157,11 @@ def _check_stop(script: AdaptedScript, finish: Original, *args: Any) -> None:
     script.state(LightningFit).agree_on_stop()
     finish(*args)
     script.state(LightningFit).agree_on_stop()
+
+
+def _save_csv(script: AdaptedScript, save: Original, writer: Any) -> None:
+    keep_csv_rows(writer)  # Another agent may have added columns meanwhile.
+    save(writer)
 
 
 def _open_csv(script: AdaptedScript, clear: Original, writer: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from coterie.scripts.adapters.lightning_internals import (
     clear_epoch_sums,
+    has_epoch_sums,
     keeping_buffers,
     keeping_metrics,
     share_log_version,
@@ -197,10 +199,25 @@ class LightningFit:
         self._progress = FitProgress(trainer)
         self.has_begun = True
         self.steps.stateful.append(self._progress)
+        self.me.describe_loop = self._describe
         announce_batch_size(self.me, "Lightning", batches.batch_size, accumulate)
         self.steps.loop.start_worker(self.me.start_worker)
         if self.is_first:
             self.me.agree_on(_STARTER_KEY, "")
+
+    def _describe(self) -> tuple[int, str]:
+        """Write the buffered rows of CSV logs, and return the steps left and any obstacle."""
+        trainer = self.trainer
+        obstacle = ""
+        if self.steps.is_open and has_epoch_sums(trainer):
+            obstacle = "the training metrics of this epoch would lack its first steps"
+        for logger in trainer.loggers:
+            if isinstance(logger, self._package.loggers.CSVLogger):
+                logger.save()
+            else:
+                obstacle = f"another agent could not continue the log of {type(logger).__name__}"
+        num_left = trainer.estimated_stepping_batches - self.steps.number - self.steps.is_open
+        return (int(num_left) if math.isfinite(num_left) else 0), obstacle
 
     def _begin_step(self, num_taken: int) -> bool:
         self._progress.begin_step(num_taken)

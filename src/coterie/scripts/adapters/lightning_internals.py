@@ -35,7 +35,7 @@ def share_log_version(package: Any, logger: Any, agree: Callable[[Any], Any]) ->
 
 
 def keep_csv_rows(writer: Any) -> None:
-    """Make a new CSV writer append to the file of the agent that logged before."""
+    """Make a CSV writer append to the file of the agent that logged before."""
     if os.path.isfile(writer.metrics_file_path):
         require(_library_of(writer), writer, "metrics_keys")
         with open(writer.metrics_file_path, newline="") as file:
@@ -120,6 +120,11 @@ def combine_epoch_metrics(trainer: Any, collect: Collect) -> bool:
         require("torchmetrics", each, "_computed")
         each._computed = None
     return bool(totals)
+
+
+def has_epoch_sums(trainer: Any) -> bool:
+    """Return whether any training metric is added up over the epoch."""
+    return any(True for _ in _totals(trainer))
 
 
 def clear_epoch_sums(trainer: Any) -> None:

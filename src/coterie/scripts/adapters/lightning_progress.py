@@ -7,6 +7,7 @@ counters advance and hooks such as `on_train_epoch_start` take effect.
 from __future__ import annotations
 
 import os
+import re
 from typing import Any
 
 from torch import Tensor, nn
@@ -52,6 +53,7 @@ class FitProgress:
     def state_dict(self) -> dict[str, Any]:
         metrics = self._trainer.callback_metrics
         return {
+            "folder": os.getcwd(),
             "numbers": self._numbers,
             "num_taken": self.num_taken,
             "metrics": {name: value.detach() for name, value in metrics.items()},
@@ -65,6 +67,8 @@ class FitProgress:
             self._trainer.limit_val_batches = self._validation_limit
             self._weights = None
         for each, values in zip(self._stateful(), state["stateful"], strict=True):
+            if hasattr(each, "best_k_models") and not os.path.isdir(values["dirpath"] or ""):
+                values = _in_own_folder(values, state.get("folder", os.getcwd()))
             # A resumed run logs to a new folder, where ModelCheckpoint would forget its best files.
             if hasattr(each, "best_k_models") and os.path.isdir(values["dirpath"] or ""):
                 each.dirpath = values["dirpath"]
@@ -83,6 +87,15 @@ class FitProgress:
         averages = [v for v in held if isinstance(v, nn.Module) and v is not self._model]
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         return [*trainer.callbacks, *schedulers, *averages, *filter(None, [trainer.datamodule])]
+
+
+def _in_own_folder(value: Any, folder: str) -> Any:
+    """Replace the paths below a peer's project folder with those below this agent's."""
+    if isinstance(value, dict):
+        return {_in_own_folder(k, folder): _in_own_folder(v, folder) for k, v in value.items()}
+    if isinstance(value, str) and value.startswith((f"{folder}/", f"{folder}\\")):
+        return os.path.join(os.getcwd(), *re.split(r"[/\\]", value[len(folder) + 1 :]))
+    return os.getcwd() if isinstance(value, str) and value == folder else value
 
 
 def has_own_state(callback: object) -> bool:

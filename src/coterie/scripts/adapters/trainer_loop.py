@@ -215,6 +215,12 @@ class TrainerLoop(AcceleratedTraining):
         self.join(trainer.model, trainer.optimizer, batches, accumulate, step)
         self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._losses]
         self._losses.logged_step = step
+        self.me.describe_loop = self._describe
+
+    def _describe(self) -> tuple[int, str]:
+        trackers = ", ".join(self.trainer.args.report_to or ())
+        obstacle = trackers and f"another agent could not continue its log in {trackers}"
+        return self.trainer.state.max_steps - self.steps.number - self.steps.is_open, obstacle
 
     def _divide(self) -> tuple[list[Any], Any]:
         # Trainer logs the losses of all agents, so only running statistics need every batch.

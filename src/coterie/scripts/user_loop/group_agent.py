@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
@@ -24,7 +25,7 @@ from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.config.best_metric import BestMetric, best_metric_of, highest_loss_warning
 from coterie.config.job import Job
 from coterie.config.trackers import tracker_names
-from coterie.errors import JobError, TrainingError
+from coterie.errors import CoterieError, JobError, TrainingError, quoted
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.torch_device import fork_random_state, is_machine_error
 from coterie.runs.checkpoints.best_weights import BestScore
@@ -37,6 +38,7 @@ from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
 from coterie.scripts.user_loop.losses.loss_check import CheckSettings, LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction, SummedLosses
+from coterie.scripts.user_loop.move_obstacles import hand_over_files, state_obstacle, summarize
 from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
@@ -62,6 +64,7 @@ from coterie.scripts.user_loop.steps.whole_batch import (
 )
 from coterie.scripts.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
 from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
+from coterie.scripts.write_watcher import current_watcher, unwatched
 from coterie.sync.parser import parse
 from coterie.tasks.datasets.passes import Streamed
 from coterie.training.learner import ModelLearner
@@ -72,6 +75,8 @@ from coterie.transport.control.messages import (
     DataWarning,
     EpochOrder,
     Hello,
+    MovePrepared,
+    PrepareMove,
     Scores,
     ScriptOutput,
     StepLoss,
@@ -146,6 +151,9 @@ class GroupAgent(ScriptAgent):
         self._warnings: set[str] = set()
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
+        self._num_epochs = 0  # that the script has passed to `epochs`
+        # Returns the steps that are left, or 0 if that is unknown, and any obstacle to a move.
+        self.describe_loop: Callable[[], tuple[int, str]] = self._describe_own_loop
         # The script's threads and exit handlers see what its last line saw.
         self._final_status: ScriptStatus | None = None
         self._has_ended_first = False  # whether the script ended before the run
@@ -350,6 +358,7 @@ class GroupAgent(ScriptAgent):
     def epochs(self, num: int) -> Iterator[int]:
         if self._loop is None:
             raise JobError("Call me.prepare before me.epochs.")
+        self._num_epochs = num
         self._loop.end_peek()
         self._loop.num_epochs = self._loop.start_worker(self.start_worker)
         for number in range(self._loop.num_epochs, num):
@@ -568,6 +577,8 @@ class GroupAgent(ScriptAgent):
         if share_batch_norm(loop.model, self._batch_part) and loop.order is not None:
             loop.order.has_coupled_samples = True
         self._carry_state(worker)
+        self._first_values = {} if self.is_alone else summarize(self._state.variables())
+        worker.prepare_move = self._prepare_move
         learner.warm_up([0])
         stated = {"max_steps": self.max_steps, "division": loop.first_division}
         context.send(learner.ready().model_copy(update=stated))
@@ -590,6 +601,31 @@ class GroupAgent(ScriptAgent):
             if worker.committed_round and not self._state.has_missed_steps:
                 self.warn(OLD_CHECKPOINT_WARNING)
             self._state.has_missed_steps = False  # every agent starts from this checkpoint
+
+    def _describe_own_loop(self) -> tuple[int, str]:
+        if not (self.restores_loop and self._worker):
+            return 0, ""
+        epoch_steps = math.ceil(self._steps_per_epoch / self.loop.accumulate)
+        index = self._state.restarted_index(self.loop.num_epochs >= self._num_epochs)
+        num_left = self._num_epochs * epoch_steps - self._worker.learner.num_steps
+        return num_left, index and f"the loop index `{index}` would start again within an epoch"
+
+    def _prepare_move(self, order: PrepareMove) -> MovePrepared:
+        """Do this agent's part in a move of the main process, while the script waits."""
+        num_left, obstacle = self.describe_loop()
+        if order.task == "check":
+            if num_left <= 0 and not order.goes_home:
+                obstacle = "Coterie cannot tell when the script's training ends"
+            known = self._first_values, self._state.restored_keys(), self.restores_loop
+            if obstacle := obstacle or state_obstacle(self._state.variables(), *known):
+                return MovePrepared(obstacle=obstacle)
+        watcher = current_watcher()
+        try:
+            with unwatched():
+                reply = hand_over_files(watcher, order) if watcher else MovePrepared()
+        except (CoterieError, OSError) as error:
+            return MovePrepared(obstacle=f"its files could not be exchanged: {quoted(error)}")
+        return reply.model_copy(update={"num_steps_left": max(0, num_left)})
 
     def _run_worker(self, worker: Worker) -> None:
         torch.set_num_threads(self._num_threads)  # which each thread has to set

@@ -341,6 +341,15 @@ class IndexMiscounted(WireMessage):
     affects_training: bool  # It counts the steps of the run, or the learning rate has followed it.
 
 
+class MovePrepared(WireMessage):
+    """The response to `PrepareMove`."""
+
+    kind: Literal["move-prepared"] = "move-prepared"
+    obstacle: str = ""  # completes "because"
+    num_steps_left: Count = 0  # of the script's training
+    digests: dict[str, str] = Field(default_factory=dict)  # of the files that were sent, by name
+
+
 class StepLoss(WireMessage):
     """An agent's part of a step's loss, which the others may need after that agent has left."""
 
@@ -554,6 +563,16 @@ class OfferEpoch(WireMessage):
     epoch_loss: float | None = None
 
 
+class PrepareMove(WireMessage):
+    """Asks a script whether its main process can move, or to send or receive that one's files."""
+
+    kind: Literal["prepare-move"] = "prepare-move"
+    group_version: int
+    task: Literal["check", "send", "receive"]
+    goes_home: bool  # whether the main process returns to the agent that it has left
+    digests: dict[str, str] = Field(default_factory=dict)  # of the files to receive, by name
+
+
 class Stop(WireMessage):
     """Tells an agent to leave the run. `at_once` aborts a synchronisation."""
 
@@ -621,7 +640,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | IndexMiscounted | StepLoss
+    | IndexMiscounted | StepLoss | MovePrepared
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision,
     _BY_KIND,
@@ -630,7 +649,7 @@ CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLink | Block
     | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
     | PieceRequest | OfferClosed | OfferWeights | SharedValue | SetAside | Introduction
-    | DeliverSigterm | Realign,
+    | DeliverSigterm | Realign | PrepareMove,
     _BY_KIND,
 ]  # fmt: skip
 

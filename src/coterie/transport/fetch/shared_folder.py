@@ -174,7 +174,8 @@ class SharedFolder:
             self.keep(name, "the name is not valid Unicode")
             return None
         if record.state != "moved" and self.files.own(name) != record:
-            if stamp_of(path) and self.files.records.get(name) == record:
+            is_edited = stamp_of(path) not in ("", record.stamp, record.replaced)
+            if is_edited and self.files.records.get(name) == record:
                 self.keep(name, "the file has changed since the script wrote it")
             return None
         if record.state in ("link", "moved"):

@@ -103,6 +103,7 @@ class KerasFit:
             epoch_steps = self._first.params["steps"] or STREAM_EPOCH_STEPS
             self._me.register_state(keras=self._agreed)
             self.steps = KerasSteps(self._me, self._model, inputs, epoch_steps)
+            self._me.describe_loop = self._describe
         steps = self.steps
         number = steps.shared.number
         is_first_step = not self._has_stepped
@@ -117,6 +118,14 @@ class KerasFit:
         elif is_first_step and self._agreed.get(self._key("start")) != number:
             raise TrainingError(OTHER_EPOCH_ERROR.format(epoch=self._epoch + 1, number=number + 1))
         return steps.progress.logs
+
+    def _describe(self) -> tuple[int, str]:
+        assert self.steps is not None
+        settings = self._first.params
+        shared = self.steps.shared
+        num_taken = shared.number - self._agreed.get(self._key("start"), shared.number)
+        num_steps = (settings["epochs"] - self._epoch) * (settings["steps"] or 0)
+        return num_steps - num_taken - shared.is_open, ""
 
     def _test_step(self, test_step: Any, data: Any) -> Any:
         """Skip an evaluation that was missed. Its batches are read, which may draw numbers."""

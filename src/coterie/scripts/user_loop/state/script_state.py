@@ -9,6 +9,8 @@ script is led there with steps whose gradients are discarded.
 from __future__ import annotations
 
 import inspect
+import sys
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -58,6 +60,20 @@ class ScriptState:
         self._registered = registered
         self.num_agreed = Counter[int]()  # calls of `me.agree`, by epoch
         self.has_missed_steps = False  # that another agent of this run has taken
+        self._thread = threading.get_ident()  # of the script
+
+    def variables(self) -> ScriptVariables:
+        """Return the script's variables. Call this in its own thread, or while it waits."""
+        return ScriptVariables(sys._current_frames().get(self._thread))
+
+    def restored_keys(self) -> set[Key]:
+        """Return the variables that an agent receives when it joins."""
+        addresses = set(map(id, self._registered.objects.values()))
+        return {key for key, value in self.variables().search() if id(value) in addresses}
+
+    def restarted_index(self, is_last_epoch: bool) -> str:
+        """Name a loop index that would start again on an agent that joins in this epoch."""
+        return ""
 
     @property
     def is_behind(self) -> bool:
@@ -129,6 +145,18 @@ class LoopState(ScriptState):
     @property
     def needs_catch_up(self) -> bool:
         return self._pending is not None and not self._has_reached_step
+
+    def restored_keys(self) -> set[Key]:
+        self._observed.find_results(self.variables())
+        results = (key for key, *_ in self._observed.results_state({}))
+        counters = (key for key, each in self._observed.counters.items() if each.stride)
+        return {*super().restored_keys(), *results, *counters}
+
+    def restarted_index(self, is_last_epoch: bool) -> str:
+        scopes = ("epoch",) if is_last_epoch else ("epoch", "")
+        counters = self._observed.counters.items() if self._position == IN_STEP else ()
+        indices = ((key, each) for key, each in counters if each.is_loop_index and each.stride)
+        return next((key[-1] for key, each in indices if each.scope in scopes), "")
 
     # -- called by the script ---------------------------------------------------------------------
 

@@ -1,0 +1,118 @@
+"""Finds what a script would lose if its main process moved to another machine.
+
+An obstacle is a clause that completes "because", or "" if there is none.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from numbers import Real
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from coterie.agents.group.recovery import is_plain
+from coterie.runs.folder.written_files import UNWATCHED, WrittenFiles
+from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
+from coterie.scripts.write_watcher import WriteWatcher
+from coterie.transport.control.messages import MovePrepared, PrepareMove
+from coterie.transport.fetch.files import block_hash, describe
+from coterie.transport.fetch.shared_folder import is_hidden, name_files
+
+MAX_VALUES = 10_000  # A larger array holds data.
+TEMPORARY = re.compile(r"tmp|torch|pymp-|coterie|\.$")  # how libraries begin their names there
+
+
+def summarize(variables: ScriptVariables) -> dict[Key, object]:
+    """Return a value for each variable that shows whether it changes."""
+    return {key: _summary(value) for key, value in variables.search()}
+
+
+def _summary(value: object) -> object:
+    if type(value) is torch.Tensor and is_plain(value):
+        return float(value.detach().float().abs().sum()) if value.numel() <= MAX_VALUES else None
+    if isinstance(value, np.ndarray):
+        return value.tobytes().strip(b"\0") if value.size <= MAX_VALUES else None
+    if isinstance(value, list | dict | set | deque):
+        return len(value)
+    return value if isinstance(value, Real | str) else None
+
+
+def state_obstacle(
+    variables: ScriptVariables,
+    first: Mapping[Key, object],
+    restored: Collection[Key],
+    has_own_loop: bool,
+) -> str:
+    """Name the variables that training has changed and still needs, but a successor lacks."""
+    names = set()
+    for key, value in variables.search():
+        is_private = any(name.startswith("_") for name in key[2:])  # such as a module's hooks
+        if is_private or any(key[:stop] in restored for stop in range(2, len(key) + 1)):
+            continue
+        if (now := _summary(value)) and now != first.get(key):
+            is_mutable = not isinstance(value, Real | str)
+            is_carried = variables.is_carried((*key, "") if is_mutable else key)
+            if is_carried or (is_mutable and not has_own_loop):
+                names.add(f"`{'.'.join(key[1:])}`")
+    listed = ", ".join(sorted(names))
+    return listed and f"another agent would lack {listed}, which the script has not registered"
+
+
+def hand_over_files(watcher: WriteWatcher, order: PrepareMove) -> MovePrepared:
+    """Send or receive the main process's files while the script waits, unless some cannot move."""
+    files = watcher.files
+    if obstacle := next(_file_obstacles(watcher, order.goes_home), ""):
+        return MovePrepared(obstacle=obstacle)
+    watcher.exchange(order.task == "receive")
+    records = {n: each for n, each in files.records.all().items() if each.state == "finished"}
+    if order.task == "send":
+        sent = [name for name, each in records.items() if each.written_ns and files.own(name)]
+        return MovePrepared(digests={name: _digest(files.project / name) for name in sent})
+    lacking = name_files(
+        name
+        for name, digest in order.digests.items()
+        if not files.own(name) or _digest(files.project / name) != digest
+    )
+    return MovePrepared(obstacle=lacking and f"the other machine has not stored {lacking}")
+
+
+def _file_obstacles(watcher: WriteWatcher, goes_home: bool) -> Iterator[str]:
+    files = watcher.files
+    logs = watcher.flush_logs()
+    for name, record in files.records.all().items():
+        if record.state == "open":
+            yield f"the script keeps {name} open"
+        elif name in logs and not record.written_ns:
+            yield f"every agent appends to {name}"
+        elif record.state == "withheld" and not goes_home:
+            yield f"other machines do not get {name}"
+    for text, is_replaced in () if goes_home else [*watcher.touched.items()]:
+        if not (path := Path(text)).exists() or path == files.project or _is_scratch(path, files):
+            continue
+        if not (name := watcher.name_of(text)) or is_hidden(name + "/" * path.is_dir()):
+            yield f"the script writes to {path}, from where no files are sent"
+            continue
+        inside = (watcher.name_of(str(each)) for each in path.rglob("*") if each.is_file())
+        if is_replaced or any(each and not files.records.get(each) for each in inside):
+            yield f"{name} existed before this run, and other machines replace no such files"
+
+
+def _is_scratch(path: Path, files: WrittenFiles) -> bool:
+    """Return whether a path belongs to the run folder, a cache or a library's temporary files."""
+    if path.is_relative_to(files.project):
+        return not files.is_watched(f"{path.relative_to(files.project).as_posix()}/")
+    temporary = Path(tempfile.gettempdir()).resolve()
+    if path.is_relative_to(temporary) and TEMPORARY.match(os.path.relpath(path, temporary)):
+        return True
+    is_cache = any(part.startswith(".") or UNWATCHED.fullmatch(part) for part in path.parts)
+    return is_cache or path.is_relative_to(files.folder.parent)
+
+
+def _digest(path: Path) -> str:
+    return block_hash(describe(path).model_dump_json().encode())

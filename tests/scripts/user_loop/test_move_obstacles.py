@@ -1,0 +1,102 @@
+"""A script's main process moves only if its files and its state can follow."""
+
+import inspect
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.user_loop.move_obstacles import hand_over_files, state_obstacle, summarize
+from coterie.scripts.user_loop.state.script_variables import ScriptVariables
+from coterie.scripts.write_watcher import WriteWatcher
+from coterie.transport.control.messages import PrepareMove
+
+
+def watch(folder):
+    folder.mkdir()
+    return WriteWatcher(WrittenFiles(folder, folder / ".coterie/run"))
+
+
+def write(watcher, name, text="x"):
+    (path := watcher.files.project / name).parent.mkdir(exist_ok=True)
+    with watcher.writing(path):
+        path.write_text(text)
+
+
+def ask(watcher, task="check", goes_home=False, **fields):
+    order = PrepareMove(group_version=1, task=task, goes_home=goes_home, **fields)
+    return hand_over_files(watcher, order)
+
+
+@pytest.mark.parametrize(
+    ("name", "obstacle"),
+    [
+        ("out/best.pt", ""),
+        (".cache/x", ""),
+        ("../.cache/x", ""),
+        ("../best.pt", "no files are sent"),
+        (".out/best.pt", "no files are sent"),
+        ("earlier.pt", "existed before this run"),
+    ],
+)
+def test_files_that_could_not_come_back_keep_it_at_home(tmp_path, name, obstacle):
+    watcher = watch(tmp_path / "desk")
+    (tmp_path / "desk/earlier.pt").write_text("old")
+    write(watcher, name)
+    found = ask(watcher).obstacle
+    assert obstacle in found if obstacle else not found
+    assert not ask(watcher, goes_home=True).obstacle
+
+
+def test_an_output_folder_with_files_of_an_earlier_run_is_an_obstacle(tmp_path):
+    watcher = watch(tmp_path / "desk")
+    write(watcher, "out/new.pt")
+    watcher.touched[str(watcher.files.project / "out")] = False
+    assert not ask(watcher).obstacle
+    (tmp_path / "desk/out/old.pt").touch()
+    assert "out existed before" in ask(watcher).obstacle
+
+
+def test_a_log_that_another_machine_could_not_continue_is_an_obstacle(tmp_path):
+    watcher = watch(tmp_path / "desk")
+    with watcher.writing(tmp_path / "desk/log.txt"):
+        (tmp_path / "desk/log.txt").write_text("1")
+        assert "keeps log.txt open" in ask(watcher).obstacle
+    watcher.add_log("log.txt")
+    assert not ask(watcher).obstacle
+    records = watcher.files.records
+    records.put(replace(records.get("log.txt"), written_ns=0))
+    assert "every agent appends to log.txt" in ask(watcher).obstacle
+
+
+def test_the_successor_needs_the_same_content_in_every_file(tmp_path):
+    desk, laptop = watch(tmp_path / "desk"), watch(tmp_path / "laptop")
+    for name in "abc":
+        write(desk, name)
+    write(laptop, "a")
+    write(laptop, "b", "y")
+    reply = ask(laptop, "receive", digests=ask(desk, "send").digests)
+    assert reply.obstacle.endswith("has not stored b, c")
+
+
+def test_only_values_that_later_steps_need_are_obstacles():
+    history, scores, lowest, found = [], np.zeros(2), 9.0, set()
+    frame = inspect.currentframe()
+    first = summarize(ScriptVariables(frame))
+    restored = {key for key in first if key[-1] == "found"}
+    for epoch in range(2):
+        total = 0
+        for loss in (2, 1):
+            found.add(state_obstacle(ScriptVariables(frame), first, restored, True))
+            doubled = 2 * loss
+            total += doubled
+        history.append(total)
+        scores[epoch] = lowest = min(lowest, total)
+    names = ([n for n in each.split("`")[1::2] if n not in ("first", "restored")] for each in found)
+    assert set(map(tuple, names)) == {
+        (),
+        ("total",),
+        ("history", "lowest", "scores"),
+        ("history", "lowest", "scores", "total"),
+    }
