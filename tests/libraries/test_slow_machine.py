@@ -1,6 +1,7 @@
 """A framework's main process leaves a slow machine, and its files still end up there."""
 
 import csv
+import importlib.util
 import json
 
 import numpy as np
@@ -76,7 +77,8 @@ def names(folder):
 
 def cells(path):
     rows = csv.DictReader(path.read_text().splitlines())
-    return {(at, key): float(row[key]) for at, row in enumerate(rows) for key in row if row[key]}
+    texts = {(at, key): row[key] for at, row in enumerate(rows) for key in row}
+    return {place: float(text) for place, text in texts.items() if text not in ("", "NA")}
 
 
 def test_trainer(tmp_path):
@@ -102,7 +104,8 @@ def test_lightning(tmp_path):
 
 
 def test_keras(tmp_path):
-    pytest.importorskip("keras")
+    if not importlib.util.find_spec("keras"):  # Importing it here would choose a backend.
+        pytest.skip("make test-libraries installs Keras.")
     shared, alone = folders = train(tmp_path, KERAS)
     assert cells(shared / "log.csv") == pytest.approx(cells(alone / "log.csv"), rel=1e-4)
     torch.testing.assert_close(*(np.load(each / "final.npy") for each in folders))

@@ -92,7 +92,8 @@ def summary_notes(run: Run) -> list[str]:
         notes.append(f"The script's main process moved from {path}. {LOST_STATE_NOTE}")
     elif run.is_auto_resumed:
         notes.append(f"The script was restarted from a checkpoint. {LOST_STATE_NOTE}")
-    if run.progress.main_role.home:
+    role = run.progress.main_role
+    if role.home or (name == role.agent and run.own_agents and run.is_remote(name)):
         notes.append(
             f"The script ended on {name}. Look there for files that it wrote outside the project "
             "folder, or with native code or another program, because those are not sent."

@@ -237,8 +237,7 @@ class AgentEffectExecutor:
 
     def _share_value(self, own: SharedValue) -> str:
         """Count the call as progress, because the coordinator does not respond to a stuck agent."""
-        if self._client.computing_since_s is not None:
-            self._client.computing_since_s = time.monotonic()
+        self._client.note_progress()
         return self._client.share_value(own)
 
     def _with_cpu_time(self, message: WireMessage) -> WireMessage:

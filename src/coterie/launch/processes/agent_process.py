@@ -318,7 +318,8 @@ def _run_job(
                 hello, job, files, execute, client.send, lambda: client.disconnect_reason, sender
             )
             watch = partial(joined.folder.watch_script, is_resumed=bool(files), name=hello.name)
-            return _run_script(replace(context, watch_files=watch), joined.relauncher), False
+            context = replace(context, watch_files=watch, note_progress=client.note_progress)
+            return _run_script(context, joined.relauncher), False
         if isinstance(job.task, SeparateSpec):
             return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
         worker = _make_worker(learner or _build_learner(job), hello, files, sender)

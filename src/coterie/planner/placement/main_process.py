@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-MIN_LEAVING_SPEEDUP, MIN_RETURNING_SPEEDUP = 2.0, 0.95
+MIN_LEAVING_SPEEDUP, MIN_RETURNING_SPEEDUP = 1.5, 0.95
 MIN_LEAD_S, MIN_LEAD_CHECKS = 8.0, 3
 
 

@@ -201,6 +201,7 @@ class SharedSteps:
             self._arrived = None  # the peer was in this very step
         if (requested := self.loop.requested) and requested[0] <= self.number:
             return False
+        self._me.note_progress()  # All missed steps are passed over within one computation.
         self.number = self.number + 1
         self._order = None
         self._num_agreed.clear()

@@ -121,6 +121,7 @@ class ScriptContext:
     get_lost_reason: Callable[[], str]  # why the coordinator was lost; empty if it was not
     file_sender: FileSender = field(default_factory=FileSender)
     relaunch: Callable[[Relaunch], None] = lambda message: None  # returns only if that is refused
+    note_progress: Callable[[], None] = lambda: None
     # See `AgentFolder.watch_script`.
     watch_files: Callable[[Callable[[], bool]], Callable[[], list[str]]] = lambda is_main: list
 
@@ -138,6 +139,7 @@ class GroupAgent(ScriptAgent):
         super().__init__()
         self._context = context
         self.name = context.hello.name
+        self.note_progress = context.note_progress
         self._loop: ScriptLoop | None = None
         self._worker: Worker | None = None
         self._num_threads = torch.get_num_threads()

@@ -189,6 +189,11 @@ class ControlClient:
                 break
         return message
 
+    def note_progress(self) -> None:
+        """Show that a long computation is not stuck."""
+        if self.computing_since_s is not None:
+            self.computing_since_s = time.monotonic()
+
     def share_value(self, own: SharedValue) -> str:
         """Wait for the value that all agents agree on. Any thread may call this."""
         while own.key not in self._shared_values:
