@@ -1,6 +1,7 @@
 """A script's main process leaves a machine that stays slow, and returns to it."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -74,6 +75,11 @@ def test_it_returns_when_its_machine_is_fast_again(h):
     h.times_s["a"] = FAST_S
     assert finish(h) == "ba"
     assert "times as fast" in h.events_of("main_process")[-1]["reason"]
+
+
+def test_the_remaining_time_is_judged_by_the_present_speed(h):
+    h.run.planning.plan = replace(h.run.planning.plan, round_s=0.01)
+    assert finish(h) == "ba"
 
 
 def test_it_stays_if_the_other_machine_turns_out_to_be_slow_too(h):

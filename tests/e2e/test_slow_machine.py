@@ -68,6 +68,10 @@ def test_the_results_are_those_of_one_machine(tmp_path, event):
         assert "set aside" not in run.output
     assert lines[-100:] == expected[-100:]
     assert lines[: num_lines + 30] == expected[: num_lines + 30]
-    assert sorted(path.name for path in desk.folder.glob("*.pt")) == ["epoch-23.pt", "epoch-24.pt"]
+    extra = {path.name for path in desk.folder.glob("*.pt")} ^ {"epoch-23.pt", "epoch-24.pt"}
+    # The last deletion of a machine is lost with it.
+    assert len(extra) <= (event == "power cut")
+    assert (desk.folder / "epoch-23.pt").exists()
+    assert (desk.folder / "epoch-24.pt").exists()
     weights = (torch.load(f"{folder}.pt") for folder in (desk.folder, alone))
     torch.testing.assert_close(*weights)

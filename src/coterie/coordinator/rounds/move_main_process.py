@@ -106,12 +106,13 @@ def _move(run: Run, successor: str, begins_epoch: bool) -> Steps:
         role.awaits_epoch = not begins_epoch  # Sums over an epoch start again with the next one.
         return
     return_step = _return_step(run, reply.num_steps_left, begins_epoch)
-    assert run.planning.plan is not None
-    step_s = run.job.batch / run.planning.plan.throughput_per_s
-    is_worthwhile = goes_home or (return_step - ledger.num_issued_steps) * step_s >= MIN_LEAD_S
-    if not (is_worthwhile and (option := _options(run, successor).get(successor))):
+    if len(options := _options(run, main, successor)) < 2:
         return
-    yield from _try_out(run, successor, option)
+    # The plan's own figures are outdated if a slowdown has not changed the plan.
+    step_s = run.job.batch / _goodput_per_s(run, main, options[main])
+    if not goes_home and (return_step - ledger.num_issued_steps) * step_s < MIN_LEAD_S:
+        return
+    yield from _try_out(run, successor, options[successor])
     lead = follow_lead(Lead(), _speedups(run), role.home, run.now_s)
     cause = f"{successor} was tried for the script's main process"
     if lead.agent == successor or role.is_return_due:
@@ -153,10 +154,9 @@ def _ask(run: Run, name: str, **fields: Any) -> Generator[Wait, None, MovePrepar
         "the script's files to be handed over",
         lambda: [name],
     )
-    if run.is_interrupted:
-        return None
-    if not (obstacle := role.replies[name].obstacle):
-        return role.replies[name]
+    reply = None if run.is_interrupted else role.replies[name]
+    if reply is None or not (obstacle := reply.obstacle):
+        return reply
     main = run.progress.main_agent
     text = f"The script's main process stays on {main} for now, because {obstacle}."
     if text not in role.refusals:
