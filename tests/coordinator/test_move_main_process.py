@@ -83,6 +83,7 @@ def test_the_remaining_time_is_judged_by_the_present_speed(h):
 
 
 def test_it_stays_if_the_other_machine_turns_out_to_be_slow_too(h):
+    h.run_until_sent(messages.PrepareMove)
     h.times_s["b"] = SLOW_S
     assert finish(h) == ""
     assert any("was tried" in event["cause"] for event in h.events_of("decision"))
