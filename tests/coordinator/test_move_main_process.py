@@ -1,6 +1,7 @@
 """A script's main process leaves a machine that stays slow, and returns to it."""
 
 import json
+import random
 from dataclasses import replace
 
 import pytest
@@ -112,6 +113,31 @@ def test_the_first_machine_continues_if_the_other_one_dies(h, num_orders):
     h.run_to_end()
     assert not h.run.failure
     assert h.run.progress.main_agent == "a"
+
+
+def test_a_move_is_forgotten_if_the_successor_dies_before_it_takes_over(h):
+    h.run_until(lambda: h.run.progress.main_role.agent == "b")
+    h.kill("b")
+    h.run_to_end()
+    assert (moves(h), h.run.progress.main_role.home, summary_notes(h.run)) == ("", "", [])
+
+
+def test_the_run_fails_if_the_final_save_fails_on_the_other_machine(h):
+    h.run_until(lambda: moves(h))
+    h.move_obstacles["check"] = "the script keeps log.txt open"
+    h.run_until(lambda: h.run.is_ending)
+    h.send("b", messages.RunFailed(reason="b: the script raised FileNotFoundError"))
+    assert "FileNotFoundError" in h.run.failure
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_noise_on_equal_machines_moves_nothing(h, seed):
+    def step_s(name, batch):
+        noise = random.Random(f"{seed} {name} {h.committed_rounds[name] // 2}")
+        return noise.lognormvariate(0, 0.3) * (1 + batch / 1000) * bool(batch)
+
+    h.num_script_epochs, h.step_s = 4, step_s
+    assert finish(h) == ""
 
 
 def test_a_restarted_coordinator_knows_where_and_when_to_return(h):

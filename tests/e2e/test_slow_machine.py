@@ -22,6 +22,7 @@ torch.manual_seed(0)
 model, loader = Net(4, 1), torch.utils.data.DataLoader(torch.randn(80, 4), 8)
 optimizer = torch.optim.Adam(model.parameters(), 0.003)
 model, optimizer, loader = me.prepare(model, optimizer, loader)
+best = 0
 for epoch in me.epochs(25):
     total = 0.0
     for index, inputs in enumerate(loader):
@@ -34,6 +35,9 @@ for epoch in me.epochs(25):
             with open("log.txt", "a") as log:
                 print(epoch, index, f"{loss.item():.3f} {total:.3f}", file=log)
     if me.is_first:
+        if (score := min(epoch, 30 - epoch)) > best:
+            best = score
+            torch.save(epoch, "best-epoch")
         torch.save(model.state_dict(), f"epoch-{epoch}.pt")
         if os.path.exists(f"epoch-{epoch - 2}.pt"):
             os.remove(f"epoch-{epoch - 2}.pt")
@@ -67,6 +71,7 @@ def test_the_results_are_those_of_one_machine(tmp_path, event):
         assert lines == expected
         assert "set aside" not in run.output
     assert lines[-100:] == expected[-100:]
+    assert torch.load(desk.folder / "best-epoch") == 15
     assert lines[: num_lines + 30] == expected[: num_lines + 30]
     extra = {path.name for path in desk.folder.glob("*.pt")} ^ {"epoch-23.pt", "epoch-24.pt"}
     # The last deletion of a machine is lost with it.

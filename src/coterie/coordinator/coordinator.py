@@ -179,7 +179,8 @@ class Coordinator(BaseCoordinator[Run]):
             handle_message(run, name, message)
         except CoterieError as error:
             is_only_one = run.has_begun and run.membership.members.keys() <= {name}
-            if isinstance(error, BadMessage) or (run.is_remote(name) and not is_only_one):
+            is_needed = is_only_one or (run.is_ending and name == run.progress.main_role.agent)
+            if isinstance(error, BadMessage) or (run.is_remote(name) and not is_needed):
                 self.reject(name, str(error), run.now_s)
             else:
                 run.fail(str(error))

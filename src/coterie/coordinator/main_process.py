@@ -46,10 +46,11 @@ def follow_group(run: Run) -> None:
     if run.job.script is None:
         return
     name = group.members[0]
+    role = progress.main_role
+    if role.agent not in ("", name):  # The chosen agent was lost, perhaps before it took over.
+        progress.main_role = role = MainRole(wait_s=role.wait_s)
     if name != progress.main_agent and run.has_begun and progress.ledger.num_issued_steps:
-        role = progress.main_role
         if name != role.agent:
-            progress.main_role = role = MainRole(wait_s=role.wait_s)
             progress.main_moved_round = max(ack.round for ack in run.membership.group_acks.values())
             progress.earlier_main_agents.append(progress.main_agent)
         text = f"The script's main process moves from {progress.main_agent} to {name}"

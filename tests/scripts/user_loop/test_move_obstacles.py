@@ -5,12 +5,14 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 
 from coterie.runs.folder.written_files import WrittenFiles
-from coterie.scripts.user_loop.move_obstacles import hand_over_files, state_obstacle, summarize
+from coterie.scripts.user_loop.move_obstacles import hand_over, state_obstacle, summarize
 from coterie.scripts.user_loop.state.script_variables import ScriptVariables
 from coterie.scripts.write_watcher import WriteWatcher
-from coterie.transport.control.messages import PrepareMove
+from coterie.transport.control.messages import MovePrepared, PrepareMove
+from tests.support.script_threads import STOP, ThreadAgent, group, offer, steps
 
 
 def watch(folder):
@@ -24,9 +26,9 @@ def write(watcher, name, text="x"):
         path.write_text(text)
 
 
-def ask(watcher, task="check", goes_home=False, **fields):
+def ask(watcher, task="check", goes_home=False, state=(), **fields):
     order = PrepareMove(group_version=1, task=task, goes_home=goes_home, **fields)
-    return hand_over_files(watcher, order)
+    return hand_over(watcher, order, dict(state))
 
 
 @pytest.mark.parametrize(
@@ -76,8 +78,42 @@ def test_the_successor_needs_the_same_content_in_every_file(tmp_path):
         write(desk, name)
     write(laptop, "a")
     write(laptop, "b", "y")
-    reply = ask(laptop, "receive", digests=ask(desk, "send").digests)
+    reply = ask(laptop, "receive", sent=ask(desk, "send"))
     assert reply.obstacle.endswith("has not stored b, c")
+
+
+def test_the_successor_needs_the_state_that_only_the_main_process_has_updated(tmp_path):
+    desk, laptop = watch(tmp_path / "desk"), watch(tmp_path / "laptop")
+    state = {"best": 0.9, "average": torch.ones(2), "history": [1]}
+    sent = ask(desk, "send", state=state)
+    assert not ask(laptop, "receive", state=state, sent=sent).obstacle
+    reply = ask(laptop, "receive", state={"average": torch.zeros(2), "history": [1]}, sent=sent)
+    assert reply.obstacle.endswith("another value of `average`, `best`")
+
+
+@pytest.mark.parametrize("stores_role", [False, True])
+def test_a_set_up_for_the_first_agent_is_an_obstacle(stores_role):
+    def train(me):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        loader = torch.utils.data.DataLoader(torch.ones(8, 1), 2)
+        model, optimizer, loader = me.prepare(model, optimizer, loader)
+        me.print("Printing is harmless.")
+        is_first = stores_role and me.is_first
+        for _ in me.epochs(2):
+            for inputs in loader:
+                model(inputs).mean().backward()
+                optimizer.step()
+                best = 0.5 if is_first else 1.0
+        return best
+
+    check = PrepareMove(group_version=1, task="check", goes_home=False)
+    orders = [group(1, "a"), *steps(1, 0, 4, {"a": 2}), offer(1, 1), check, STOP]
+    agent = ThreadAgent("a", orders, {}, train, {}, {})
+    agent.run()
+    assert agent.error is None
+    (reply,) = (each for each in agent.sent if isinstance(each, MovePrepared))
+    assert ("me.is_first" in reply.obstacle) == stores_role
 
 
 def test_only_values_that_later_steps_need_are_obstacles():

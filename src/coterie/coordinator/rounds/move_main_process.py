@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Generator
 from dataclasses import replace
-from typing import Any
 
 from coterie.coordinator.decisions.replanning import best_option, plannable_world
 from coterie.coordinator.rounds.regroup import choose_transport, form_group, replan
@@ -25,7 +24,7 @@ from coterie.planner.exact import is_exact
 from coterie.planner.partition.batch_shares import shares_with_all
 from coterie.planner.placement.main_process import MIN_LEAD_S, Lead, follow_lead
 from coterie.runs.log import events
-from coterie.transport.control.messages import MovePrepared, PrepareMove
+from coterie.transport.control.messages import MovePrepared, MoveTask, PrepareMove
 from coterie.world import Option
 
 TRIAL_STEPS = (1, 3)  # The first one also warms up, so it is timed only if no other one follows.
@@ -42,6 +41,8 @@ def move_if_due(run: Run) -> Steps:
     is_fixed = job.deterministic or job.agents.use_all or run.needs_stable_shares
     if job.script is None or is_fixed or run.is_interrupted or run.planning.is_asynchronous:
         return
+    if run.planning.strategy and run.planning.strategy.exchange.required_members() > 1:
+        return  # A robust rule shows that joined machines are not trusted.
     if role.lead.checked_s < run.planning.last_replan_check_s:
         role.lead = follow_lead(role.lead, _speedups(run), role.home, run.now_s)
     if ledger.num_issued_steps >= role.return_step:
@@ -102,7 +103,7 @@ def _move(run: Run, successor: str, begins_epoch: bool) -> Steps:
     main = run.progress.main_agent
     goes_home = successor == role.home
     yield from drain_rounds(run)
-    if (reply := (yield from _ask(run, main, task="check", goes_home=goes_home))) is None:
+    if (reply := (yield from _ask(run, main, "check", goes_home))) is None:
         role.awaits_epoch = not begins_epoch  # Sums over an epoch start again with the next one.
         return
     return_step = _return_step(run, reply.num_steps_left, begins_epoch)
@@ -116,9 +117,8 @@ def _move(run: Run, successor: str, begins_epoch: bool) -> Steps:
     lead = follow_lead(Lead(), _speedups(run), role.home, run.now_s)
     cause = f"{successor} was tried for the script's main process"
     if lead.agent == successor or role.is_return_due:
-        sent = yield from _ask(run, main, task="send", goes_home=goes_home)
-        order = {"task": "receive", "goes_home": goes_home}
-        if sent and (yield from _ask(run, successor, digests=sent.digests, **order)):
+        sent = yield from _ask(run, main, "send", goes_home)
+        if sent and (yield from _ask(run, successor, "receive", goes_home, sent)):
             cause = f"the script's main process moved to {successor}"
             reason = f"the run should be {lead.speedup:.1f} times as fast there"
             role.reason = "training is about to end" if role.is_return_due else reason
@@ -142,13 +142,17 @@ def _return_step(run: Run, num_steps_left: int, begins_epoch: bool) -> int:
     return int(last_step - max(NUM_LAST_STEPS, 1.5 * epoch_steps * begins_epoch))
 
 
-def _ask(run: Run, name: str, **fields: Any) -> Generator[Wait, None, MovePrepared | None]:
+def _ask(
+    run: Run, name: str, task: MoveTask, goes_home: bool, sent: MovePrepared | None = None
+) -> Generator[Wait, None, MovePrepared | None]:
     """Have an agent prepare for the move. Return None, and say why, if it has found an obstacle."""
     role = run.progress.main_role
     if run.is_interrupted:
         return None
     role.replies.clear()
-    run.outbox.send(name, PrepareMove(group_version=run.membership.group.version, **fields))
+    version = run.membership.group.version
+    order = PrepareMove(group_version=version, task=task, goes_home=goes_home, sent=sent)
+    run.outbox.send(name, order)
     yield Wait(
         lambda: run.is_interrupted or name in role.replies,
         "the script's files to be handed over",
@@ -170,8 +174,8 @@ def _try_out(run: Run, successor: str, option: Option) -> Steps:
     membership = run.membership
     role = run.progress.main_role
     names = [*dict.fromkeys([*membership.group.members, *option.shares])]
-    if successor in membership.group.members:
-        return
+    if run.progress.reported_rounds.get(successor) == run.progress.ledger.committed:
+        return  # It has taken the last step, unlike a member that has only just joined.
     yield from choose_transport(run, names)
     if not run.is_interrupted:
         yield from form_group(run, names, at_once=False)

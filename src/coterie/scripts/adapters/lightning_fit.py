@@ -20,12 +20,13 @@ from coterie.scripts.adapters.lightning_internals import (
     share_log_version,
     transfer_batch,
 )
-from coterie.scripts.adapters.lightning_progress import FitProgress, Numbers
+from coterie.scripts.adapters.lightning_progress import FitProgress, Numbers, has_own_state
 from coterie.scripts.adapters.patching import announce_batch_size
 from coterie.scripts.adapters.script_batches import ScriptBatches
 from coterie.scripts.adapters.shared_steps import SharedSteps
 from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.move_obstacles import LoopStatus
 from coterie.scripts.user_loop.proxies import OptimizerProxy
 
 T = TypeVar("T")
@@ -205,8 +206,8 @@ class LightningFit:
         if self.is_first:
             self.me.agree_on(_STARTER_KEY, "")
 
-    def _describe(self) -> tuple[int, str]:
-        """Write the buffered rows of CSV logs, and return the steps left and any obstacle."""
+    def _describe(self) -> LoopStatus:
+        """Write the buffered rows of CSV logs, and describe the training."""
         trainer = self.trainer
         obstacle = ""
         if self.steps.is_open and has_epoch_sums(trainer):
@@ -217,7 +218,8 @@ class LightningFit:
             else:
                 obstacle = f"another agent could not continue the log of {type(logger).__name__}"
         num_left = trainer.estimated_stepping_batches - self.steps.number - self.steps.is_open
-        return (int(num_left) if math.isfinite(num_left) else 0), obstacle
+        state = {c.state_key: c.state_dict() for c in trainer.callbacks if has_own_state(c)}
+        return LoopStatus(int(num_left) if math.isfinite(num_left) else 0, obstacle, state)
 
     def _begin_step(self, num_taken: int) -> bool:
         self._progress.begin_step(num_taken)

@@ -24,6 +24,11 @@ def is_reporter(callback: object) -> bool:
     )
 
 
+def is_tracker(callback: object) -> bool:
+    """Return whether a callback writes to an experiment tracker."""
+    return any(kind.__module__.startswith(_REPORTING_MODULES[0]) for kind in type(callback).__mro__)
+
+
 def may_decide_alone(callbacks: list[Any], event: str) -> bool:
     """Return whether a user's callback may stop or save now on one agent, as by its clock."""
     return event in ("on_step_end", "on_epoch_end") and any(

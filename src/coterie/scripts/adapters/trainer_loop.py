@@ -31,10 +31,12 @@ from coterie.scripts.adapters.trainer_callbacks import (
     Reporters,
     TrainerProgress,
     as_plain,
+    is_tracker,
     may_decide_alone,
 )
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
+from coterie.scripts.user_loop.move_obstacles import LoopStatus
 from coterie.tasks.datasets.samples import to_device
 
 Original = Callable[..., Any]
@@ -217,10 +219,13 @@ class TrainerLoop(AcceleratedTraining):
         self._losses.logged_step = step
         self.me.describe_loop = self._describe
 
-    def _describe(self) -> tuple[int, str]:
-        trackers = ", ".join(self.trainer.args.report_to or ())
-        obstacle = trackers and f"another agent could not continue its log in {trackers}"
-        return self.trainer.state.max_steps - self.steps.number - self.steps.is_open, obstacle
+    def _describe(self) -> LoopStatus:
+        trainer = self.trainer
+        obstacle = "the script pushes its model to the Hub" if trainer.args.push_to_hub else ""
+        for tracker in filter(is_tracker, trainer.callback_handler.callbacks):
+            obstacle = f"another agent could not continue the log of {type(tracker).__name__}"
+        num_left = trainer.state.max_steps - self.steps.number - self.steps.is_open
+        return LoopStatus(num_left, obstacle, TrainerProgress(trainer).state_dict()["callbacks"])
 
     def _divide(self) -> tuple[list[Any], Any]:
         # Trainer logs the losses of all agents, so only running statistics need every batch.

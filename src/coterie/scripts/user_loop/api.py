@@ -307,8 +307,11 @@ class ScriptAgent(ABC):
 
     def print(self, *words: object, sep: str = " ", end: str = "\n", flush: bool = True) -> None:
         """Print like the built-in `print`, but only on the first agent, and always flush."""
-        if self.is_first:
+        if self._may_print():
             self.say(sep.join(map(str, words)), end)
+
+    def _may_print(self) -> bool:
+        return self.is_first
 
     def score(self, **metrics: Any) -> None:
         """Report evaluation metrics of the current model, as in `me.score(accuracy=0.9)`.

@@ -38,7 +38,12 @@ from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
 from coterie.scripts.user_loop.losses.loss_check import CheckSettings, LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction, SummedLosses
-from coterie.scripts.user_loop.move_obstacles import hand_over_files, state_obstacle, summarize
+from coterie.scripts.user_loop.move_obstacles import (
+    LoopStatus,
+    hand_over,
+    state_obstacle,
+    summarize,
+)
 from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
@@ -154,8 +159,8 @@ class GroupAgent(ScriptAgent):
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
         self._num_epochs = 0  # that the script has passed to `epochs`
-        # Returns the steps that are left, or 0 if that is unknown, and any obstacle to a move.
-        self.describe_loop: Callable[[], tuple[int, str]] = self._describe_own_loop
+        self._has_read_role_early = False  # in its set-up
+        self.describe_loop: Callable[[], LoopStatus] = self._describe_own_loop
         # The script's threads and exit handlers see what its last line saw.
         self._final_status: ScriptStatus | None = None
         self._has_ended_first = False  # whether the script ended before the run
@@ -241,6 +246,10 @@ class GroupAgent(ScriptAgent):
 
     @property
     def is_first(self) -> bool:
+        self._has_read_role_early |= self._worker is None
+        return self._may_print()
+
+    def _may_print(self) -> bool:
         if self.status is not ScriptStatus.CURRENT:
             return False  # other agents have reported this epoch
         members = self._worker.membership.members if self._worker is not None else ()
@@ -604,17 +613,20 @@ class GroupAgent(ScriptAgent):
                 self.warn(OLD_CHECKPOINT_WARNING)
             self._state.has_missed_steps = False  # every agent starts from this checkpoint
 
-    def _describe_own_loop(self) -> tuple[int, str]:
-        if not (self.restores_loop and self._worker):
-            return 0, ""
+    def _describe_own_loop(self) -> LoopStatus:
+        if not (isinstance(self._state, LoopState) and self._worker):
+            return LoopStatus(0, "", {})
         epoch_steps = math.ceil(self._steps_per_epoch / self.loop.accumulate)
         index = self._state.restarted_index(self.loop.num_epochs >= self._num_epochs)
         num_left = self._num_epochs * epoch_steps - self._worker.learner.num_steps
-        return num_left, index and f"the loop index `{index}` would start again within an epoch"
+        obstacle = index and f"the loop index `{index}` would start again within an epoch"
+        if self._has_read_role_early:
+            obstacle = "the script's set-up depends on `me.is_first`"
+        return LoopStatus(num_left, obstacle, self._state.restored_values())
 
     def _prepare_move(self, order: PrepareMove) -> MovePrepared:
         """Do this agent's part in a move of the main process, while the script waits."""
-        num_left, obstacle = self.describe_loop()
+        num_left, obstacle, state = self.describe_loop()
         if order.task == "check":
             if num_left <= 0 and not order.goes_home:
                 obstacle = "Coterie cannot tell when the script's training ends"
@@ -624,7 +636,7 @@ class GroupAgent(ScriptAgent):
         watcher = current_watcher()
         try:
             with unwatched():
-                reply = hand_over_files(watcher, order) if watcher else MovePrepared()
+                reply = hand_over(watcher, order, state) if watcher else MovePrepared()
         except (CoterieError, OSError) as error:
             return MovePrepared(obstacle=f"its files could not be exchanged: {quoted(error)}")
         return reply.model_copy(update={"num_steps_left": max(0, num_left)})

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from numbers import Real
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -20,12 +21,21 @@ from coterie.agents.group.recovery import is_plain
 from coterie.runs.folder.written_files import UNWATCHED, WrittenFiles
 from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
 from coterie.scripts.write_watcher import WriteWatcher
+from coterie.training.serialization import pack_state
 from coterie.transport.control.messages import MovePrepared, PrepareMove
 from coterie.transport.fetch.files import block_hash, describe
 from coterie.transport.fetch.shared_folder import is_hidden, name_files
 
 MAX_VALUES = 10_000  # A larger array holds data.
 TEMPORARY = re.compile(r"tmp|torch|pymp-|coterie|\.$")  # how libraries begin their names there
+
+
+class LoopStatus(NamedTuple):
+    """What a training loop knows about a move."""
+
+    num_steps_left: int  # 0 if that is unknown
+    obstacle: str
+    state: Mapping[str, object]  # by name; the script may have updated it in the main process only
 
 
 def summarize(variables: ScriptVariables) -> dict[Key, object]:
@@ -64,19 +74,27 @@ def state_obstacle(
     return listed and f"another agent would lack {listed}, which the script has not registered"
 
 
-def hand_over_files(watcher: WriteWatcher, order: PrepareMove) -> MovePrepared:
-    """Send or receive the main process's files while the script waits, unless some cannot move."""
+def hand_over(
+    watcher: WriteWatcher, order: PrepareMove, state: Mapping[str, object]
+) -> MovePrepared:
+    """Send or receive the main process's files while the script waits, and compare its state."""
     files = watcher.files
     if obstacle := next(_file_obstacles(watcher, order.goes_home), ""):
         return MovePrepared(obstacle=obstacle)
     watcher.exchange(order.task == "receive")
-    records = {n: each for n, each in files.records.all().items() if each.state == "finished"}
-    if order.task == "send":
-        sent = [name for name, each in records.items() if each.written_ns and files.own(name)]
-        return MovePrepared(digests={name: _digest(files.project / name) for name in sent})
+    if order.task == "check":
+        return MovePrepared()
+    own = {f"`{name}`": block_hash(pack_state(value)) for name, value in state.items()}
+    if (sent := order.sent) is None:
+        records = (each for each in files.records.all().values() if each.state == "finished")
+        names = (each.name for each in records if each.written_ns and files.own(each.name))
+        digests = {name: _digest(files.project / name) for name in names}
+        return MovePrepared(digests=digests, state_digests=own)
+    if stale := name_files(name for name, _ in sent.state_digests.items() - own.items()):
+        return MovePrepared(obstacle=f"the other agent has another value of {stale}")
     lacking = name_files(
         name
-        for name, digest in order.digests.items()
+        for name, digest in sent.digests.items()
         if not files.own(name) or _digest(files.project / name) != digest
     )
     return MovePrepared(obstacle=lacking and f"the other machine has not stored {lacking}")

@@ -348,6 +348,7 @@ class MovePrepared(WireMessage):
     obstacle: str = ""  # completes "because"
     num_steps_left: Count = 0  # of the script's training
     digests: dict[str, str] = Field(default_factory=dict)  # of the files that were sent, by name
+    state_digests: dict[str, str] = Field(default_factory=dict)  # of the script's state, by name
 
 
 class StepLoss(WireMessage):
@@ -563,14 +564,17 @@ class OfferEpoch(WireMessage):
     epoch_loss: float | None = None
 
 
+MoveTask = Literal["check", "send", "receive"]
+
+
 class PrepareMove(WireMessage):
     """Asks a script whether its main process can move, or to send or receive that one's files."""
 
     kind: Literal["prepare-move"] = "prepare-move"
     group_version: int
-    task: Literal["check", "send", "receive"]
+    task: MoveTask
     goes_home: bool  # whether the main process returns to the agent that it has left
-    digests: dict[str, str] = Field(default_factory=dict)  # of the files to receive, by name
+    sent: MovePrepared | None = None  # describes what the successor must have
 
 
 class Stop(WireMessage):

@@ -25,6 +25,7 @@ from coterie.scripts.adapters.keras.state import as_plain
 from coterie.scripts.adapters.keras.steps import KerasSteps, overrides
 from coterie.scripts.adapters.script_batches import STREAM_EPOCH_STEPS
 from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.move_obstacles import LoopStatus
 
 T = TypeVar("T")
 NUM_KEPT_RANDOM_STATES = 100  # of the newest epochs, since a pass over the data may span several
@@ -119,13 +120,13 @@ class KerasFit:
             raise TrainingError(OTHER_EPOCH_ERROR.format(epoch=self._epoch + 1, number=number + 1))
         return steps.progress.logs
 
-    def _describe(self) -> tuple[int, str]:
+    def _describe(self) -> LoopStatus:
         assert self.steps is not None
         settings = self._first.params
         shared = self.steps.shared
         num_taken = shared.number - self._agreed.get(self._key("start"), shared.number)
         num_steps = (settings["epochs"] - self._epoch) * (settings["steps"] or 0)
-        return num_steps - num_taken - shared.is_open, ""
+        return LoopStatus(num_steps - num_taken - shared.is_open, "", {})
 
     def _test_step(self, test_step: Any, data: Any) -> Any:
         """Skip an evaluation that was missed. Its batches are read, which may draw numbers."""

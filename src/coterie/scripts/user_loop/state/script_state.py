@@ -71,10 +71,6 @@ class ScriptState:
         addresses = set(map(id, self._registered.objects.values()))
         return {key for key, value in self.variables().search() if id(value) in addresses}
 
-    def restarted_index(self, is_last_epoch: bool) -> str:
-        """Name a loop index that would start again on an agent that joins in this epoch."""
-        return ""
-
     @property
     def is_behind(self) -> bool:
         """Whether a state has arrived that is not loaded yet."""
@@ -152,7 +148,14 @@ class LoopState(ScriptState):
         counters = (key for key, each in self._observed.counters.items() if each.stride)
         return {*super().restored_keys(), *results, *counters}
 
+    def restored_values(self) -> State:
+        """Return the registered state and the changed results, by name."""
+        self._observed.find_results(self.variables())
+        results = self._observed.results_state(self._registered.objects)
+        return self._registered.state_dict() | {".".join(key[1:]): each for key, _, each in results}
+
     def restarted_index(self, is_last_epoch: bool) -> str:
+        """Name a loop index that would start again on an agent that joins in this epoch."""
         scopes = ("epoch",) if is_last_epoch else ("epoch", "")
         counters = self._observed.counters.items() if self._position == IN_STEP else ()
         indices = ((key, each) for key, each in counters if each.is_loop_index and each.stride)
