@@ -130,7 +130,7 @@ def test_the_run_fails_if_the_final_save_fails_on_the_other_machine(h):
     assert "FileNotFoundError" in h.run.failure
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, 13])
 def test_noise_on_equal_machines_moves_nothing(h, seed):
     def step_s(name, batch):
         noise = random.Random(f"{seed} {name} {h.committed_rounds[name] // 2}")

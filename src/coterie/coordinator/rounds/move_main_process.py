@@ -11,6 +11,7 @@ import math
 from collections.abc import Generator
 from dataclasses import replace
 
+from coterie.coordinator.decisions.measurements import max_step_time_noise
 from coterie.coordinator.decisions.replanning import best_option, plannable_world
 from coterie.coordinator.rounds.regroup import choose_transport, form_group, replan
 from coterie.coordinator.rounds.schedule import drain_rounds, issue_block
@@ -44,7 +45,7 @@ def move_if_due(run: Run) -> Steps:
     if run.planning.strategy and run.planning.strategy.exchange.required_members() > 1:
         return  # A robust rule shows that joined machines are not trusted.
     if role.lead.checked_s < run.planning.last_replan_check_s:
-        role.lead = follow_lead(role.lead, _speedups(run), role.home, run.now_s)
+        role.lead = _follow(run, role.lead)
     if ledger.num_issued_steps >= role.return_step:
         role.return_step = math.inf
         role.is_return_due = True
@@ -77,17 +78,18 @@ def _options(run: Run, *names: str) -> dict[str, Option]:
     return options
 
 
-def _speedups(run: Run) -> dict[str, float]:
-    """Predict what a move to the fastest joined agent would gain, and what a return would."""
+def _follow(run: Run, lead: Lead) -> Lead:
+    """Update a lead with what a move to the fastest joined agent, or a return, would gain."""
     main = run.progress.main_agent
     home = run.progress.main_role.home
     joined = [d for d in run.world.devices if run.is_remote(d.name) and d.name not in (main, home)]
     fastest = sorted(joined, key=lambda device: device.step_s(run.job.batch))[:1]
     options = _options(run, main, home, *(d.name for d in fastest)) if fastest or home else {}
     if (current := options.pop(main, None)) is None:
-        return {}
+        return Lead(checked_s=run.now_s)
     current_per_s = _goodput_per_s(run, main, current)
-    return {name: _goodput_per_s(run, name, each) / current_per_s for name, each in options.items()}
+    gains = {name: _goodput_per_s(run, name, o) / current_per_s for name, o in options.items()}
+    return follow_lead(lead, gains, home, run.now_s, max_step_time_noise(run.membership))
 
 
 def _goodput_per_s(run: Run, main: str, option: Option) -> float:
@@ -114,7 +116,7 @@ def _move(run: Run, successor: str, begins_epoch: bool) -> Steps:
     if not goes_home and (return_step - ledger.num_issued_steps) * step_s < MIN_LEAD_S:
         return
     yield from _try_out(run, successor, options[successor])
-    lead = follow_lead(Lead(), _speedups(run), role.home, run.now_s)
+    lead = _follow(run, Lead())
     cause = f"{successor} was tried for the script's main process"
     if lead.agent == successor or role.is_return_due:
         sent = yield from _ask(run, main, "send", goes_home)

@@ -28,7 +28,9 @@ class Lead(NamedTuple):
         return self.num_checks >= MIN_LEAD_CHECKS and self.checked_s >= self.since_s + MIN_LEAD_S
 
 
-def follow_lead(lead: Lead, speedups: Mapping[str, float], home: str, now_s: float) -> Lead:
+def follow_lead(
+    lead: Lead, speedups: Mapping[str, float], home: str, now_s: float, noise: float = 0.0
+) -> Lead:
     """Return the lead after another check.
 
     Args:
@@ -36,10 +38,11 @@ def follow_lead(lead: Lead, speedups: Mapping[str, float], home: str, now_s: flo
         speedups: The factor by which the run would be faster with the main process on each agent.
         home: The agent that the main process has left for speed, if any.
         now_s: The time of this check.
+        noise: The relative noise of step times. A trial is short, so it may have been lucky.
     """
     if speedups.get(home, 0.0) >= MIN_RETURNING_SPEEDUP:
         best = home
-    elif max(speedups.values(), default=0.0) >= MIN_LEAVING_SPEEDUP:
+    elif max(speedups.values(), default=0.0) >= MIN_LEAVING_SPEEDUP * (1 + 2 * noise):
         best = max(speedups, key=speedups.__getitem__)
     else:
         return Lead(checked_s=now_s)
