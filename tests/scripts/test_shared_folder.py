@@ -378,6 +378,16 @@ def test_a_file_that_arrives_after_it_was_reported_as_open_is_not_lost(machines,
     assert "has not sent" not in m.screen
 
 
+def test_a_rotated_checkpoint_leaves_no_empty_folder(machines):
+    """Trainer would take it for the newest checkpoint, and delete a real one instead."""
+    m = machines
+    m.run("laptop", "os.mkdir('step-1'); write('step-1/model')")
+    m.exchange()
+    m.run("laptop", "import shutil; shutil.rmtree('step-1')")
+    m.exchange()
+    assert not (m.desk / "step-1").exists()
+
+
 def test_an_earlier_main_process_deletes_nothing_on_other_machines(machines):
     m = machines
     m.run("laptop", "write('best.pt')")

@@ -398,7 +398,7 @@ class SharedFolder:
         if self._is_hub:
             move = Record(prefix, "moved", "", entry.version, until_ns, entry.origin, entry.target)
             self.files.records.put(move)
-        if folder.resolve() == folder and (inside or not self._is_hub):
+        if folder.resolve() == folder and (inside or is_idle or not self._is_hub):
             for path, _, _ in os.walk(folder, topdown=False):
                 with suppress(OSError):
                     os.rmdir(path)
