@@ -34,10 +34,11 @@ for epoch in me.epochs(25):
         if me.is_first:
             with open("log.txt", "a") as log:
                 print(epoch, index, f"{loss.item():.3f} {total:.3f}", file=log)
-    if me.is_first:
-        if (score := min(epoch, 30 - epoch)) > best:
-            best = score
+    if (score := min(epoch, 30 - epoch)) > best:
+        best = score
+        if me.is_first:
             torch.save(epoch, "best-epoch")
+    if me.is_first:
         torch.save(model.state_dict(), f"epoch-{epoch}.pt")
         if os.path.exists(f"epoch-{epoch - 2}.pt"):
             os.remove(f"epoch-{epoch - 2}.pt")
