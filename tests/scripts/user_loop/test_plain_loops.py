@@ -340,3 +340,22 @@ def test_drawn_batches_depend_only_on_the_seed_and_their_number():
 def test_batches_that_agents_cannot_divide_are_refused(get_batch, words):
     with pytest.raises(JobError, match=words):
         prepared_function(get_batch)()
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize("options", [{"momentum": 0.9}, {"weight_decay": 0.5}])
+def test_an_unused_parameter_is_stepped_if_the_script_keeps_its_gradient(options, set_to_none):
+    def train(me):
+        model = nn.ParameterList(torch.ones(X.shape[1:]) for _ in range(3))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, **options)
+        loader = DataLoader(X, 8)
+        if me:
+            model, optimizer, loader = me.prepare(model, optimizer, loader)
+        for _ in range(2):
+            for at, x in enumerate(loader):
+                (x * (model[0] + model[1] if at == 0 else model[0])).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad(set_to_none)
+        return weights_of(model)
+
+    assert_as_plain(train, failure_and_newcomer())
