@@ -230,7 +230,8 @@ class CoordinatorProcess:
     def _collect_script_files(self) -> None:
         run = self.coordinator.run
         main = run.progress.main_agent if isinstance(run, Run) and not run.failure else ""
-        if self._offer.shares_written_files and not run.is_model_lost:
+        # Agents that were dismissed after SIGTERM send their last files before they exit.
+        if self._offer.shares_written_files and (run.is_parked or not run.is_model_lost):
             self._hub.finish(lambda: "" if self._recorder.is_interrupted else main)
 
     def _offer_files(self) -> None:
