@@ -24,7 +24,7 @@ from coterie.cli.output import (
     command_output,
 )
 from coterie.cli.training.objective_options import ObjectiveOptions
-from coterie.cli.training.train import LearnOptions, ResumeFromOption, ResumeOption, run_job
+from coterie.cli.training.train import LearnOptions, ResumeFromOption, ResumeOption, launch_and_exit
 from coterie.config.chat_options import ColumnRole
 from coterie.errors import JobError
 from coterie.launch.display.screens import showing_run
@@ -290,16 +290,8 @@ def finetune(
             return
         run = Finetuning.start(path, prepared, settings, runs, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(
-            run.job,
-            runs,
-            run.resume_path,
-            screen,
-            write_output,
-            run.finish,
-            options.invite,
-            on_built=run.on_built,
-        )
+        launching = {"runs": runs, "resume": run.resume_path, "on_built": run.on_built}
+        launch_and_exit(run.job, launching, screen, write_output, run.finish, options.invite)
 
 
 def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput) -> None:

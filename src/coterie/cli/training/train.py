@@ -308,7 +308,19 @@ def run_job(
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None = None,
     invites: bool = False,
-    **options: Any,
+) -> None:
+    """Run a job, or resume it from `resume_path`, as `launch_and_exit` does."""
+    options = {"runs": runs, "resume": resume_path}
+    launch_and_exit(job, options, screen, write_output, finish, invites)
+
+
+def launch_and_exit(
+    job: Job,
+    options: Mapping[str, Any],
+    screen: AbstractContextManager[EventCallback],
+    write_output: WriteOutput,
+    finish: Callable[[Path], Mapping[str, Any]] | None,
+    invites: bool,
 ) -> None:
     """Run a job, show its events, and exit with its exit code.
 
@@ -322,7 +334,7 @@ def run_job(
 
         gc.freeze()  # Collecting the imported modules would delay the exit.
         with screen as shown, showing_how_to_join(job, invites, shown, write_output) as show:
-            result = launch(job, runs=runs, resume=resume_path, show=show, **options)
+            result = launch(job, show=show, **options)
     has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])
     may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
     if may_resume and (command := result.resume_command):
