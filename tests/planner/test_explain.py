@@ -119,6 +119,13 @@ def test_many_links_are_summarised() -> None:
     assert f"  - {MAX_LISTED_LINKS + 1} links: 1 to 7 MB/s, latency 1.0 ms to 7.0 ms." in lines
 
 
+def test_an_assumed_bandwidth_is_named_until_it_is_measured() -> None:
+    link = {"kind": "link", "a": "pi", "b": "mac"}
+    first, second = explain([{**link, "assumed": True}, decision(), link, decision()])
+    assert first["before"] == ["The bandwidth from pi to mac is assumed, and not measured yet."]
+    assert second["before"] == []
+
+
 def test_missing_fields_are_left_out() -> None:
     bare = {"kind": "decision", "number": 3, "world": {"devices": [{"name": "pi"}], "links": [{}]}}
     lines = describe_decisions(explain([{**bare, "rejected": [{"strategy": EVERY_STEP}]}]))

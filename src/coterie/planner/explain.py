@@ -57,9 +57,15 @@ def explain(events: Iterable[Event]) -> list[dict[str, Any]]:
     explained: list[dict[str, Any]] = []
     latest_by_number: dict[Any, dict[str, Any]] = {}
     observations: list[str] = []
+    is_assumed: dict[str, bool] = {}  # by link
     for event in events:
         kind = event.get("kind")
-        if kind == "decision":
+        if kind == "link":
+            is_assumed[f"{event.get('a')} to {event.get('b')}"] = bool(event.get("assumed"))
+        elif kind == "decision":
+            if assumed := [link for link, is_so in is_assumed.items() if is_so]:
+                links = format_names(assumed)
+                observations.append(f"The bandwidth from {links} is assumed, and not measured yet.")
             entry = {**_decision_entry(event), "before": observations, "since": []}
             latest_by_number[event.get("number")] = entry
             explained.append(entry)

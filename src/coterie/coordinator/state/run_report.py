@@ -102,8 +102,8 @@ def summary(run: Run) -> events.Summary:
 
 
 def _all_agents_decision(planning: PlanningState, num_agents: int) -> Decision | None:
-    """Return the last decision that gave every agent a share, or else the first one."""
-    full = [d for d in planning.decisions if len(d.chosen.shares) == num_agents]
+    """Return the last decision that could choose among all agents, or else the first one."""
+    full = [d for d in planning.decisions if len(d.world.devices) == num_agents]
     return next(iter([*full[-1:], *planning.decisions]), None)
 
 
