@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
+from torch import nn
+from torch.utils.data import TensorDataset
 
 from coterie.coordinator import state_cost
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.checkpoints.best_weights import BEST_FILE
 from coterie.runs.log.audit import audit
+from coterie.tasks.supervised import Supervised
 from coterie.transport.control import messages
-from tests.engines.conftest import LIMIT_S, job, setup, world
+from tests.engines.conftest import INPUTS, LIMIT_S, TARGETS, job, setup, world
 
 
 class Alone(Simulation):
@@ -48,6 +52,27 @@ def test_a_short_run_sends_only_its_last_state_and_best_weights(costly_copies) -
     assert len(run.best_rounds) > 2
     assert run.sent_best_rounds == run.best_rounds[-1:]
     assert sum(isinstance(message, messages.StateCopied) for message in run.sent) == 1
+
+
+@pytest.mark.parametrize("exact", [True, False])
+def test_an_exact_job_warns_once_of_a_gradient_hook(exact) -> None:
+    def hooked():
+        model = nn.Linear(4, 3)
+        model.weight.register_hook(lambda gradient: gradient.clamp(-0.1, 0.1))
+        return model
+
+    samples = TensorDataset(INPUTS, TARGETS)
+    learner = replace(setup(), task=Supervised("t", hooked, samples, samples))
+    outcome = Simulation(job("auto", 1.0, exact=exact), learner, world()).run(LIMIT_S)
+    assert sum("gradient hook" in each.get("text", "") for each in outcome.events) == exact
+
+
+def test_the_summary_names_the_plan_that_left_a_slow_agent_out() -> None:
+    slowed = Fault("c", 3.0, None, "slow", 100.0)
+    outcome = Simulation(job("auto", 30.0), setup(), world(), [slowed]).run(LIMIT_S)
+    first, *_, last = (each["chosen"] for each in outcome.events if each["kind"] == "decision")
+    assert ("c" in first["shares"], "c" in last["shares"]) == (True, False)
+    assert outcome.summary["shares"] == last["shares"]
 
 
 def test_best_weights_travel_with_each_copy() -> None:

@@ -24,6 +24,11 @@ from coterie.transport.control.messages import SERVER
 from coterie.types import Layout
 
 MAX_PARAMETERS = 1 << 50
+GRADIENT_HOOK_WARNING = (
+    "A parameter has a gradient hook, which sees only one agent's part of the gradient. If the "
+    "hook is not linear, as with clamping, the result differs from that of one machine. In that "
+    "case, move it into the optimizer's step, or train on one agent."
+)
 TASK_MISMATCH = (
     "The model or data on {name} differs from that of the other agents{differs}. Give each "
     "machine the same code and dataset."
@@ -109,6 +114,8 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
         return
     if run.layout is None:
         _adopt_task(run, ready)
+        if ready.has_gradient_hooks and run.job.exact and run.job.script is None:
+            run.outbox.log(events.RunWarning(text=GRADIENT_HOOK_WARNING))
     member = membership.members[name]
     member.ready = ready
     libraries = {n: each.ready.libraries for n, each in membership.members.items() if each.ready}

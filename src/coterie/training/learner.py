@@ -27,6 +27,7 @@ from coterie.machine.torch_device import (
     fork_random_state,
     saved_random_state,
 )
+from coterie.machine.torch_internals import has_gradient_hooks
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
     AccumulatingTask,
@@ -177,6 +178,8 @@ class ModelLearner:
             needs_common_steps=getattr(self.optimizer, "needs_common_steps", False),
             stable_shares=self.setup.stable_shares,
             fixed_rounds=self._fixed_rounds_cause(),
+            has_gradient_hooks=not isinstance(self.task, LanguageModel)
+            and any(map(has_gradient_hooks, self.trained.parameters)),
             platform=describe_platform(self.trained.device),
             libraries=loaded_libraries(),
         )

@@ -144,6 +144,7 @@ class TaskReady(WireMessage):
     division: BatchDivision | None = None  # of a script, before its first step
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
     fixed_rounds: Literal["", "hooks", "stream", "falling-rate"] = ""  # why it cannot use `Timed`
+    has_gradient_hooks: bool = False  # of the user, on any parameter
     platform: str = ""  # differs between agents that are known to round differently
     libraries: dict[str, str] = Field(default_factory=dict)  # the versions that built the task
 
