@@ -30,6 +30,7 @@ from coterie.world import Option
 
 TRIAL_STEPS = (1, 3)  # The first one also warms up, so it is timed only if no other one follows.
 NUM_LAST_STEPS = sum(TRIAL_STEPS) + 2
+MAX_WAIT_S = 1200.0  # between attempts; a machine may be busy on every day of a long run
 # Without samples of an undivided step, a script may still load it and run its forward pass.
 MIRROR_FRACTION = 0.5
 
@@ -56,7 +57,7 @@ def move_if_due(run: Run) -> Steps:
     if is_allowed and successor in _options(run, successor):
         role.awaits_epoch = False
         yield from _move(run, successor, begins_epoch)
-        role.wait_s *= 2
+        role.wait_s = min(2 * role.wait_s, MAX_WAIT_S)
         role.retry_s = run.now_s + role.wait_s
 
 
