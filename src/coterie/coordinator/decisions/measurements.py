@@ -40,6 +40,7 @@ MIN_SYNC_S = 1e-3  # shorter measurements say nothing about links
 UNLIMITED_BYTES_PER_S = 1e18  # isolates the fixed part of a synchronisation
 MIN_COST_FACTOR = 0.05  # lower bound on measured / predicted transfer time
 JUMP_NOISE_FACTOR = 0.3  # lowers the assumed noise, so that a jump takes effect at once
+MAX_DISTURBED_S = 10.0  # by a checkpoint; every longer round may begin with one
 MIN_REPORTS = 3  # reports needed for an update
 NUM_AGREEING = 2  # consecutive measurements that confirm a jump
 MAX_NOISE_LOG_RATIO = 0.99 * JUMP_LOG_RATIO
@@ -82,7 +83,9 @@ def _is_storing(run: Run, name: str) -> bool:
 
 
 def _overlaps_checkpoint(run: Run, report: RoundReport) -> bool:
-    """Return whether the agent was sending its state when these rounds began."""
+    """Return whether the agent may have been sending its state during most of these rounds."""
+    if report.compute_s > MAX_DISTURBED_S:
+        return False
     partial = run.results.partial_checkpoint
     saved_round = partial.after_round if partial else run.results.last_saved_round
     return saved_round > 0 and report.first_round == saved_round + 1
