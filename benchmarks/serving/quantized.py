@@ -175,7 +175,9 @@ class Server:
         with urllib.request.urlopen(request) as response:
             lines = [(time.perf_counter(), x[5:]) for x in response if x.startswith(b"data: {")]
         assert json.loads(lines[-1][1])["usage"]["completion_tokens"] == num_tokens
-        return lines[0][0]
+        # A server may open the stream with an empty chunk before it has read the prompt.
+        texts = ((at_s, json.loads(line)["choices"]) for at_s, line in lines)
+        return next((at_s for at_s, each in texts if each and each[0]["text"]), lines[0][0])
 
 
 def rates(prompts: Prompts, num_new: int, start_s: float, read_s: float) -> tuple[float, float]:
