@@ -37,12 +37,14 @@ def ask(watcher, task="check", goes_home=False, state=(), **fields):
         ("out/best.pt", ""),
         (".cache/x", ""),
         ("../.cache/x", ""),
+        ("../measurements/x", ""),
         ("../best.pt", "no files are sent"),
         (".out/best.pt", "no files are sent"),
         ("earlier.pt", "existed before this run"),
     ],
 )
-def test_files_that_could_not_come_back_keep_it_at_home(tmp_path, name, obstacle):
+def test_files_that_could_not_come_back_keep_it_at_home(tmp_path, monkeypatch, name, obstacle):
+    monkeypatch.setenv("COTERIE_MEASUREMENTS", str(tmp_path / "measurements"))
     watcher = watch(tmp_path / "desk")
     (tmp_path / "desk/earlier.pt").write_text("old")
     write(watcher, name)

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from coterie.agents.group.recovery import is_plain
+from coterie.machine.records import records_folder
 from coterie.runs.folder.written_files import UNWATCHED, WrittenFiles
 from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
 from coterie.scripts.write_watcher import WriteWatcher
@@ -123,6 +124,9 @@ def _file_obstacles(watcher: WriteWatcher, goes_home: bool) -> Iterator[str]:
 
 def _is_scratch(path: Path, files: WrittenFiles) -> bool:
     """Return whether a path belongs to the run folder, a cache or a library's temporary files."""
+    records = (folder := records_folder()) and folder.resolve()
+    if records and (path.is_relative_to(records) or path == records.parent):
+        return True
     if path.is_relative_to(files.project):
         return not files.is_watched(f"{path.relative_to(files.project).as_posix()}/")
     temporary = Path(tempfile.gettempdir()).resolve()
