@@ -359,3 +359,27 @@ def test_an_unused_parameter_is_stepped_if_the_script_keeps_its_gradient(options
         return weights_of(model)
 
     assert_as_plain(train, failure_and_newcomer())
+
+
+@pytest.mark.parametrize(
+    ("num_first", "orders"),
+    [(1, changing_shares), (1, failure_and_newcomer), (9, changing_shares)],
+    ids=["whole", "with a newcomer", "left early"],
+)
+def test_a_second_loop_over_epochs_counts_from_zero(num_first, orders):
+    def train(me):
+        epochs = me.epochs if me else range
+
+        def two_stages(losses, step, loader, num):
+            for stage, num_epochs in enumerate((num_first, 1), 1):
+                for epoch in epochs(num_epochs):
+                    for x in loader:
+                        (losses(x).mean() / (stage + epoch)).backward()
+                        step()
+                    if num_first > 1:
+                        break
+
+        return training(two_stages)(me)
+
+    first, *_ = assert_as_plain(train, orders())
+    assert any("begins another" in text for text in first.warnings) == (num_first > 1)

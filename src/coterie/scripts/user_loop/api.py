@@ -279,7 +279,7 @@ class ScriptAgent(ABC):
         An agent that joins late or resumes starts at the epoch that the run has reached.
 
         Args:
-            num: The total number of epochs.
+            num: The number of epochs in this loop. A second loop counts from 0 again.
 
         Returns:
             An iterator that also stops when the run has ended.

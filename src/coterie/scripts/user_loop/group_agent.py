@@ -99,6 +99,11 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
+SECOND_LOOP_WARNING = (
+    "The script has left one loop over me.epochs early, and begins another. If it restarts or "
+    "resumes from now on, it continues in the first loop. To prevent that, use range(n) in both "
+    "loops, or train the second stage in a run of its own."
+)
 OLD_CHECKPOINT_WARNING = (
     "This checkpoint is from an earlier release, so any step counters and moving averages of the "
     "script start again. If training depends on them, start a new run."
@@ -158,7 +163,7 @@ class GroupAgent(ScriptAgent):
         self._warnings: set[str] = set()
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
-        self._num_epochs = 0  # that the script has passed to `epochs`
+        self._num_epochs = 0  # after which the script's latest loop over `epochs` ends
         self._has_read_role_early = False  # in its set-up
         self.describe_loop: Callable[[], LoopStatus] = self._describe_own_loop
         # The script's threads and exit handlers see what its last line saw.
@@ -369,10 +374,13 @@ class GroupAgent(ScriptAgent):
     def epochs(self, num: int) -> Iterator[int]:
         if self._loop is None:
             raise JobError("Call me.prepare before me.epochs.")
-        self._num_epochs = num
         self._loop.end_peek()
         self._loop.num_epochs = self._loop.start_worker(self.start_worker)
-        for number in range(self._loop.num_epochs, num):
+        first = min(self._loop.num_epochs, self._num_epochs)  # after those of an earlier loop
+        if first < self._num_epochs and not self.should_stop:
+            self.warn(SECOND_LOOP_WARNING)
+        self._num_epochs = first + num
+        for number in range(self._loop.num_epochs - first, num):
             if self.should_stop:
                 return
             yield number
