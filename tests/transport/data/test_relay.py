@@ -165,6 +165,9 @@ def test_a_peer_that_never_answers_does_not_delay_others(network: Network) -> No
     mute = network.plain_socket(b"mute")
     mute.send_multipart(MessageChunk(HELLO, "mute").frames())
     mute.recv_multipart()
+    # Ann would resend her window if she learned of the new peer only after she has begun.
+    network.server.send_message("ann", "c", b"")
+    ann.receive_message("c")
     ann.send_message("mute", "large", bytes(40 * CHUNK_BYTES))
     ann.send_message("bob", "large", bytes(40 * CHUNK_BYTES))
     assert len(bob.receive_message("large")[1]) == 40 * CHUNK_BYTES
