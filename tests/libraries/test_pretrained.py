@@ -169,7 +169,8 @@ ERRORS = {
 def cases():
     for caller in (*WITH_ADAPTERS, *FROM_JOBS, embed, split_serving):
         for state, error in ERRORS.items():
-            if caller in WITH_ADAPTERS or "adapter" not in state:
+            is_second_stage = (caller, state) == (finetune, "adapter")
+            if caller in WITH_ADAPTERS or is_second_stage or "adapter" not in state:
                 # A plan needs only the configuration.
                 yield pytest.param(
                     caller,
@@ -178,7 +179,8 @@ def cases():
                     id=f"{caller.__name__}-{state}",
                 )
             elif state == "adapter" and caller not in (images, embed):
-                yield pytest.param(caller, state, "--merge", id=f"{caller.__name__}-{state}")
+                remedy = "task.adapter" if caller in FROM_JOBS else "--merge"
+                yield pytest.param(caller, state, remedy, id=f"{caller.__name__}-{state}")
 
 
 @pytest.mark.parametrize(("caller", "state", "error"), [*cases()])
