@@ -187,7 +187,7 @@ class _Step:
     def _products(
         self, source: Tensor, modules: Sequence[nn.Module], total: Tensor | None = None
     ) -> list[Tensor]:
-        """Return the outputs of layers that read the same rows, or add one's output to `total`."""
+        """Apply linear layers to `source`. With `total`, add the only layer's output to it."""
         layers = [layer for each in modules if (layer := _layer(each))]
         outputs: dict[Panels, Tensor] = {}
         first: list[Product] = []
@@ -238,7 +238,7 @@ def _weights(norm: Any, width: int) -> Tensor:
 
 
 def _spans(chunks: Sequence[Chunk], caches: KvCaches) -> Iterator[tuple[int, ...]]:
-    """Yield the slots of each `block_code.Span`."""
+    """Cut the chunks into short spans of tokens, and yield the fields of `block_code.Span`."""
     row = 0
     for chunk in chunks:
         cache, first = caches.room_for(chunk)

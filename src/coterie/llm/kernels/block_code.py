@@ -211,7 +211,7 @@ def _spans(code: Code, first: Value, step: Value) -> Iterator[Span]:
 
 
 def _cached(span: Span, head: Value, head_bytes: int) -> Value:
-    """Return the address of a head in a layer's cache, where the values follow the keys."""
+    """Return the address of a head in the KV cache. A layer's value heads follow its key heads."""
     code = head.code
     number = code.argument("layer") * code.argument("num_keys") * 2 + head
     return span.cache.at(number * span.capacity * head_bytes)

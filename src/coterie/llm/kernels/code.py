@@ -102,11 +102,11 @@ class Value:
         return self.code.emit(text, self.element, self.lanes)
 
     def max(self, other: Operand) -> Value:
-        """Return the larger value in each lane."""
+        """Return the element-wise maximum."""
         return self.where(self.like(other) < self, other)
 
     def min(self, other: Operand) -> Value:
-        """Return the smaller value in each lane."""
+        """Return the element-wise minimum."""
         return self.where(self < other, other)
 
     def apply(self, function: str, *others: Operand) -> Value:
@@ -205,7 +205,7 @@ class Code:
 
     @contextmanager
     def when(self, condition: Callable[[], Value], *, repeats: bool = False) -> Iterator[None]:
-        """Run a block if a condition holds, or as long as it does."""
+        """Emit the code of a `with` body as an `if`, or with `repeats` as a `while` loop."""
         test, body, end = (f"b{next(self._numbers)}" for _ in range(3))
         self._lines += [f"br label %{test}", f"{test}:"]
         branch = f"br {condition()}, label %{body}, label %{end}"
@@ -215,7 +215,7 @@ class Code:
 
     @contextmanager
     def loop(self, start: Operand, stop: Operand, step: Operand = 1) -> Iterator[Value]:
-        """Run a block for each number of a range."""
+        """Emit the code of a `with` body as a `for` loop, and yield its index."""
         index = Variable(self.task.like(start))
         with self.when(lambda: index.get() < stop, repeats=True):
             yield index.get()

@@ -1,4 +1,4 @@
-"""Lays out a matrix for the CPU's kernels, after a trial has shown that they compute it right."""
+"""Packs weight matrices for the CPU's kernels, and tests each kernel before it is used."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Product(NamedTuple):
 
 
 def add_products(program: Program, products: Sequence[Product]) -> None:
-    """Append products that do not depend on each other. Those that round have the same source."""
+    """Append independent matrix products. Those that quantise their input must share it."""
     rounded: dict[tuple[int, int], Tensor] = {}
     arguments: dict[str, Tensor | int]
     for matrix, source, *_ in products:

@@ -56,7 +56,7 @@ def round_rows(code: Code, bits: int, block_size: int) -> None:
 
 
 def multiply(code: Code, form: Format) -> None:
-    """Write the product with a task's share of the panels to `output`, or add it."""
+    """Compute one task's columns of a matrix product, and write or add them to `output`."""
     num_panels = code.argument("num_panels")
     first, end = (num_panels * (code.task + n) // code.argument("num_tasks") for n in (0, 1))
     num_rows = slot(code.state, NUM_ROWS)

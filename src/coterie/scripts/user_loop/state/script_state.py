@@ -149,7 +149,7 @@ class LoopState(ScriptState):
         return {*super().restored_keys(), *results, *counters}
 
     def restored_values(self) -> State:
-        """Return the registered state and the changed results, by name."""
+        """Return the script's values that a joining agent receives, by name."""
         self._observed.find_results(self.variables())
         results = self._observed.results_state(self._registered.objects)
         return self._registered.state_dict() | {".".join(key[1:]): each for key, _, each in results}
