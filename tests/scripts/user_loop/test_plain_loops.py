@@ -361,9 +361,36 @@ def test_an_unused_parameter_is_stepped_if_the_script_keeps_its_gradient(options
     assert_as_plain(train, failure_and_newcomer())
 
 
+@pytest.mark.parametrize("owner", ["model", "optimizers", "turns", "first optimizer"])
+def test_gradients_can_be_kept_by_the_model_or_by_each_optimizer(owner):
+    def train(me):
+        models = [nn.ParameterList(torch.ones(X.shape[1:]) for _ in range(2)) for _ in range(2)]
+        models = models if owner == "turns" else [nn.ModuleList(models)]
+        parts = models if owner == "turns" else models[0]
+        optimizers = [torch.optim.SGD(each.parameters(), 0.1, momentum=0.9) for each in parts]
+        loader = DataLoader(X, 8)
+        if me:
+            *_, first, second, loader = me.prepare(*models, *optimizers, loader)
+            optimizers = first, second
+        for _ in range(2):
+            for at, x in enumerate(loader):
+                losses = [(x * (a + b if at == 0 else a)).square().mean() for a, b in parts]
+                for loss in () if owner == "turns" else [sum(losses)]:
+                    loss.backward()
+                for loss, optimizer in zip(losses, optimizers, strict=True):
+                    if owner == "turns":
+                        loss.backward()
+                    optimizer.step()
+                for each in models if owner == "model" else optimizers:
+                    each.zero_grad(set_to_none=owner == "first optimizer" and each is optimizers[1])
+        return weights_of(nn.ModuleList(parts))
+
+    assert_as_plain(train, failure_and_newcomer())
+
+
 @pytest.mark.parametrize(
     ("num_first", "orders"),
-    [(1, changing_shares), (1, failure_and_newcomer), (9, changing_shares)],
+    [(1, changing_shares), (1, failure_and_newcomer), (9, failure_and_newcomer)],
     ids=["whole", "with a newcomer", "left early"],
 )
 def test_a_second_loop_over_epochs_counts_from_zero(num_first, orders):
@@ -381,5 +408,4 @@ def test_a_second_loop_over_epochs_counts_from_zero(num_first, orders):
 
         return training(two_stages)(me)
 
-    first, *_ = assert_as_plain(train, orders())
-    assert any("begins another" in text for text in first.warnings) == (num_first > 1)
+    assert_as_plain(train, orders())

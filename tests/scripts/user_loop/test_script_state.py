@@ -13,6 +13,7 @@ from torch.testing import assert_close
 
 from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
+from coterie.scripts.user_loop.output.script_files import guard_files
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
 from coterie.transport.control.messages import IndexMiscounted, SendState
 from tests.support.plain_loops import prepared
@@ -114,6 +115,63 @@ def test_a_late_agent_continues_with_the_state_of_the_group(train, when):
 @pytest.mark.parametrize("at", [0, 1, 8, 15])
 def test_an_interrupted_step_counts_once(train, at):
     assert_as_alone(train, failure(train, at))
+
+
+def resume(train, at):
+    save = SendState(group_version=1, ticket=at, includes_model=True)
+    (first,) = run_agents(train, {"a": [group(1, "a"), *steps(1, 0, at, {"a": 8}), save]})
+    rest = steps(1, at, 16, {"a": 8})[at % 4 == 0 :]
+    orders = [group(1, "a"), offer(1, at // 4), *rest, offer(1, 4), STOP]
+    return run_agents(train, {"a": orders}, first.checkpoint)
+
+
+def in_two_stages(me, num_first=2, has_warm_up=False, save=lambda model: None):
+    model, optimizer, loader = prepared(me)
+
+    def train_epoch(factor):
+        for x, y in loader:
+            take_step(model, optimizer, (x, factor * y))
+
+    for epoch in (range if has_warm_up else me.epochs)(num_first):
+        train_epoch(1)
+        if epoch >= 1:
+            break
+    save(model)
+    for epoch in me.epochs(2):
+        train_epoch(2 + epoch)
+    return model.state_dict()
+
+
+TWO_STAGES = {
+    "whole": in_two_stages,
+    "left early": partial(in_two_stages, num_first=9),
+    "after a plain loop": partial(in_two_stages, has_warm_up=True),
+}
+
+
+@pytest.mark.parametrize("stages", TWO_STAGES)
+@pytest.mark.parametrize("at", [3, 9, 12, 13])
+def test_a_late_agent_continues_in_the_loop_that_the_group_has_reached(stages, at):
+    assert_as_alone(TWO_STAGES[stages], late_start(TWO_STAGES[stages], at))
+
+
+@pytest.mark.parametrize("stages", TWO_STAGES)
+@pytest.mark.parametrize("at", [9, 12, 13])
+def test_a_run_that_resumes_in_its_second_stage_keeps_the_files_of_the_first(stages, at, tmp_path):
+    contents = []
+
+    def train(me):
+        def save(model):
+            with guard_files(me._file_status):
+                torch.save(model.state_dict(), tmp_path / "torch")
+            me.save(tmp_path / "coterie")
+            contents.append([path.read_bytes() for path in sorted(tmp_path.iterdir())])
+
+        return TWO_STAGES[stages](me, save=save)
+
+    assert_as_alone(TWO_STAGES[stages], resume(train, at))
+    before, after = contents
+    assert before == after
 
 
 def test_a_schedule_that_starts_again_is_reported():

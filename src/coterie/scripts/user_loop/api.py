@@ -342,7 +342,7 @@ class ScriptAgent(ABC):
             extras: Further plain values to save, which `load` returns.
         """
         prepared = self._require_prepared()
-        if not self.is_first:
+        if not self._may_save():
             return
         state: dict[str, Any] = {
             "weights": prepared.uncompiled_model.state_dict(),
@@ -354,6 +354,9 @@ class ScriptAgent(ABC):
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(path) as partial_path:
             partial_path.write_bytes(pack_state(copy_to_cpu({**state, "extras": extras})))
+
+    def _may_save(self) -> bool:
+        return self.is_first
 
     def load(self, path: str | Path) -> dict[str, Any]:
         """Load a file that `save` wrote. Call this on every agent before the first epoch.

@@ -58,6 +58,7 @@ from coterie.scripts.user_loop.steps.schedules import (
 from coterie.scripts.user_loop.steps.script_calls import (
     follow_script,
     take_over_clipping,
+    watch_zero_grad,
     wrap_backward,
 )
 from coterie.scripts.user_loop.steps.step_collectives import StepCollectives
@@ -98,11 +99,6 @@ UNSHARED_STEPS_WARNING = (
 ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
-)
-SECOND_LOOP_WARNING = (
-    "The script has left one loop over me.epochs early, and begins another. If it restarts or "
-    "resumes from now on, it continues in the first loop. To prevent that, use range(n) in both "
-    "loops, or train the second stage in a run of its own."
 )
 OLD_CHECKPOINT_WARNING = (
     "This checkpoint is from an earlier release, so any step counters and moving averages of the "
@@ -163,7 +159,9 @@ class GroupAgent(ScriptAgent):
         self._warnings: set[str] = set()
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
-        self._num_epochs = 0  # after which the script's latest loop over `epochs` ends
+        self._num_loops = 0  # over `epochs`
+        self._num_epochs = 0  # after which the latest of these loops ends
+        self._num_later_epochs = 0  # that it has skipped, if a checkpoint lacks `loop_starts`
         self._has_read_role_early = False  # in its set-up
         self.describe_loop: Callable[[], LoopStatus] = self._describe_own_loop
         # The script's threads and exit handlers see what its last line saw.
@@ -284,10 +282,15 @@ class GroupAgent(ScriptAgent):
         An agent that has missed steps has the current weights, but may lack unregistered state.
         The first agent always writes, because a script may save on that agent only.
         """
+        if (status := self.status) is not ScriptStatus.CURRENT:
+            return status
+        if self._state.has_later_weights:
+            return ScriptStatus.BEHIND
         has_gaps = self._state.has_missed_steps or (self._loop is not None and self._loop.is_idle)
-        is_idle = has_gaps and not self.is_first
-        status = self.status
-        return ScriptStatus.IDLE if is_idle and status is ScriptStatus.CURRENT else status
+        return ScriptStatus.IDLE if has_gaps and not self.is_first else status
+
+    def _may_save(self) -> bool:
+        return self.is_first and not self._state.has_later_weights
 
     def report_loss(self, loss: Tensor | float) -> None:
         if self._loop is not None:
@@ -375,12 +378,15 @@ class GroupAgent(ScriptAgent):
         if self._loop is None:
             raise JobError("Call me.prepare before me.epochs.")
         self._loop.end_peek()
-        self._loop.num_epochs = self._loop.start_worker(self.start_worker)
-        first = min(self._loop.num_epochs, self._num_epochs)  # after those of an earlier loop
-        if first < self._num_epochs and not self.should_stop:
-            self.warn(SECOND_LOOP_WARNING)
-        self._num_epochs = first + num
-        for number in range(self._loop.num_epochs - first, num):
+        num_passed = self._loop.num_epochs - self._num_later_epochs
+        num_finished = self._loop.start_worker(self.start_worker)
+        starts = self._state.loop_starts
+        first = starts.setdefault(self._num_loops, min(num_passed, num_finished))
+        self._num_loops += 1
+        self._num_epochs = min(first + num, starts.get(self._num_loops, first + num))
+        self._loop.num_epochs = min(num_finished, starts.get(self._num_loops, num_finished))
+        self._num_later_epochs = max(0, self._loop.num_epochs - self._num_epochs)
+        for number in range(self._loop.num_epochs - first, self._num_epochs - first):
             if self.should_stop:
                 return
             yield number
@@ -489,6 +495,7 @@ class GroupAgent(ScriptAgent):
             loop.loss_check = LossCheck(prepared.model, sizes, fetch, settings, is_framework=False)
         follow_script(loop.seen_loss.note)
         wrap_backward(loop.backward)
+        watch_zero_grad(loop.note_zero_grad)
         self._seeds.separate()
         self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
         self._optimizers = wrap_optimizers(prepared, loop, self.sum_over_agents)

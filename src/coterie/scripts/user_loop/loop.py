@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Protocol
@@ -100,7 +100,7 @@ class ScriptLoop(StepSupply):
         self.weight: float | None = None  # of the last step, if it is not the leased samples
         self.has_stepped = False  # in this epoch
         self.turns: EarlySteps | None = None
-        self._keeps_gradients: bool | None = None  # whether `zero_grad` leaves zeros, once known
+        self._kept_ids: set[int] = set()  # of the parameters whose `zero_grad` leaves zeros
         self._used_ids: set[int] = set()  # of the parameters that had a gradient in any step
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
@@ -477,7 +477,7 @@ class ScriptLoop(StepSupply):
             self.order.confirm(step.data_epoch)
         self._report_division(step)
         self.weight = step.finish(len(self._request.positions))
-        self._restore_kept_gradients()
+        self.restore_kept_gradients()
         loss = self._loss_factor * self.seen_loss.total() if math.isnan(self.loss) else self.loss
         self.loss = math.nan
         self._num_dropped = 0
@@ -485,23 +485,30 @@ class ScriptLoop(StepSupply):
         self._end_step(loss)
         self._end_script_if_stopped()
 
-    def _restore_kept_gradients(self) -> None:
+    def restore_kept_gradients(self) -> None:
         """Give unused parameters the zeros that plain PyTorch would have kept from earlier steps.
 
         An optimizer applies momentum and weight decay to such a parameter. After a restart, only
         its optimizer state shows that it was used.
         """
-        for parameter in () if self._keeps_gradients is False else self.model.parameters():
+        for parameter in self._parameters:
             if parameter.grad is not None:
                 self._used_ids.add(id(parameter))
-            elif self._keeps_gradients:
+            elif id(parameter) in self._kept_ids:
                 has_state = parameter.requires_grad and self.optimizer.state.get(parameter)
                 if has_state or id(parameter) in self._used_ids:
                     parameter.grad = torch.zeros_like(parameter)
 
+    def note_zero_grad(self, parameters: Iterable[Tensor], set_to_none: bool) -> None:
+        """Record whether the script drops the gradients of these parameters, or leaves zeros."""
+        if not set_to_none:
+            self._kept_ids.update(map(id, parameters))
+        elif self._kept_ids:
+            self._kept_ids.difference_update(map(id, parameters))
+
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients. A batch whose gradient is cleared before the step is skipped."""
-        self._keeps_gradients = not set_to_none
+        self.note_zero_grad(self._parameters, set_to_none)
         if (step := self.open_step) is not None and step.gradients():
             if 0 < step.num_trained < len(step.parts):
                 return  # the step takes more batches

@@ -59,6 +59,7 @@ class ScriptState:
     def __init__(self, registered: RegisteredState) -> None:
         self._registered = registered
         self.num_agreed = Counter[int]()  # calls of `me.agree`, by epoch
+        self.loop_starts: dict[int, int] = {}  # the run's epochs before each loop over `me.epochs`
         self.has_missed_steps = False  # that another agent of this run has taken
         self._thread = threading.get_ident()  # of the script
 
@@ -74,6 +75,11 @@ class ScriptState:
     @property
     def is_behind(self) -> bool:
         """Whether a state has arrived that is not loaded yet."""
+        return False
+
+    @property
+    def has_later_weights(self) -> bool:
+        """Whether the weights include steps of an epoch that the script has not begun yet."""
         return False
 
     @property
@@ -130,6 +136,7 @@ class LoopState(ScriptState):
         self._pending: State | None = None
         self._unrestored_rate: float | None = None  # which the script set before it had the state
         self._has_reached_step = False  # of the pending state
+        self._loaded_epoch = -1  # of a loaded state's latest step, until the script takes its own
         self._epoch_values: dict[str, tuple[int, str]] = {}  # agreed after this many epochs
 
     @property
@@ -137,6 +144,10 @@ class LoopState(ScriptState):
         if self._pending is None:
             return False
         return not (self._has_reached_step and self._pending["position"] == IN_REPEATED_STEP)
+
+    @property
+    def has_later_weights(self) -> bool:
+        return self._loop.num_epochs <= self._loaded_epoch and not self._loop.is_over
 
     @property
     def needs_catch_up(self) -> bool:
@@ -197,6 +208,7 @@ class LoopState(ScriptState):
             self._load_pending(ScriptVariables(self._frame))
         self._observed.has_gap |= is_batch_done and self._position != IN_STEP
         if self._pending is None and self._position == IN_STEP:
+            self._loaded_epoch = -1
             settings = self._read_settings()  # loading a state may have changed them
             self._check_rate(settings)
             variables = ScriptVariables(self._frame)
@@ -242,6 +254,7 @@ class LoopState(ScriptState):
         values = {k: v for k, v in self._epoch_values.items() if v[0] < self._loop.num_epochs}
         return super().state_dict() | {
             "epoch_values": values,
+            "loop_starts": dict(self.loop_starts),
             "position": self._position,
             "epoch": self._loop.num_epochs - 1,
             "step": self._step,
@@ -258,6 +271,8 @@ class LoopState(ScriptState):
         self.has_missed_steps = True
         self._pending = None
         self._epoch_values |= state.get("epoch_values", {})
+        self.loop_starts |= state.get("loop_starts", {})
+        self._loaded_epoch = state.get("step", {}).get("epoch", -1)
         self._num_edits = Counter(state.get("edits", ()))
         self._numbers.load_state_dict(state.get("numbers", {}))
         has_counters = bool(state.get("counters"))  # after one step, any integer may be a counter

@@ -132,6 +132,10 @@ class Several(Optimizer):
 
 
 class _JoinedState(ChainMap[Any, Any]):
+    def __getitem__(self, parameter: Any) -> Any:
+        """Return a parameter's state. The first optimizer would create an empty one instead."""
+        return next((state[parameter] for state in self.maps if parameter in state), {})
+
     def clear(self) -> None:
         for state in self.maps:
             state.clear()
@@ -170,9 +174,13 @@ class JointStep:
         while self._deferred_resets:
             self._deferred_resets.pop()()
 
-    def defer_reset(self, reset: Callable[[], None]) -> None:
-        """Clear gradients after the common step."""
-        self._deferred_resets.append(reset)
+    def zero_grad(self, part: Optimizer, set_to_none: bool) -> None:
+        """Clear one optimizer's gradients, but only after a pending common step."""
+        self._loop.note_zero_grad(parameters_of(part), set_to_none)
+        if id(part) in self.stepped:
+            self._deferred_resets.append(lambda: part.zero_grad(set_to_none))
+        else:
+            part.zero_grad(set_to_none)
 
 
 class SharedOptimizerPart(OptimizerProxy):
@@ -191,11 +199,7 @@ class SharedOptimizerPart(OptimizerProxy):
         self._joint_step.step(self._inner)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear this optimizer's gradients, but only after a pending common step."""
-        if id(self._inner) in self._joint_step.stepped:
-            self._joint_step.defer_reset(lambda: self._inner.zero_grad(set_to_none))
-        else:
-            self._inner.zero_grad(set_to_none)
+        self._joint_step.zero_grad(self._inner, set_to_none)
 
 
 def optimizers_of(optimizer: Optimizer) -> tuple[Optimizer, ...]:

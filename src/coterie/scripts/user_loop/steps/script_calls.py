@@ -70,6 +70,24 @@ PASSING_ON = {
 }
 
 
+NoteZeroGrad = Callable[[Iterable[Tensor], bool], None]  # takes parameters and `set_to_none`
+_note_zero_grad: ContextVar[NoteZeroGrad] = ContextVar("note_zero_grad")
+_zero_grad = nn.Module.zero_grad
+
+
+def watch_zero_grad(note: NoteZeroGrad) -> None:
+    """Report this thread's calls of `Module.zero_grad` to `note` from now on."""
+    _note_zero_grad.set(note)
+    nn.Module.zero_grad = _noting_zero_grad  # type: ignore[method-assign]
+
+
+@functools.wraps(_zero_grad)
+def _noting_zero_grad(self: nn.Module, set_to_none: bool = True) -> None:
+    if (note := _note_zero_grad.get(None)) is not None:
+        note(self.parameters(), set_to_none)
+    _zero_grad(self, set_to_none)
+
+
 _note_loss: ContextVar[Callable[[Tensor, bool], None]] = ContextVar("note_loss")
 AroundBackward = Callable[[Tensor], AbstractContextManager[object]]
 _around_backward: ContextVar[AroundBackward] = ContextVar("around_backward")

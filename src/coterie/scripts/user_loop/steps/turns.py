@@ -78,6 +78,7 @@ class Turns(JointStep):
     def _take_turn(self, part: Optimizer) -> None:
         loop = self._loop
         loop.edits.compare()
+        loop.restore_kept_gradients()
         num_agents, total_weight = self._announce(part, is_last=False)
         if not total_weight:
             return
