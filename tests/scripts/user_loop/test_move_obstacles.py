@@ -8,7 +8,12 @@ import pytest
 import torch
 
 from coterie.runs.folder.written_files import WrittenFiles
-from coterie.scripts.user_loop.move_obstacles import hand_over, state_obstacle, summarize
+from coterie.scripts.user_loop.move_obstacles import (
+    LoopStatus,
+    hand_over,
+    state_obstacle,
+    summarize,
+)
 from coterie.scripts.user_loop.state.script_variables import ScriptVariables
 from coterie.scripts.write_watcher import WriteWatcher
 from coterie.transport.control.messages import MovePrepared, PrepareMove
@@ -26,9 +31,9 @@ def write(watcher, name, text="x"):
         path.write_text(text)
 
 
-def ask(watcher, task="check", goes_home=False, state=(), **fields):
+def ask(watcher, task="check", goes_home=False, state=(), output_folder=None, **fields):
     order = PrepareMove(group_version=1, task=task, goes_home=goes_home, **fields)
-    return hand_over(watcher, order, dict(state))
+    return hand_over(watcher, order, LoopStatus(1, "", dict(state), output_folder))
 
 
 @pytest.mark.parametrize(
@@ -51,6 +56,15 @@ def test_files_that_could_not_come_back_keep_it_at_home(tmp_path, monkeypatch, n
     found = ask(watcher).obstacle
     assert obstacle in found if obstacle else not found
     assert not ask(watcher, goes_home=True).obstacle
+
+
+@pytest.mark.parametrize("name", [".", "out", ".cache/out", "../.cache/out", "../tmp1"])
+def test_a_framework_s_output_folder_is_never_taken_for_a_cache(tmp_path, name):
+    watcher = watch(tmp_path / "desk")
+    folder = watcher.files.project / name
+    obstacle = ask(watcher, output_folder=folder).obstacle
+    assert ("no files are sent" in obstacle) == (name not in (".", "out"))
+    assert not ask(watcher, goes_home=True, output_folder=folder).obstacle
 
 
 def test_an_output_folder_with_files_of_an_earlier_run_is_an_obstacle(tmp_path):

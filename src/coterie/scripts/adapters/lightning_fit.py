@@ -219,7 +219,8 @@ class LightningFit:
                 obstacle = f"another agent could not continue the log of {type(logger).__name__}"
         num_left = trainer.estimated_stepping_batches - self.steps.number - self.steps.is_open
         state = {c.state_key: c.state_dict() for c in trainer.callbacks if has_own_state(c)}
-        return LoopStatus(int(num_left) if math.isfinite(num_left) else 0, obstacle, state)
+        folder = getattr(trainer.checkpoint_callback, "dirpath", None)
+        return LoopStatus(int(num_left) if math.isfinite(num_left) else 0, obstacle, state, folder)
 
     def _begin_step(self, num_taken: int) -> bool:
         self._progress.begin_step(num_taken)

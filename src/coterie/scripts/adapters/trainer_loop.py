@@ -225,7 +225,8 @@ class TrainerLoop(AcceleratedTraining):
         for tracker in filter(is_tracker, trainer.callback_handler.callbacks):
             obstacle = f"another agent could not continue the log of {type(tracker).__name__}"
         num_left = trainer.state.max_steps - self.steps.number - self.steps.is_open
-        return LoopStatus(num_left, obstacle, TrainerProgress(trainer).state_dict()["callbacks"])
+        state = TrainerProgress(trainer).state_dict()["callbacks"]
+        return LoopStatus(num_left, obstacle, state, trainer.args.output_dir)
 
     def _divide(self) -> tuple[list[Any], Any]:
         # Trainer logs the losses of all agents, so only running statistics need every batch.

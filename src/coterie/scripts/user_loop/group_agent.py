@@ -641,7 +641,8 @@ class GroupAgent(ScriptAgent):
 
     def _prepare_move(self, order: PrepareMove) -> MovePrepared:
         """Do this agent's part in a move of the main process, while the script waits."""
-        num_left, obstacle, state = self.describe_loop()
+        status = self.describe_loop()
+        num_left, obstacle = status.num_steps_left, status.obstacle
         if order.task == "check":
             if num_left <= 0 and not order.goes_home:
                 obstacle = "Coterie cannot tell when the script's training ends"
@@ -651,7 +652,7 @@ class GroupAgent(ScriptAgent):
         watcher = current_watcher()
         try:
             with unwatched():
-                reply = hand_over(watcher, order, state) if watcher else MovePrepared()
+                reply = hand_over(watcher, order, status) if watcher else MovePrepared()
         except (CoterieError, OSError) as error:
             return MovePrepared(obstacle=f"its files could not be exchanged: {quoted(error)}")
         return reply.model_copy(update={"num_steps_left": max(0, num_left)})

@@ -28,6 +28,7 @@ from coterie.transport.fetch.files import block_hash, describe
 from coterie.transport.fetch.shared_folder import is_hidden, name_files
 
 MAX_VALUES = 10_000  # A larger array holds data.
+NOT_SENT = "the script writes to {}, from where no files are sent"
 TEMPORARY = re.compile(r"tmp|torch|pymp-|coterie|\.$")  # how libraries begin their names there
 
 
@@ -37,6 +38,7 @@ class LoopStatus(NamedTuple):
     num_steps_left: int  # 0 if that is unknown
     obstacle: str
     state: Mapping[str, object]  # by name; the script may have updated it in the main process only
+    output_folder: str | os.PathLike[str] | None = None  # in which its framework saves checkpoints
 
 
 def summarize(variables: ScriptVariables) -> dict[Key, object]:
@@ -75,17 +77,15 @@ def state_obstacle(
     return listed and f"another agent would lack {listed}, which the script has not registered"
 
 
-def hand_over(
-    watcher: WriteWatcher, order: PrepareMove, state: Mapping[str, object]
-) -> MovePrepared:
+def hand_over(watcher: WriteWatcher, order: PrepareMove, status: LoopStatus) -> MovePrepared:
     """Send or receive the main process's files while the script waits, and compare its state."""
     files = watcher.files
-    if obstacle := next(_file_obstacles(watcher, order.goes_home), ""):
+    if obstacle := next(_file_obstacles(watcher, order.goes_home, status), ""):
         return MovePrepared(obstacle=obstacle)
     watcher.exchange(order.task == "receive")
     if order.task == "check":
         return MovePrepared()
-    own = {f"`{name}`": block_hash(pack_state(value)) for name, value in state.items()}
+    own = {f"`{name}`": block_hash(pack_state(value)) for name, value in status.state.items()}
     if (sent := order.sent) is None:
         records = (each for each in files.records.all().values() if each.state == "finished")
         names = (each.name for each in records if each.written_ns and files.own(each.name))
@@ -101,8 +101,12 @@ def hand_over(
     return MovePrepared(obstacle=lacking and f"the other machine has not stored {lacking}")
 
 
-def _file_obstacles(watcher: WriteWatcher, goes_home: bool) -> Iterator[str]:
+def _file_obstacles(watcher: WriteWatcher, goes_home: bool, status: LoopStatus) -> Iterator[str]:
     files = watcher.files
+    if status.output_folder and not goes_home:  # It may look like a cache, or not exist yet.
+        folder = os.path.realpath(status.output_folder)
+        if not watcher.name_of(os.path.join(folder, "checkpoint")):
+            yield NOT_SENT.format(folder)
     logs = watcher.flush_logs()
     for name, record in files.records.all().items():
         if record.state == "open":
@@ -115,7 +119,7 @@ def _file_obstacles(watcher: WriteWatcher, goes_home: bool) -> Iterator[str]:
         if not (path := Path(text)).exists() or path == files.project or _is_scratch(path, files):
             continue
         if not (name := watcher.name_of(text)) or is_hidden(name + "/" * path.is_dir()):
-            yield f"the script writes to {path}, from where no files are sent"
+            yield NOT_SENT.format(path)
             continue
         inside = (watcher.name_of(str(each)) for each in path.rglob("*") if each.is_file())
         if is_replaced or any(each and not files.records.get(each) for each in inside):
