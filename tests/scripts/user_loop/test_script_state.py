@@ -125,19 +125,19 @@ def resume(train, at):
     return run_agents(train, {"a": orders}, first.checkpoint)
 
 
-def in_two_stages(me, num_first=2, has_warm_up=False, save=lambda model: None):
+def in_two_stages(me, num_first=2, plain_stage=0, save=lambda model: None):
     model, optimizer, loader = prepared(me)
 
     def train_epoch(factor):
         for x, y in loader:
             take_step(model, optimizer, (x, factor * y))
 
-    for epoch in (range if has_warm_up else me.epochs)(num_first):
+    for epoch in (range if plain_stage == 1 else me.epochs)(num_first):
         train_epoch(1)
         if epoch >= 1:
             break
     save(model)
-    for epoch in me.epochs(2):
+    for epoch in (range if plain_stage == 2 else me.epochs)(2):
         train_epoch(2 + epoch)
     return model.state_dict()
 
@@ -145,7 +145,8 @@ def in_two_stages(me, num_first=2, has_warm_up=False, save=lambda model: None):
 TWO_STAGES = {
     "whole": in_two_stages,
     "left early": partial(in_two_stages, num_first=9),
-    "after a plain loop": partial(in_two_stages, has_warm_up=True),
+    "after a plain loop": partial(in_two_stages, plain_stage=1),
+    "before a plain loop": partial(in_two_stages, plain_stage=2),
 }
 
 

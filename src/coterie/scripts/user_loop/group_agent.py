@@ -161,7 +161,6 @@ class GroupAgent(ScriptAgent):
         self._collectives: StepCollectives | None = None
         self._num_loops = 0  # over `epochs`
         self._num_epochs = 0  # after which the latest of these loops ends
-        self._num_later_epochs = 0  # that it has skipped, if a checkpoint lacks `loop_starts`
         self._has_read_role_early = False  # in its set-up
         self.describe_loop: Callable[[], LoopStatus] = self._describe_own_loop
         # The script's threads and exit handlers see what its last line saw.
@@ -378,14 +377,12 @@ class GroupAgent(ScriptAgent):
         if self._loop is None:
             raise JobError("Call me.prepare before me.epochs.")
         self._loop.end_peek()
-        num_passed = self._loop.num_epochs - self._num_later_epochs
         num_finished = self._loop.start_worker(self.start_worker)
         starts = self._state.loop_starts
-        first = starts.setdefault(self._num_loops, min(num_passed, num_finished))
+        first = starts.setdefault(self._num_loops, min(self._loop.num_epochs, num_finished))
         self._num_loops += 1
         self._num_epochs = min(first + num, starts.get(self._num_loops, first + num))
-        self._loop.num_epochs = min(num_finished, starts.get(self._num_loops, num_finished))
-        self._num_later_epochs = max(0, self._loop.num_epochs - self._num_epochs)
+        self._loop.num_epochs = min(num_finished, self._num_epochs)
         for number in range(self._loop.num_epochs - first, self._num_epochs - first):
             if self.should_stop:
                 return
