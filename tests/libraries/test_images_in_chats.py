@@ -309,8 +309,7 @@ def test_a_run_learns_from_images_and_every_command_uses_them(models, monkeypatc
     assert run("chat", "colours", text="/image red.png\n?\n").stdout == "red\n"
     Path("test.csv").write_text("image,prompt,response\nblue.png,?,blue\nred.png,?,red\n")
     assert run("predict", "colours", "test.csv").stdout.split()[-2:] == ["blue", "red"]
-    Path("held-out.csv").write_text("image,prompt,response\nred.png,?,red\n")
-    scores = json.loads(run("evaluate", "colours", "held-out.csv", "--json").stdout)
+    scores = json.loads(run("evaluate", "colours", "test.csv", "--json").stdout)
     assert scores["test_loss"] == pytest.approx(result.summary["best"][0]["value"], abs=1e-3)
     for options in (["--out", "adapter"], ["--out", "merged", "--merge"]):
         assert run("export", "colours", "--to", "huggingface", *options).exit_code == 0
