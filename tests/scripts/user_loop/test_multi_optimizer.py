@@ -67,6 +67,9 @@ class RecordingLoop:
         self.model, self.submitted = model, list[list[Tensor]]()
         self.request: object = "batch 0"
 
+    def note_zero_grad(self, parameters, set_to_none) -> None:
+        pass
+
     def step(self) -> None:
         self.submitted.append(
             [p.grad.clone() for p in self.model.parameters() if p.grad is not None]
