@@ -55,16 +55,12 @@ class PartialPasses:
         self._pass: ContextVar[_Pass | None] = ContextVar("pass", default=None)
         self._tuple_length = 0
         for index, block in enumerate(blocks):
-            self.set_forward(index, block, block.forward)
+            block.forward = functools.partial(self._visit, index, block.forward)
 
     @property
     def is_before_blocks(self) -> bool:
         """Whether a pass is running that has not reached the first block."""
         return (current := self._pass.get()) is not None and not current.num_calls
-
-    def set_forward(self, index: int, block: nn.Module, forward: Callable[..., Any]) -> None:
-        """Set the function that computes a block in the passes that do not skip it."""
-        block.forward = functools.partial(self._visit, index, forward)
 
     def detect_outputs(self, forward: Forward) -> None:
         """Find out whether the model expects a tensor or a tuple from a block."""

@@ -238,7 +238,10 @@ def _weights(norm: Any, width: int) -> Tensor:
 
 
 def _spans(chunks: Sequence[Chunk], caches: KvCaches) -> Iterator[tuple[int, ...]]:
-    """Cut the chunks into short spans of tokens, and yield the fields of `block_code.Span`."""
+    """Tell the attention kernel where each group of new tokens and its KV cache are.
+
+    A group has up to `SPAN_TOKENS` tokens of one sequence, and is described by a `block_code.Span`.
+    """
     row = 0
     for chunk in chunks:
         cache, first = caches.room_for(chunk)

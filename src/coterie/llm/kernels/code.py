@@ -205,7 +205,10 @@ class Code:
 
     @contextmanager
     def when(self, condition: Callable[[], Value], *, repeats: bool = False) -> Iterator[None]:
-        """Emit the code of a `with` body as an `if`, or with `repeats` as a `while` loop."""
+        """Make the kernel run the instructions of the `with` block only if a condition holds.
+
+        With `repeats`, it runs them for as long as the condition holds.
+        """
         test, body, end = (f"b{next(self._numbers)}" for _ in range(3))
         self._lines += [f"br label %{test}", f"{test}:"]
         branch = f"br {condition()}, label %{body}, label %{end}"
@@ -215,7 +218,7 @@ class Code:
 
     @contextmanager
     def loop(self, start: Operand, stop: Operand, step: Operand = 1) -> Iterator[Value]:
-        """Emit the code of a `with` body as a `for` loop, and yield its index."""
+        """Make the kernel repeat the `with` block for each index in `range(start, stop, step)`."""
         index = Variable(self.task.like(start))
         with self.when(lambda: index.get() < stop, repeats=True):
             yield index.get()

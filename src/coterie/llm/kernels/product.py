@@ -88,7 +88,10 @@ class Product(NamedTuple):
 
 
 def add_products(program: Program, products: Sequence[Product]) -> None:
-    """Append independent matrix products. Those that quantise their input must share it."""
+    """Add matrix products that may run at the same time to a program.
+
+    The input is quantised only once, so all products that need it in 8 bits must have the same one.
+    """
     rounded: dict[tuple[int, int], Tensor] = {}
     arguments: dict[str, Tensor | int]
     for matrix, source, *_ in products:

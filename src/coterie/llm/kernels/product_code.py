@@ -56,7 +56,10 @@ def round_rows(code: Code, bits: int, block_size: int) -> None:
 
 
 def multiply(code: Code, form: Format) -> None:
-    """Compute one task's columns of a matrix product, and write or add them to `output`."""
+    """Generate the kernel for `output = source @ weights.T + bias`.
+
+    Each task computes some of the columns. With `accumulates`, it adds them to `output` instead.
+    """
     num_panels = code.argument("num_panels")
     first, end = (num_panels * (code.task + n) // code.argument("num_tasks") for n in (0, 1))
     num_rows = slot(code.state, NUM_ROWS)

@@ -79,7 +79,7 @@ class ScriptState:
 
     @property
     def has_later_weights(self) -> bool:
-        """Whether the weights include steps of an epoch that the script has not begun yet."""
+        """Whether a restarted script is still in an earlier epoch than its restored weights."""
         return False
 
     @property

@@ -133,7 +133,8 @@ class Several(Optimizer):
 
 class _JoinedState(ChainMap[Any, Any]):
     def __getitem__(self, parameter: Any) -> Any:
-        """Return a parameter's state. The first optimizer would create an empty one instead."""
+        """Return a parameter's state from the optimizer that holds it."""
+        # Each state is a defaultdict, so ChainMap's lookup would add an entry to the first one.
         return next((state[parameter] for state in self.maps if parameter in state), {})
 
     def clear(self) -> None:
@@ -175,7 +176,11 @@ class JointStep:
             self._deferred_resets.pop()()
 
     def zero_grad(self, part: Optimizer, set_to_none: bool) -> None:
-        """Clear one optimizer's gradients, but only after a pending common step."""
+        """Clear the gradients of one optimizer.
+
+        Its `step` takes effect only when all optimizers have been called. If it is still waiting
+        for the others, its gradients are cleared after that.
+        """
         self._loop.note_zero_grad(parameters_of(part), set_to_none)
         if id(part) in self.stepped:
             self._deferred_resets.append(lambda: part.zero_grad(set_to_none))
