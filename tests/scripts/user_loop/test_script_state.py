@@ -175,6 +175,21 @@ def test_a_run_that_resumes_in_its_second_stage_keeps_the_files_of_the_first(sta
     assert before == after
 
 
+def test_a_resume_with_fewer_epochs_than_were_finished_is_reported():
+    def train(me, num_epochs):
+        model, optimizer, loader = prepared(me)
+        for _ in me.epochs(num_epochs):
+            for batch in loader:
+                take_step(model, optimizer, batch)
+
+    save = SendState(group_version=1, ticket=8, includes_model=True)
+    orders = [group(1, "a"), *steps(1, 0, 8, {"a": 8}), offer(1, 2), save]
+    (first,) = run_agents(partial(train, num_epochs=2), {"a": orders})
+    rest = {"a": [group(1, "a"), offer(1, 2), STOP]}
+    (resumed,) = run_agents(partial(train, num_epochs=1), rest, first.checkpoint)
+    assert any("do not lower the number of epochs" in text for text in resumed.warnings)
+
+
 def test_a_schedule_that_starts_again_is_reported():
     def train(me):
         model, optimizer, loader = prepared(me)

@@ -433,6 +433,8 @@ class GroupAgent(ScriptAgent):
             )
         if isinstance(self._loop.request, StepRequest) and self._loop.is_behind:
             raise TrainingError(ENDED_BEHIND_ERROR)
+        if self.is_resumed and self._loop.is_behind:
+            self.warn(ENDED_BEHIND_ERROR)
         if self._loop.num_step_calls == self._loop.num_ignored_steps:
             self._loop.raise_if_step_was_missed()
             if self._has_left_model_untrained():
