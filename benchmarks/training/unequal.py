@@ -2,8 +2,7 @@
 
 The baselines are windows within the same run. `ideal_fraction` compares the throughput with the sum
 of the agents' individual speeds, and `vs_equal` compares it with equal batch shares. `errors` are
-the
-relative errors of the predicted throughput.
+the relative errors of the predicted throughput.
 """
 
 from __future__ import annotations
