@@ -88,7 +88,7 @@ class Product(NamedTuple):
 
 
 def add_products(program: Program, products: Sequence[Product]) -> None:
-    """Add matrix products that may run at the same time to a program.
+    """Append matrix products to `program`. They may run in parallel, so none may need another.
 
     The input is quantised only once, so all products that need it in 8 bits must have the same one.
     """

@@ -79,7 +79,7 @@ class ScriptState:
 
     @property
     def has_later_weights(self) -> bool:
-        """Whether a restarted script is still in an earlier epoch than its restored weights."""
+        """Whether the restored weights are from a later epoch than the script has reached."""
         return False
 
     @property

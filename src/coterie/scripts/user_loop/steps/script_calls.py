@@ -76,7 +76,7 @@ _zero_grad = nn.Module.zero_grad
 
 
 def watch_zero_grad(note: NoteZeroGrad) -> None:
-    """Patch `Module.zero_grad`, so that this thread's calls also call the function `note`."""
+    """Call `note(parameters, set_to_none)` whenever this thread calls `Module.zero_grad`."""
     _note_zero_grad.set(note)
     nn.Module.zero_grad = _noting_zero_grad  # type: ignore[method-assign]
 
