@@ -5,8 +5,9 @@ share knowledge), `loop` (a script with its own training loop), `drill` (unequal
 that is killed and returns) and `files` (job and cluster files). `version_2/` adds best weights,
 input descriptions, policies, a federation and its privacy ledger. `version_3/` adds adapters,
 sharded checkpoints, fitted preprocessing and the state of scripts. `version_4/` adds DPO, GRPO and
-distillation runs, typed tables and real ranks. These folders are never changed. When the format
-changes, a migration that was tested on them has to open them.
+distillation runs, typed tables and real ranks. `version_5/` adds the pool's queue, a sweep, chained
+adapters and Keras. These folders are never changed. When the format changes, a migration that was
+tested on them has to open them.
 """
 
 from __future__ import annotations

@@ -151,7 +151,7 @@ def test_a_student_is_also_a_pupil_and_an_update_a_lesson():
     assert [event.pupil for event in exchange.learn(lessons=[update.to_bytes()])] == ["bob"]
 
 
-@pytest.fixture(scope="module", params=["version_1", "version_2", "version_3", "version_4"])
+@pytest.fixture(scope="module", params=[f"version_{number}" for number in range(1, 6)])
 def surface(request):
     return json.loads((Path(__file__).parent / request.param / "surface.json").read_text())
 

@@ -1,4 +1,4 @@
-"""Stored runs of language models, images and a Trainer script predict as before, and resume."""
+"""Stored runs of language models, images and scripts predict as before, and resume."""
 
 import pytest
 
@@ -23,9 +23,12 @@ def test_predictions_are_the_same(tmp_path, monkeypatch, project, run, inputs):
     stored_runs.check_predictions(run, inputs)
 
 
-@pytest.mark.parametrize("run", ["dpo", "grpo", "taught"])
-def test_post_trained_models_generate_the_same_text(tmp_path, monkeypatch, run):
-    stored_runs.enter_project("post", tmp_path, monkeypatch)
+@pytest.mark.parametrize(
+    ("project", "run"),
+    [("post", "dpo"), ("post", "grpo"), ("post", "taught"), ("stages", "second")],
+)
+def test_post_trained_models_generate_the_same_text(tmp_path, monkeypatch, project, run):
+    stored_runs.enter_project(project, tmp_path, monkeypatch)
     stored_runs.check_predictions(run, "new.txt", "--use", "max_tokens=6")
 
 
@@ -39,6 +42,7 @@ def test_post_trained_models_generate_the_same_text(tmp_path, monkeypatch, run):
         pytest.param("post", "dpo", "until.steps=8", 8, marks=SLOW),
         pytest.param("post", "grpo", "until.steps=8", 8, marks=SLOW),
         pytest.param("post", "taught", "until.steps=8", 8, marks=SLOW),
+        pytest.param("stages", "second", "until.steps=8", 8, marks=SLOW),
     ],
 )
 def test_a_job_resumes(desk, monkeypatch, project, run, limit, num_steps):
@@ -53,3 +57,14 @@ def test_a_trainer_script_resumes(desk):
     assert (end.code, end.answer["steps"]) == (0, 6), end.err
     starts = [event for event in desk.events("train") if event["kind"] == "run"]
     assert starts[-1]["resumed_from"] == "step 4"
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_keras_script_resumes(desk, monkeypatch):
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
+    stored_runs.copy_project("keras", desk.folder)
+    end = desk.run("run", "--agents", 2, "--resume", "--json", "fit.py", 3)
+    assert (end.code, end.answer["steps"]) == (0, 12), end.err
+    starts = [event for event in desk.events("fit") if event["kind"] == "run"]
+    assert starts[-1]["resumed_from"] == "step 8"

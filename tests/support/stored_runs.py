@@ -1,4 +1,4 @@
-"""Checks of the stored runs of format versions 3 and 4, some of which need optional libraries."""
+"""Checks of the stored runs of format versions 3 to 5, some of which need optional libraries."""
 
 import json
 import shutil
@@ -14,7 +14,7 @@ COMPAT = Path(__file__).parents[1] / "compat"
 
 
 def copy_project(project, folder):
-    [stored] = COMPAT.glob(f"version_[34]/{project}")
+    [stored] = COMPAT.glob(f"version_[345]/{project}")
     shutil.copytree(stored, folder, dirs_exist_ok=True)
 
 
