@@ -69,6 +69,8 @@ class Submission(BaseModel):
     sweep: str = ""  # the name of the sweep of which it is a trial
     settings: dict[str, Any] = Field(default_factory=dict)  # of that trial
     search: str = ""  # the space from which the pool chooses these settings, as JSON
+    score_file: str = ""  # the JSON file, relative to the working folder, with a trial's score
+    is_command: bool = False  # whether the arguments of its job's script are a whole command line
 
     @property
     def is_unchosen(self) -> bool:
@@ -82,6 +84,11 @@ class Submission(BaseModel):
     @property
     def run_path(self) -> Path:
         return Path(self.folder, self.run_folder)
+
+    @property
+    def files_path(self) -> Path:
+        """The folder that keeps what the job has written, in the layout of the working folder."""
+        return self.run_path.with_name(f"{self.run_path.name}.files")
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,8 @@ class Request:
     runs: Path
     min_devices: int | None = None
     max_devices: int | None = None
+    score_file: str = ""
+    is_command: bool = False
 
     def device_range(self, least: int, most: int | None) -> dict[str, int | None]:
         """Combine the options with the numbers of devices that the job itself allows."""
@@ -88,6 +90,7 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
         "words": request.words,
         "folder": os.getcwd(),
         "run_folder": "",
+        "score_file": request.score_file,
         "is_script": job.script is not None,
         "is_language_model": isinstance(job.task, LanguageModelSpec),
         "has_ranks": (checked.ranks or 1) > 1,

@@ -1,0 +1,1 @@
+"""The folder, variables and packages with which a queued job runs on each machine."""
