@@ -1,0 +1,240 @@
+"""Adds a job's packages in a cached environment above this machine's PyTorch and Coterie."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import venv
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie.config.hidden_secrets import hide_secrets
+from coterie.errors import JobError
+from coterie.machine.child_process import describe_exit, kill_group, start_process
+from coterie.machine.file_locks import lock
+from coterie.machine.libraries import MODEL_LIBRARIES
+from coterie.workspaces.interpreter import Installed, distributions, probe
+from coterie.workspaces.packages import MACHINES_OWN, TORCH_EXTENSIONS, Packages, dependencies
+
+MAX_CACHE_BYTES = 10 * 10**9
+BUILD_TIMEOUT_S = 1800.0
+RETRY_AFTER_S = 600.0  # An offline machine should not wait for the index before every job.
+POLL_S = 0.02
+READY = "ready"  # This file is written last. It holds the size, and its time is the last use.
+PYTHON = "Scripts/python.exe" if os.name == "nt" else "bin/python"
+
+_retry_at_s: dict[Path, float] = {}
+
+
+class _BuildError(Exception):
+    """An installer or the test of the imports has failed."""
+
+
+@contextmanager
+def provide(
+    packages: Packages, cache: Path, may_install: bool, is_cancelled: Callable[[], bool]
+) -> Iterator[str]:
+    """Yield an interpreter that has a job's packages, or raise JobError.
+
+    A package that this machine has keeps its version if the submitter's cannot be installed.
+    """
+    base = distributions(sys.path)
+    fixed = {"coterie", "torch", *TORCH_EXTENSIONS, *packages.private}
+    fixed.update(filter(MACHINES_OWN.fullmatch, base.keys() - {"setuptools", "wheel"}))
+    missing = packages.required.keys() - base.keys()
+    if names := ", ".join(sorted(missing & fixed)):
+        raise JobError(
+            f"The machine lacks {names}. Install {names} there, because Coterie does not add "
+            "PyTorch's extensions or packages that came from a path or URL."
+        )
+    names = ", ".join(sorted(missing))
+    if missing and not may_install:
+        raise JobError(f"The machine lacks {names}. Install {names} there, or add --accept-code.")
+    present = packages.required.keys() - missing - fixed
+    differing = {name for name in present if base[name].version != packages.required[name]}
+    python = sys.executable
+    with ExitStack() as stack:
+        if may_install and (missing or differing):
+            content = packages.model_dump_json(exclude={"search_path", "outside"})
+            key = repr((content, python, sys.version, sorted(d.folder for d in base.values())))
+            entry = cache.absolute() / hashlib.sha256(key.encode()).hexdigest()[:16]
+            build = _Build(packages, base, fixed, is_cancelled, time.monotonic() + BUILD_TIMEOUT_S)
+            try:
+                if missing or time.monotonic() >= _retry_at_s.get(entry, 0.0):
+                    python = stack.enter_context(build.use(entry, missing, differing))
+            except (_BuildError, OSError) as error:
+                _retry_at_s[entry] = time.monotonic() + RETRY_AFTER_S
+                if missing:
+                    raise JobError(
+                        f"The machine could not add {names} ({error}). Install {names} there."
+                    ) from error
+        yield python
+
+
+def installed_versions(python: str, packages: Packages) -> dict[str, str]:
+    """Return an interpreter's versions of Python, PyTorch and a job's packages."""
+    is_own = python == sys.executable
+    version, path = (platform.python_version(), sys.path) if is_own else probe(python)[:2]
+    found = distributions(path)
+    names = sorted(found.keys() & {"torch", *packages.required, *packages.indirect})
+    return {"python": version} | {name: found[name].version for name in names}
+
+
+@dataclass
+class _Build:
+    packages: Packages
+    base: dict[str, Installed]
+    fixed: set[str]  # These are neither added nor replaced.
+    is_cancelled: Callable[[], bool]
+    deadline_s: float
+
+    @contextmanager
+    def use(self, entry: Path, missing: set[str], differing: set[str]) -> Iterator[str]:
+        """Build a cache entry unless it exists, and protect it from removal."""
+        entry.parent.mkdir(parents=True, exist_ok=True)
+        with entry.with_suffix(".use").open("ab") as in_use:
+            self._wait(lambda: lock(in_use.fileno(), is_shared=True))
+            with entry.with_suffix(".build").open("ab") as building:
+                self._wait(lambda: lock(building.fileno()))
+                ready = next(entry.glob(f"*/{READY}"), None) or self._build(
+                    entry, missing, differing
+                )
+            ready.touch()
+            _trim(entry)
+            yield str(ready.parent / PYTHON)
+
+    def _build(self, entry: Path, missing: set[str], differing: set[str]) -> Path:
+        """Pin fewer packages in each attempt, since a version may not exist for this Python."""
+        models = {name for name in differing if name.replace("-", "_") in MODEL_LIBRARIES}
+        indirect = self.packages.indirect.keys() - self.base.keys()
+        choices = (missing | differing | indirect, missing | models, missing)
+        shutil.rmtree(entry, ignore_errors=True)
+        entry.mkdir(exist_ok=True)
+        for pinned in dict.fromkeys(frozenset(each) for each in choices if each):
+            # The installer of a killed process may still write to an earlier folder.
+            folder = Path(tempfile.mkdtemp(dir=entry))
+            try:
+                self._install(folder, pinned)
+            except _BuildError as error:
+                failure = error
+                shutil.rmtree(folder, ignore_errors=True)
+            else:
+                (folder / READY).write_text(str(sum(f.lstat().st_size for f in folder.rglob("*"))))
+                return folder / READY
+        raise failure
+
+    def _install(self, folder: Path, pinned: frozenset[str]) -> None:
+        venv.create(folder, symlinks=os.name != "nt")
+        python = str(folder / PYTHON)
+        site = next(folder.rglob("site-packages"))
+        sites = {each.folder.parent for each in self.base.values()}
+        lines = [f"import site; site.addsitedir({p!a})" for p in sys.path if Path(p) in sites]
+        lines.append(f"import sys; sys.path.append({str(Path(__file__).parents[2])!a})")
+        (site / "base.pth").write_text("\n".join(lines))
+
+        versions = self.packages.indirect | self.packages.required
+        limits = {name: f"=={versions[name]}" for name in pinned}
+        # No release is below 0, so an installer cannot add these as dependencies.
+        limits |= {n: f"=={self.base[n].version}" if n in self.base else "<0" for n in self.fixed}
+        (folder / "limits.txt").write_text("\n".join(map("".join, limits.items())))
+        wanted = sorted(self.packages.required.keys() - self.fixed)
+        for name in self.base.keys() & {"coterie"}:
+            wanted += [f"{each.name}{each.specifier}" for each in dependencies(self.base[name])]
+        install = ["pip", "install", "--quiet", "--constraint", "limits.txt", *wanted]
+        if uv := shutil.which("uv"):
+            with _copied_metadata(self.base, site):
+                self._run(folder, uv, *install, "--python", python)
+        else:
+            if "pip" not in self.base:
+                self._run(folder, python, "-m", "ensurepip")
+            options = ["--retries=1", "--no-compile", "--no-input", "--disable-pip-version-check"]
+            self._run(folder, python, "-m", *install, *options)
+        test = "import sys; [*map(__import__, sys.argv[1:])]"
+        self._run(folder, python, "-I", "-c", test, "coterie", *self.packages.imports)
+        for package in self.base.values():
+            for script in package.scripts:
+                _forward(script.resolve(), folder / PYTHON)
+
+    def _run(self, folder: Path, *command: str) -> None:
+        # Keras imports TensorFlow unless it is told otherwise.
+        variables = {**os.environ, "PYTHONPATH": "", "KERAS_BACKEND": "torch", "UV_NO_WRAP": "1"}
+        with tempfile.TemporaryFile() as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            process = start_process(command, True, (), False, cwd=folder, env=variables, **streams)
+            try:
+                self._wait(lambda: process.poll() is not None)
+            finally:
+                if process.poll() is None:
+                    kill_group(process)
+            if code := process.wait():
+                log.seek(0)
+                lines = hide_secrets(log.read().decode(errors="replace")).splitlines()
+                lines = [n for n in lines if n.strip() and "hint:" not in n and "for help" not in n]
+                raise _BuildError(lines[-1].strip(" .╰─▶")[:300] if lines else describe_exit(code))
+
+    def _wait(self, is_done: Callable[[], bool]) -> None:
+        while not is_done():
+            if self.is_cancelled():
+                raise JobError("The job was stopped while its packages were being installed.")
+            if time.monotonic() > self.deadline_s:
+                raise TimeoutError(f"it took more than {BUILD_TIMEOUT_S / 60:.0f} minutes")
+            time.sleep(POLL_S)
+
+
+@contextmanager
+def _copied_metadata(base: dict[str, Installed], site: Path) -> Iterator[None]:
+    """Show the base's packages to uv, which ignores `.pth` files. It can delete only the copies."""
+    for name, package in base.items():
+        copy = site / f"{name.replace('-', '_')}-{package.version}.dist-info"
+        copy.mkdir()
+        texts = {"METADATA": package.read("METADATA") or package.read("PKG-INFO"), "COPY": ""}
+        texts["WHEEL"] = "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+        texts["RECORD"] = "".join(f"{copy.name}/{file},,\n" for file in (*texts, "RECORD"))
+        for file, text in texts.items():
+            (copy / file).write_text(text, "utf-8")
+    yield
+    for mark in list(site.glob("*.dist-info/COPY")):
+        shutil.rmtree(mark.parent)
+
+
+def _forward(script: Path, python: Path) -> None:
+    """Add a command beside `python` that runs one of the base's console scripts with it."""
+    command = python.with_name(script.name)
+    if command.exists() or not script.is_file():
+        return
+    if script.suffix == ".exe":
+        if b"__main__.py" in script.read_bytes():  # Python runs the archive in such a launcher.
+            command.with_suffix(".cmd").write_text(f'@"%~dp0python.exe" "{script}" %*\n')
+        return
+    with script.open("rb") as file:
+        first, second = file.readline(1024), file.readline(1024)
+    if first.startswith(b"#!") and (b"python" in first or second.startswith(b"'''exec'")):
+        command.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, (python, script)))} "$@"\n')
+        command.chmod(0o755)
+
+
+def _trim(kept: Path) -> None:
+    """Remove unfinished entries, and the least recently used ones beyond the size limit."""
+    finished = []
+    for ready in kept.parent.glob(f"*/*/{READY}"):
+        with suppress(OSError, ValueError):
+            finished.append((ready.stat().st_mtime, int(ready.read_text()), ready.parents[1]))
+    finished.sort(reverse=True)
+    while sum(size_bytes for _, size_bytes, _ in finished) > MAX_CACHE_BYTES:
+        finished.pop()
+    entries = {file.with_suffix("") for file in kept.parent.glob("*.use")}
+    for entry in entries - {kept, *(entry for _, _, entry in finished)}:
+        with suppress(OSError), entry.with_suffix(".use").open("ab") as in_use:
+            if lock(in_use.fileno()):
+                for ready in entry.glob(f"*/{READY}"):
+                    ready.unlink()
+                shutil.rmtree(entry)
