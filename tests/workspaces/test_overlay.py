@@ -147,3 +147,10 @@ def test_a_full_cache_keeps_only_what_is_in_use(provide, builds, monkeypatch):
         pass
     with provide({"b": "1"}) as busy, provide({"c": "1"}) as new:
         assert [*map(os.path.exists, (idle, busy, new))] == [False, True, True]
+
+
+@pytest.mark.processes
+def test_a_version_that_is_unavailable_is_named(provide, publish):
+    publish("plum", "2")
+    with pytest.raises(JobError, match="plum==1"), provide({"plum": "1"}):
+        pass

@@ -145,8 +145,8 @@ class _Build:
         limits = {name: f"=={versions[name]}" for name in pinned}
         # No release is below 0, so an installer cannot add these as dependencies.
         limits |= {n: f"=={self.base[n].version}" if n in self.base else "<0" for n in self.fixed}
+        wanted = [n + limits.pop(n, "") for n in self.packages.required if n not in self.fixed]
         (folder / "limits.txt").write_text("\n".join(map("".join, limits.items())))
-        wanted = sorted(self.packages.required.keys() - self.fixed)
         for name in self.base.keys() & {"coterie"}:
             wanted += [f"{each.name}{each.specifier}" for each in dependencies(self.base[name])]
         install = ["pip", "install", "--quiet", "--constraint", "limits.txt", *wanted]
