@@ -2,7 +2,9 @@ import numpy as np
 import pytest
 import torch
 import yaml
+from typer.testing import CliRunner
 
+from coterie.cli import app
 from coterie.errors import JobError
 from coterie.federation.external_client import ExternalClient, ModelMismatch
 from coterie.sync.privacy.ledger import BudgetSpent
@@ -59,6 +61,16 @@ def test_with_privacy_no_figure_leaves_and_new_processes_share_the_budget(make):
     assert make(privacy=privacy).evaluate(sent) == {}
     with pytest.raises(BudgetSpent):
         make(privacy=privacy).train(sent)
+
+
+def test_a_client_counts_toward_the_total_of_its_data(make, tmp_path):
+    for name in ("one", "two"):
+        client = make(name=name, privacy={"epsilon": 8, "unit": "record"})
+        client.train(arrays_of(digits.model()))
+    task = yaml.safe_load((tmp_path / "job.yaml").read_text())["task"]
+    (tmp_path / "data.yaml").write_text(yaml.safe_dump({"train": task["train"]}))
+    shown = CliRunner().invoke(app, ["privacy", str(tmp_path / "data.yaml")])
+    assert "epsilon 7.9" in shown.stdout
 
 
 def test_privacy_that_needs_a_coordinator_is_refused(make):

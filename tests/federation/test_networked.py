@@ -44,7 +44,9 @@ class Host:
 
     def joined(self, terms=TERMS):
         guest = self.connect()
-        assert self.result_of(guest.ask_terms) == ("bob", TERMS)
+        budget_id = self.link.state(self.roster)["budget_id"]
+        offered = TERMS.model_copy(update={"budget_id": budget_id})
+        assert self.result_of(guest.ask_terms) == ("bob", offered)
         guest.join(terms)
         return guest
 
@@ -54,6 +56,19 @@ def host(tmp_path):
     with ExitStack() as stack:
         yield Host(tmp_path, stack)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_run_keeps_its_budget_id_when_its_keys_change(tmp_path):
+    def finish(saved):
+        link = networked.NetworkLink(TERMS, ["ann"], "127.0.0.1:0")
+        link.open(tmp_path, saved)
+        state = link.state(Roster(print, {}))
+        link.close(is_over=True)
+        return state
+
+    first = finish({})
+    assert finish(first)["budget_id"] == first["budget_id"] != finish({})["budget_id"]
+    assert finish({"port": 0})["budget_id"] == ""
 
 
 def test_long_messages_arrive_whole_and_too_long_ones_are_refused(host):

@@ -110,6 +110,28 @@ def test_a_run_stops_at_its_budget_although_a_checkpoint_was_lost(tmp_path, unit
     assert 1.99 < result.summary["privacy"]["epsilon"] <= 2
 
 
+@pytest.mark.parametrize("unit", ["guest", "record"])
+def test_a_run_cannot_resume_without_its_ledgers(tmp_path, unit):
+    folder = federate(tmp_path, FOUR_ROUNDS | {"unit": unit}, 1).folder
+    next(folder.glob("*privacy.json")).unlink()
+    with pytest.raises(CoterieError, match="missing or older"):
+        federate(tmp_path, FOUR_ROUNDS | {"unit": unit}, 2, resume=folder)
+
+
+def test_a_run_fails_if_its_guests_have_no_budget_for_the_first_round(tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.sync.privacy.ledger.LedgerFile.allows", lambda *_: False)
+    result = federate(tmp_path, FOUR_ROUNDS | {"unit": "record"}, 2)
+    assert result.exit_code
+    assert "`max_epsilon`" in result.summary["error"]
+
+
+def test_simulated_records_cannot_move_to_a_guest_with_a_new_ledger(tmp_path):
+    privacy = FOUR_ROUNDS | {"unit": "record"}
+    first, second = (SmallFederation(guests=[name], privacy=privacy) for name in "ab")
+    with pytest.raises(CoterieError, match="Keep the guests"):
+        second.link.open(tmp_path, first.link.state(first.roster))
+
+
 @pytest.mark.parametrize("privacy", [None, FOUR_ROUNDS | {"epsilon": 3}])
 def test_a_run_cannot_resume_with_less_privacy(tmp_path, privacy):
     folder = federate(tmp_path, FOUR_ROUNDS, 1).folder

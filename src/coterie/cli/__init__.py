@@ -16,7 +16,7 @@ from coterie import __version__
 from coterie.cli.deployment import containers, deploy, mirror
 from coterie.cli.help_screen import Command, Group
 from coterie.cli.help_sections import COMMANDS_BY_SECTION as COMMANDS_BY_SECTION
-from coterie.cli.inspection import dashboard, inspect_run, runs
+from coterie.cli.inspection import dashboard, inspect_run, privacy, runs
 from coterie.cli.machines import cache, doctor, join, pairings, pause
 from coterie.cli.models import chat, evaluate, predict, serve
 from coterie.cli.planning import plan
@@ -88,7 +88,7 @@ for command in (
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
     *(inspect_run.graph, doctor.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
-    *(finetune.finetune, chat.chat, pairings.pairings, pause.pause),
+    *(finetune.finetune, chat.chat, pairings.pairings, pause.pause, privacy.privacy),
     *(pool.pool, jobs.queue, jobs.wait, jobs.cancel, jobs.priority, trials.trials),
 ):
     app.command(cls=Command)(command)

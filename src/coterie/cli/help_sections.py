@@ -18,6 +18,7 @@ COMMANDS_BY_SECTION = {
         "track",
         "audit",
         "graph",
+        "privacy",
     ),
     "Train on several machines": ("up", "join", "pause", "pairings", "federate", "doctor", "cache"),
     "Queue jobs": ("pool", "submit", "queue", "trials", "wait", "cancel", "priority"),

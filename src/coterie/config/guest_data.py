@@ -44,6 +44,15 @@ class GuestDataFile(JobSection):
     transform: CallableRef | None = None
     """A function that converts one row or image into the model's input. The default is the job's
     `task.use.transform`."""
+    max_epsilon: Annotated[float, Field(strict=True, ge=0.01, le=1000)] | None = None
+    """The limit on the total epsilon of all runs on this data. If it is set, you cannot join a
+    federation without record-level privacy. By default the limit is the budget of the federation
+    that you join."""
+    delta: Annotated[float, Field(strict=True, ge=1e-12, le=0.01)] = 1e-5
+    """The delta at which `max_epsilon` holds, and at which `coterie privacy` reports the total."""
+    dataset: str | None = None
+    """A name for these records. Data files with the same name share one total epsilon, so set it
+    if different files or functions contain the same records."""
     key: str | None = None
     """The path of your guest key file."""
     root: str = "."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import warnings
 import zlib
@@ -12,6 +13,8 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
+from coterie.config.data_names import listed
+from coterie.config.fields import CallableRef
 from coterie.config.job import Job, parse_job
 from coterie.config.overrides import with_overrides
 from coterie.config.privacy import MAX_SECURE_GUESTS
@@ -19,10 +22,12 @@ from coterie.config.support import unsupported
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError, NonFiniteError
 from coterie.federation.local_training import LocalTrainer
+from coterie.federation.privacy_account import PrivacyAccount, data_labels
 from coterie.federation.terms import shares_scores
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.log.event_text import join_some, printable
 from coterie.serving.inputs.raw_tables import federated_task
+from coterie.sync.privacy.accountant import Budget
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.datasets.passes import as_map_style
 from coterie.training.record_privacy import RecordPrivacy, batch_dependence_warning
@@ -88,7 +93,18 @@ class ExternalClient:
         with exclusive_use(self._ledger_folder):  # a node may serve several runs at once
             path = self._ledger_folder / LEDGER_FILE
             private = RecordPrivacy(job.privacy, self._task, job.batch, planned, path)
+            # The client writes its own job file, so no server can renew its budget.
+            account = PrivacyAccount(self._data_labels, Budget(math.inf, job.privacy.delta))
+            account.attach(private.ledger_file, self._ledger_folder, job.name)
             yield from private.gradients(self._trainer.model, num_steps)
+
+    @functools.cached_property
+    def _data_labels(self) -> set[str]:
+        root = self._job.root
+        train = getattr(self._job.task, "train", ())
+        if isinstance(train, CallableRef):
+            return data_labels(train, root)
+        return {label for name in listed(train) for label in data_labels(Path(root, name), root)}
 
     def _load(self, arrays: Mapping[str, Array]) -> dict[str, str]:
         """Load the arrays into the model, and return the model's own name for each key."""

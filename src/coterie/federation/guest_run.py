@@ -17,6 +17,7 @@ from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
 from coterie.federation.own_data import OwnData
+from coterie.federation.privacy_account import PrivacyAccount
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
 from coterie.machine.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
@@ -56,6 +57,12 @@ class GuestRun:
         self._data = data
         self._folder = folder
         self._say = say
+        self._account: PrivacyAccount | None = None
+        if data.file.max_epsilon and not (job.privacy and job.privacy.protects_records):
+            raise JobError(
+                "Your data file sets `max_epsilon`, but this federation has no record-level "
+                "privacy. Ask its owner to set `privacy.unit: record`, or remove your limit."
+            )
         check_calls(job, terms.code, allowed)
         train, test = samples = data.load()
         self._has_test = test is not None
@@ -137,7 +144,13 @@ class GuestRun:
 
     def _make_guest(self) -> Guest:
         ledger = self._folder / LEDGER_FILE
-        return make_guest(self._name, self._task, self._has_test, self._trainer, ledger)
+        guest = make_guest(self._name, self._task, self._has_test, self._trainer, ledger)
+        if isinstance(guest, PrivateGuest) and guest.records is not None:
+            file = guest.records.ledger_file
+            self._account = PrivacyAccount.of(self._data.file, file.ledger.budget)
+            self._account.attach(file, self._folder, self._data.terms.budget_id, self._name)
+            self._say(f"So far: {self._account.describe()}")
+        return guest
 
     def _restore(self, files: Mapping[str, Any]) -> None:
         self._guest.memory = unpack_state(files[MEMORY_FILE])
@@ -176,10 +189,10 @@ class GuestRun:
         return answer
 
     def _describe(self, answer: FederationMessage) -> str:
-        if isinstance(answer, BudgetUsed):
-            return "skipped, because the privacy budget is spent"
-        if isinstance(self._guest, PrivateGuest) and self._guest.records is not None:
-            return f"epsilon {self._guest.records.ledger_file.ledger.epsilon:.3g} spent"
+        if isinstance(answer, BudgetUsed) and isinstance(self._guest, PrivateGuest):
+            return f"skipped. {self._guest.skip_reason}"
+        if self._account is not None:
+            return self._account.describe()
         return f"loss {format_number(self._guest.loss)}"
 
     def _save(self) -> Path:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +20,7 @@ from coterie.federation.messages import (
     Offer,
     Refusal,
 )
+from coterie.federation.privacy_account import UNKNOWN
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.terms import Terms
 from coterie.runs.folder.liveness import mark_alive
@@ -56,6 +58,8 @@ class NetworkLink:
 
     def open(self, folder: Path, saved: Mapping[str, Any]) -> dict[str, Any]:
         """Start listening. A resumed run uses the same keys and port as before."""
+        budget_id = saved.get("budget_id", UNKNOWN) if saved else secrets.token_hex(8)
+        self._terms = self._terms.model_copy(update={"budget_id": budget_id})
         host, _, port = self._listen.rpartition(":")
         saved = saved if self._given_keys or (folder / COORDINATOR_KEY_FILE).exists() else {}
         secret, keys = load_or_make_guest_keys(folder, self._names, self._given_keys)
@@ -93,7 +97,7 @@ class NetworkLink:
     def state(self, roster: Roster) -> dict[str, Any]:
         """Return what `open` needs to resume."""
         port = int(self._server.endpoint.rpartition(":")[2])
-        return {"port": port, "present": sorted(roster.present)}
+        return {"port": port, "present": sorted(roster.present), "budget_id": self._terms.budget_id}
 
     def close(self, is_over: bool) -> None:
         """Close the port. Unless the run is over, keep its keys so that guests can reconnect."""

@@ -58,6 +58,7 @@ class PrivateGuest(Guest):
         self._num_steps = trainer.settings.num_steps(task.num_train, job.batch)
         self._sum: SumClient | None = None
         self._noisy: tuple[object, Tensor] | None = None  # the last request, and its update
+        self.skip_reason = ""
         self.records: RecordPrivacy | None = None
         if job.privacy.protects_records:
             planned = self._num_steps * math.ceil(job.until.get("rounds", 1))
@@ -69,7 +70,8 @@ class PrivateGuest(Guest):
             return SecureStep(ticket=request.ticket, payload=self._secure_step(request.payload))
         try:
             return super().answer(request)
-        except BudgetSpent:
+        except BudgetSpent as error:
+            self.skip_reason = str(error)
             return BudgetUsed(ticket=request.ticket)
 
     def _message(

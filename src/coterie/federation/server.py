@@ -153,6 +153,12 @@ class FederatedRun:
         rounds = self._rounds
         link = self._link
         reason = INTERRUPTED if run.is_interrupted else self._stop_reason()
+        if not self._state.round and rounds.roster.out_of_budget and rounds.stop_reason():
+            raise TrainingError(
+                "Nothing was trained, because these guests have no privacy budget left: "
+                f"{join_some(sorted(rounds.roster.out_of_budget), ', ')}. To allow another run on "
+                "the same data, they can set a higher `max_epsilon` in their data files."
+            )
         if reason != INTERRUPTED and not self._state.round and self._left_s <= 0:
             waited_for = join_some(sorted(rounds.roster.awaited), ", ") or "enough updates"
             raise TrainingError(

@@ -25,11 +25,11 @@ from coterie.federation.messages import (
     encode,
 )
 from coterie.federation.owner import OwnerAgent, on_data
-from coterie.federation.private_guest import make_guest
+from coterie.federation.private_guest import PrivateGuest, make_guest
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.splits import GuestData, hold_out, split_among
 from coterie.serving.inputs.raw_tables import transform_of, transformed
-from coterie.sync.privacy.ledger import LEDGER_FILE
+from coterie.sync.privacy.ledger import LEDGER_FILE, LedgerFile
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import resolve_dataset
 from coterie.training.state_guard import StateGuard, task_functions
@@ -92,6 +92,13 @@ class SimulatedLink:
                 name, task, test is not None, self._owner.trainer, ledger
             )
             self.guests[name].memory = saved.get("memories", {}).get(name, {})
+        for name, file in self._ledger_files().items() if "ledgers" in saved else ():
+            if name not in saved["ledgers"]:
+                raise JobError(
+                    f"The new simulated guest {name} would get a new privacy budget for records "
+                    "that others may have used. Keep the guests, or start a new run."
+                )
+            file.check_covers(saved["ledgers"][name])
         self.now_s = saved.get("now_s", 0.0)
         return {"simulated": True}
 
@@ -138,11 +145,19 @@ class SimulatedLink:
     def state(self, roster: Roster) -> dict[str, Any]:
         """Return what `open` needs to resume."""
         memories = {name: guest.memory for name, guest in self.guests.items() if guest.memory}
-        return {"memories": memories, "now_s": self.now_s}
+        ledgers = {name: file.ledger.as_json() for name, file in self._ledger_files().items()}
+        return {"memories": memories, "now_s": self.now_s, "ledgers": ledgers}
 
     def close(self, is_over: bool) -> None:
         """Drop the open requests."""
         self._at_work.clear()
+
+    def _ledger_files(self) -> dict[str, LedgerFile]:
+        return {
+            name: guest.records.ledger_file
+            for name, guest in self.guests.items()
+            if isinstance(guest, PrivateGuest) and guest.records is not None
+        }
 
     def _isolation(self) -> AbstractContextManager[object]:
         """Return a context that undoes the state that a guest leaves in the shared model."""

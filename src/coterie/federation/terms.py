@@ -52,6 +52,7 @@ class Terms(WireMessage):
     layout: str = ""
     num_values: Count = 0
     frozen: dict[str, tuple[float, float, float]] = Field(default_factory=dict)  # fingerprints
+    budget_id: str = Field(default="", max_length=32)  # identifies a run across keys and names
 
     @classmethod
     def of(cls, job: Job) -> Terms:
@@ -71,7 +72,7 @@ class Terms(WireMessage):
     @property
     def digest(self) -> str:
         """A hash of everything that needs new consent, which more guests or rounds do not."""
-        return hashlib.sha256(self.to_bytes("cohort_size", "num_rounds")).hexdigest()
+        return hashlib.sha256(self.to_bytes("cohort_size", "num_rounds", "budget_id")).hexdigest()
 
     def to_bytes(self, *left_out: str) -> bytes:
         """Serialise the terms as JSON. An empty `frozen` is omitted to keep older digests valid."""

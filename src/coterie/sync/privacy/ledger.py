@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -15,6 +17,7 @@ from coterie.runs.checkpoints.manifest import digest
 from coterie.sync.privacy.accountant import Budget, Releases, spent_epsilon
 
 LEDGER_FILE = "privacy.json"
+T = TypeVar("T")
 
 
 class BudgetSpent(CoterieError):
@@ -42,27 +45,36 @@ class Ledger:
         """The number of noisy sums."""
         return sum(entry.count for entry in self.entries)
 
-    def plus(self, releases: Releases) -> Ledger:
+    @property
+    def is_within_budget(self) -> bool:
+        """Whether the spent ε is at most the budget's."""
+        return self.epsilon <= self.budget.epsilon
+
+    def plus(self, *added: Releases) -> Ledger:
         """Return the ledger with these releases added."""
         counts = self._counts()
-        kind = (releases.noise, releases.rate)
-        counts[kind] = counts.get(kind, 0) + releases.count
+        for releases in added:
+            counts[releases.noise, releases.rate] += releases.count
         return Ledger(self.budget, tuple(Releases(*kind, num) for kind, num in counts.items()))
 
     def covers(self, other: Ledger) -> bool:
         """Return whether this ledger contains all releases of another."""
-        counts = self._counts()
-        return all(num <= counts.get(kind, 0) for kind, num in other._counts().items())
+        return other._counts() <= self._counts()
+
+    def covering(self, copy: Ledger) -> Ledger:
+        """Return the ledger with the releases added that only another copy of it contains."""
+        missing = copy._counts() - self._counts()
+        return self.plus(*(Releases(*kind, num) for kind, num in missing.items()))
 
     def as_json(self) -> dict[str, Any]:
         """Return the ledger as plain values, for a file or a checkpoint."""
         return {"budget": asdict(self.budget), "entries": [asdict(e) for e in self.entries]}
 
-    def _counts(self) -> dict[tuple[float, float], int]:
-        return {(entry.noise, entry.rate): entry.count for entry in self.entries}
+    def _counts(self) -> Counter[tuple[float, float]]:
+        return Counter({(entry.noise, entry.rate): entry.count for entry in self.entries})
 
 
-_parse_ledger = TypeAdapter(Ledger).validate_python
+LEDGER = TypeAdapter(Ledger)
 
 
 class LedgerFile:
@@ -74,7 +86,8 @@ class LedgerFile:
 
     def __init__(self, path: Path | None, budget: Budget, committed: Any = None) -> None:
         self._path = path
-        self.ledger = _read(path) if path is not None and path.exists() else Ledger(budget)
+        self.ledger = read_checked(path, LEDGER) if path and path.exists() else Ledger(budget)
+        self.before_charge: Callable[[Releases], None] = lambda _: None  # may raise BudgetSpent
         self._affordable = Ledger(budget)  # known to fit the budget, which saves accounting
         if (stored := self.ledger.budget) != budget:
             raise JobError(
@@ -82,13 +95,17 @@ class LedgerFile:
                 f"({path}), but the job now has {budget.epsilon:g} and {budget.delta:g}. Keep the "
                 "agreed budget, or start a new run."
             )
-        if committed is not None and not self.ledger.covers(_parse_ledger(committed)):
-            raise _unusable(path, "is missing or older than the checkpoint")
+        self.check_covers(committed)
+
+    def check_covers(self, committed: Any) -> None:
+        """Raise CheckpointError if a checkpoint's copy has releases that this ledger lacks."""
+        if committed is not None and not self.ledger.covers(LEDGER.validate_python(committed)):
+            raise _unusable(self._path, "is missing or older than the checkpoint")
 
     def allows(self, releases: Releases) -> bool:
         """Return whether the budget has room for these releases."""
         after = self.ledger.plus(releases)
-        if not self._affordable.covers(after) and after.epsilon <= after.budget.epsilon:
+        if not self._affordable.covers(after) and after.is_within_budget:
             self._affordable = after
         return self._affordable.covers(after)
 
@@ -100,8 +117,9 @@ class LedgerFile:
                 f"The privacy budget is spent: epsilon is {self.ledger.epsilon:.3g} of "
                 f"{after.budget.epsilon:g}, and another round would make it {after.epsilon:.3g}."
             )
+        self.before_charge(releases)
         if self._path is not None:
-            _write(self._path, after)
+            write_checked(self._path, LEDGER, after)
         self.ledger = after
 
 
@@ -109,8 +127,9 @@ def _checksum(values: object) -> str:
     return digest(json.dumps(values, sort_keys=True).encode())
 
 
-def _write(path: Path, ledger: Ledger) -> None:
-    values = ledger.as_json()
+def write_checked(path: Path, adapter: TypeAdapter[T], content: T) -> None:
+    """Write a file durably and with a checksum, or raise CheckpointError."""
+    values = adapter.dump_python(content, mode="json")
     try:
         with atomic_write(path, is_durable=True) as partial:
             partial.write_bytes(
@@ -123,11 +142,12 @@ def _write(path: Path, ledger: Ledger) -> None:
         ) from error
 
 
-def _read(path: Path) -> Ledger:
+def read_checked(path: Path, adapter: TypeAdapter[T]) -> T:
+    """Read a file that `write_checked` wrote, or raise CheckpointError."""
     try:
         stored = json.loads(path.read_bytes())
         if stored["sha256"] == _checksum(stored["ledger"]):
-            return _parse_ledger(stored["ledger"])
+            return adapter.validate_python(stored["ledger"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise _unusable(path, "is unreadable") from error
     raise _unusable(path, "has been changed")
