@@ -15,7 +15,8 @@ from coterie.config.yaml_io import read_yaml
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import script_job
 from coterie.pool import queued_run, submission
-from coterie.pool.code_copy import copy_code
+from coterie.pool.consent import Consent
+from coterie.pool.freezing import freeze
 from coterie.pool.queue import Queue, Submission
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.log import events
@@ -75,7 +76,7 @@ def test_rewards_are_copied_and_paths_above_the_project_still_work(project, monk
     grpo = {"rewards": ["number", "judge.py:score"], "tools": ["../common/tools.py:add"]}
     task = {"kind": "language_model", "model": "a/b", "train": "../data/sums.jsonl", "lora": {}}
     job = parse_job({**JOB, "task": task | {"grpo": grpo}, "strategy": "auto"})
-    root = copy_code(job, Path("runs"), "sums")
+    root = Path(freeze([job], Path("runs/sums.code"), Consent(), False).root)
     for name in ("judge.py", "../common/tools.py", "../data/sums.jsonl"):
         Path(name).write_text("new")
         assert (root / name).read_text() == ("new" if name.endswith("jsonl") else "old = 1")
@@ -94,6 +95,10 @@ def test_rewards_are_copied_and_paths_above_the_project_still_work(project, monk
         ("run missing.py", "no script"),
         ("serve missing", "neither a run folder"),
         ("serve missing --host 0.0.0.0", "--token-file"),
+        ("--input absent run shop.py", "input absent does not exist"),
+        ("--secret TOKEN=abcdefgh run shop.py", "only a name"),
+        ("--env NEVER_SET run shop.py", "not set"),
+        ("--resumable run shop.py", "Remove --resumable"),
         ("--priority urgent train job.yaml", "low, normal or high"),
         ("--min-devices 3 --max-devices 2 train job.yaml", "needs 3 devices"),
     ],

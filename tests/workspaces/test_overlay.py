@@ -29,8 +29,9 @@ def provide(tmp_path):
 def publish(request, tmp_path, monkeypatch):
     if request.param == "pip":
         monkeypatch.setattr(shutil, "which", lambda name: None)
-    elif not shutil.which("uv"):
-        pytest.skip("uv is not installed.")
+    else:
+        folder = os.path.dirname(pytest.importorskip("uv").find_uv_bin())
+        monkeypatch.setenv("PATH", folder, prepend=os.pathsep)
     (tmp_path / "uv.toml").write_text("no-index = true\nno-cache = true\noffline = true")
     monkeypatch.setenv("UV_CONFIG_FILE", str(tmp_path / "uv.toml"))
     monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)

@@ -10,11 +10,12 @@ import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, overload
+from typing import Any, Literal, TypedDict, Unpack, overload
 
 from coterie.config.job import Job, dump_job
 from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
+from coterie.launch.options import checked_options
 from coterie.machine.child_process import start_process
 from coterie.pool import job_process
 from coterie.pool.queue import Entry, Queue, priority_of
@@ -23,6 +24,18 @@ from coterie.pool.waiting import wait_for
 
 COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "submit", "--json")
 Priority = Literal["low", "normal", "high"]
+
+
+class JobOptions(TypedDict, total=False):
+    """The further keyword arguments of `submit`."""
+
+    inputs: Sequence[str | Path]
+    env: Mapping[str, str]
+    secrets: Sequence[str]
+    name: str
+    resumable: bool
+    best: str
+    score_file: str | Path
 
 
 @dataclass(frozen=True)
@@ -115,6 +128,7 @@ def submit(
     priority: Priority = ...,
     min_devices: int | None = ...,
     max_devices: int | None = ...,
+    **more: Unpack[JobOptions],
 ) -> QueuedJob: ...
 @overload
 def submit(
@@ -125,6 +139,7 @@ def submit(
     max_devices: int | None = ...,
     sweep: Mapping[str, str | Iterable[Any]],
     trials: int | None = ...,
+    **more: Unpack[JobOptions],
 ) -> QueuedSweep: ...
 def submit(
     command: str | Job,
@@ -134,12 +149,13 @@ def submit(
     max_devices: int | None = None,
     sweep: Mapping[str, str | Iterable[Any]] | None = None,
     trials: int | None = None,
+    **more: Unpack[JobOptions],
 ) -> QueuedJob | QueuedSweep:
     """Check a job and add it to the pool's queue, as `coterie submit` does.
 
     Args:
-        command: "train", "finetune", "run" or "serve", or a `Job` to train. Its code must be in
-            files, because the job runs in other processes.
+        command: "train", "finetune", "run", "serve", another program, or a `Job` to train. Its
+            code must be in files, because the job runs in other processes.
         *arguments: The arguments and options of that command, such as `"job.yaml", "--epochs", 3`.
         priority: Jobs of a higher priority take devices from others.
         min_devices: The fewest devices on which the job runs, or a server's fewest replicas.
@@ -147,6 +163,8 @@ def submit(
         sweep: The values of each setting to vary, such as `{"batch": [16, 32]}`. A string is read
             as by `--sweep`, so `{"lr": "1e-5..1e-2"}` is a range.
         trials: The number of trials of a search. Without it, a sweep tries all combinations.
+        **more: `inputs`, `env`, `secrets`, `name`, `resumable`, `best` and `score_file`, which
+            are the options of `coterie submit`. `env` maps names to values.
 
     Returns:
         The queued job, or the queued sweep.
@@ -156,7 +174,7 @@ def submit(
     """
     options = {"priority": priority, "min-devices": min_devices, "max-devices": max_devices}
     flags = [f"--{name}={value}" for name, value in options.items() if value is not None]
-    flags += _sweep_flags(sweep, trials)
+    flags += [*_sweep_flags(sweep, trials), *_job_flags(more)]
     for each in arguments:
         if not isinstance(each, str | int | float | os.PathLike):
             raise JobError(
@@ -171,6 +189,15 @@ def submit(
             Path(words[1]).write_text(dump_job(job), "utf-8")
         jobs = _submit([*flags, *words, *map(str, arguments)])
     return QueuedSweep(jobs[0]._entry().submission.sweep, jobs) if sweep else jobs[0]
+
+
+def _job_flags(options: Mapping[str, Any]) -> list[str]:
+    given = checked_options("coterie.submit", options, JobOptions)
+    flags = ["--resumable"] if given.pop("resumable", False) else []
+    flags += [f"--input={path}" for path in given.pop("inputs", ())]
+    flags += [f"--secret={name}" for name in given.pop("secrets", ())]
+    flags += [f"--env={name}={value}" for name, value in given.pop("env", {}).items()]
+    return flags + [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
 
 
 def _sweep_flags(sweep: Mapping[str, Any] | None, trials: int | None) -> list[str]:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
+from contextlib import suppress
+from pathlib import Path
 
 HIDDEN = "***"
+SECRETS_VARIABLE = "COTERIE_SECRETS"  # names the variables of `submit --secret`
 # Signed URLs name their secrets freely (`sig`, `key`, `code`), so all other values are hidden.
 PUBLIC_QUERY_KEYS = frozenset({"download", "format", "ref", "revision", "split", "version"})
 
@@ -39,8 +43,30 @@ def hide_secrets(text: str) -> str:
     >>> hide_secrets("host=db password=s3cret")
     'host=db password=***'
     """
-    text = hide_url_secrets(text)
+    text = hide_url_secrets(hide_values(text))
     return _HEADER.sub(rf"\1{HIDDEN}", _ASSIGNMENT.sub(rf"\1{HIDDEN}", text))
+
+
+def secret_values() -> list[str]:
+    """Return the values of this job's secrets, and the long lines of those that have several."""
+    names = os.environ.get(SECRETS_VARIABLE, "").split(",")
+    values = [value for name in names if name and (value := os.environ.get(name))]
+    lines = [line for value in values for line in value.splitlines() if len(line) > 15]
+    return sorted({*values, *lines}, key=len, reverse=True)
+
+
+def hide_values(text: str) -> str:
+    """Hide the values of this job's secrets in a text."""
+    for value in secret_values():
+        text = text.replace(value, HIDDEN)
+    return text
+
+
+def hide_values_in(log: Path) -> None:
+    """Hide them in a log to which a process has written directly."""
+    if secret_values():
+        with suppress(OSError):
+            log.write_text(hide_values(log.read_text("utf-8", "replace")), "utf-8")
 
 
 def hide_url_secrets(text: str) -> str:

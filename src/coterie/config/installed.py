@@ -62,7 +62,7 @@ def check_installed(job: Job) -> None:
         return
     if job.task is not None and job.task.kind == "table":
         require_package("sklearn", "a table task", "tables")
-    for package, user in _needed_packages(job):
+    for package, user in needed_packages(job):
         require_package(package, user)
     for package, file in _imported_packages(job):
         if not _is_installed(package):
@@ -111,7 +111,7 @@ def install_advice(module: str) -> str:
     return advice
 
 
-def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
+def needed_packages(job: Job) -> Iterator[tuple[str, str]]:
     """Yield each package that a job needs, together with what needs it."""
     if any(call.startswith("coterie.tasks.digits:") for call in called_names(job)):
         yield "sklearn", "coterie.tasks.digits"

@@ -22,10 +22,16 @@ COMMAND_LINE_BYTES = 2048  # The server reserves this space for its children's c
 MAX_RESPONSE_BYTES = 64
 
 
-def agent_environment() -> dict[str, str]:
+def agent_environment(base: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Return the environment variables that all local agents share."""
     # With one hash seed, a set of labels or words has the same order on every agent.
-    return {"PYTHONHASHSEED": "0", "OMP_NUM_THREADS": "1", **os.environ, **FAST_DNS_ENV}
+    return {"PYTHONHASHSEED": "0", "OMP_NUM_THREADS": "1", **base, **FAST_DNS_ENV}
+
+
+def is_own_python(python: str) -> bool:
+    """Return whether a fork of this interpreter can stand in for that one."""
+    theirs, ours = Path(python), Path(sys.executable)
+    return theirs.parent == ours.parent and theirs.resolve() == ours.resolve()
 
 
 @dataclass(frozen=True)

@@ -30,6 +30,8 @@ LATE_VARIABLES = (
     "CUDA_VISIBLE_DEVICES",
     "HIP_VISIBLE_DEVICES",
     "TORCHINDUCTOR_CACHE_DIR",
+    # A job has the variables of the terminal in which it was submitted.
+    *("_", "PWD", "OLDPWD", "SHLVL", "SSH_", "TMUX", "WINDOWID", "XDG_SESSION", "GNOME_TERMINAL"),
 )
 
 

@@ -16,28 +16,34 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import psutil
 from filelock import FileLock, Timeout
 
 from coterie.config.engine import Engine
+from coterie.config.hidden_secrets import hide_values
 from coterie.errors import CoterieError, TrainingError
 from coterie.launch.start.early_imports import can_fork
-from coterie.machine.addresses import format_host_port
+from coterie.machine.addresses import format_host_port, split_host_port
 from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line, start_process
-from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand
+from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand, is_own_python
 from coterie.machine.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State
 from coterie.pool.run_claim import release_claim, renew_claim
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.folder.written_files import RECORDS_FOLDER, SET_ASIDE
-from coterie.transport.control.key_files import write_key_files
+from coterie.transport.control.admission import RUN_KEY_FILE
+from coterie.transport.control.key_files import TOKEN_FILE, write_key_files
+from coterie.transport.pairing.assignments import WorkspaceAccess
 
 ARGUMENTS = ("coterie.cli", "queued-job")
 OUTPUT_FILE = "output.log"
 KEYS_FOLDER = "keys"
 ENGINE_FILE = "engine.json"  # It lies with the keys, because it also belongs to one start.
+WORKSPACE_KEYS = "keys/workspace"  # Machines recognise a port by its keys, so this one has its own.
+PORT_FILE = "port"
 EARLY_STOP = "The search has stopped it."  # begins the reason of such a trial
 MAX_CRASHES = 5  # in a row, without progress in between
 
@@ -45,12 +51,14 @@ MAX_CRASHES = 5  # in a row, without progress in between
 @dataclass(frozen=True)
 class _Command(ModuleCommand):
     folder: str
+    python: str
 
     def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-P", "-m", *self.arguments]
+        command = [self.python, "-P", "-m", *self.arguments]
         with self.log.open("ab") as output:
+            streams = {"stdin": stdin, "stdout": output, "stderr": output}
             return start_process(
-                command, True, cwd=self.folder, stdin=stdin, stdout=output, stderr=output
+                command, True, (), False, cwd=self.folder, env=self.environment, **streams
             )
 
 
@@ -72,31 +80,51 @@ def start(
     queue: Queue,
     entry: Entry,
     host: str,
-    port: int,
+    ports: tuple[int, int],
     num_awaited: int,
     engine: Engine | None = None,
     server: ForkServer | None = None,
 ) -> subprocess.Popen[bytes] | ForkedProcess | None:
-    """Start or resume a queued job with new keys, unless it has just been cancelled."""
+    """Start or resume a queued job with new keys, unless it has just been cancelled.
+
+    `ports` are those of its run and of its workspace.
+    """
+    port, workspace_port = ports
     folder = queue.job_folder(entry.id)
     shutil.rmtree(folder / KEYS_FOLDER, ignore_errors=True)
     write_key_files(folder / KEYS_FOLDER)
+    if workspace_port:
+        write_key_files(folder / WORKSPACE_KEYS)
+        (folder / WORKSPACE_KEYS / PORT_FILE).write_text(str(workspace_port), "ascii")
     if engine is not None:
         (folder / KEYS_FOLDER / ENGINE_FILE).write_text(engine.model_dump_json(), "utf-8")
     run_id = secrets.token_hex(8)
     changes = {"run_id": run_id, "port": port, "num_awaited": num_awaited, "pid": 0}
-    if not queue.update(
-        entry.id, {"state": "queued"}, state="running", started_s=time.time(), **changes
-    ):
+    expected = {"state": "queued", "is_cancelled": False}
+    if not queue.update(entry.id, expected, state="running", started_s=time.time(), **changes):
         return None
     words = [*ARGUMENTS, str(queue.folder), str(entry.id), run_id, format_host_port(host, port)]
     project = entry.submission.folder
     try:
-        command = _Command(words, os.environ, folder / OUTPUT_FILE, project)
-        return command.start(server if Path(project).is_dir() else None)
-    except OSError as error:
-        _end(queue, queue.get(entry.id), "failed", f"Cannot start the job: {error}.")
+        plan = entry.submission.plan
+        python, variables = (
+            (plan.python, plan.variables()) if plan else (sys.executable, os.environ)
+        )
+        command = _Command(words, variables, folder / OUTPUT_FILE, project, python)
+        return command.start(server if Path(project).is_dir() and is_own_python(python) else None)
+    except (OSError, CoterieError) as error:
+        _end(queue, queue.get(entry.id), "failed", f"Cannot start the job: {error}")
         return None
+
+
+def workspace_access(queue: Queue, entry: Entry) -> WorkspaceAccess | None:
+    """Return how the pool's own machine reaches the workspace of a running job, if it has one."""
+    keys = queue.job_folder(entry.id) / WORKSPACE_KEYS
+    files = {"port": PORT_FILE, "key": RUN_KEY_FILE, "own_token": TOKEN_FILE}
+    with suppress(FileNotFoundError):
+        values = {name: (keys / file).read_text("ascii") for name, file in files.items()}
+        return WorkspaceAccess.model_validate(values)
+    return None
 
 
 def engine_of(queue: Queue, entry: Entry) -> Engine | None:
@@ -150,15 +178,13 @@ def run(
         entry = queue.get(job_id)
         try:
             renew_claim(entry.submission)
-            if entry.submission.is_server:
-                exit_code = serve(_serve_words(entry, listen, folder / KEYS_FOLDER))
-                text = last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
-                exit_code = exit_code or EXIT_INTERRUPTED
-            else:
-                from coterie.pool.queued_run import train
+            work = partial(_work, entry, listen, folder, serve)
+            if access := workspace_access(queue, entry):
+                from coterie.pool.hosting import run_hosted
 
-                keys = folder / KEYS_FOLDER
-                exit_code, text = train(entry, listen, keys, read_engine(keys))
+                at = format_host_port(split_host_port(listen)[0], access.port)
+                work = partial(run_hosted, queue, entry, at, folder / WORKSPACE_KEYS, work)
+            exit_code, text = work()
         except TrainingError as crash:  # The coordinator has died, which is not the job's fault.
             _requeue(queue, entry, str(crash))
         except CoterieError as refusal:
@@ -170,6 +196,18 @@ def run(
                 _end(queue, entry, "failed", text)
             else:
                 _end(queue, entry, "done", text or _describe_set_aside(entry))
+
+
+def _work(
+    entry: Entry, listen: str, folder: Path, serve: Callable[[Sequence[str]], int]
+) -> tuple[int, str]:
+    keys = folder / KEYS_FOLDER
+    if entry.submission.is_server:
+        exit_code = serve(_serve_words(entry, listen, keys)) or EXIT_INTERRUPTED
+        return exit_code, last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
+    from coterie.pool.queued_run import train
+
+    return train(entry, listen, keys, read_engine(keys))
 
 
 def _describe_set_aside(entry: Entry) -> str:
@@ -209,12 +247,33 @@ def _end_cancelled(queue: Queue, entry: Entry, was: State) -> bool:
 def _end(
     queue: Queue, entry: Entry, state: State, reason: str = "", was: State = "running"
 ) -> bool:
+    if queue.get(entry.id).state != was:
+        return False
+    with FileLock(queue.job_folder(entry.id) / "ending"):  # A command and the pool may both try.
+        return _end_once(queue, entry, state, reason, was)
+
+
+def _end_once(queue: Queue, entry: Entry, state: State, reason: str, was: State) -> bool:
     expected = {"state": was} | ({"run_id": entry.run_id} if was == "running" else {})
+    if not queue.update(entry.id, expected, state=was):
+        return False
+    is_delivered = True
+    if entry.submission.workspace:
+        from coterie.pool import hosting
+
+        try:
+            notes = hosting.deliver_files(queue, entry, is_done=state == "done")
+        except OSError as error:
+            state, is_delivered = "failed", False
+            notes = [f"Its files stay in {hosting.home_of(entry).path}: {error}"]
+        reason = hide_values(" ".join([reason, *notes]).strip())
     if has_ended := queue.update(
         entry.id, expected, state=state, reason=reason, ended_s=time.time()
     ):
         shutil.rmtree(queue.job_folder(entry.id) / KEYS_FOLDER, ignore_errors=True)
         release_claim(entry.submission)
+        if entry.submission.workspace:
+            hosting.clean_up(queue, entry, keeps_workspace=not is_delivered)
     return has_ended
 
 

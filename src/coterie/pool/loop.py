@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 
+from coterie.errors import EXIT_REFUSED
 from coterie.pool import job_process
 from coterie.pool.decision.decide import decide
 from coterie.pool.decision.inputs import Decision, Demand, Device
@@ -17,6 +18,7 @@ from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, update_job
 from coterie.pool.running_jobs import RunningJobs
 from coterie.pool.sweeps.search import Sweeps
 from coterie.transport.pairing.assignments import Assignment, DeviceState
+from coterie.workspaces.inside import EXIT_CANNOT_RUN
 
 DECIDE_S = 2.0  # between two decisions, unless a job or a device comes or goes
 SILENCE_S = 20.0  # after which a device is absent
@@ -127,6 +129,11 @@ class PoolLoop:
             return None
         entry = self._entries[job]
         submission = entry.submission
+        access = self._jobs.workspaces.get(entry.run_id)
+        if submission.workspace and not access:  # The job has just ended.
+            return None
+        if access and not report.is_own:
+            access = access.model_copy(update={"own_token": ""})
         paths = {"folder": submission.folder, "root": submission.root} if report.is_own else {}
         return Assignment(
             device=report.state.name,
@@ -135,6 +142,8 @@ class PoolLoop:
             port=entry.port,
             key=self._jobs.key_of(entry),
             is_language_model=submission.is_language_model,
+            workspace=access,
+            num_devices=submission.min_devices if submission.is_command else 1,
             **paths,
         )
 
@@ -159,7 +168,11 @@ class PoolLoop:
             if not ended.exit_code or (entry := by_run_id.get(ended.run_id)) is None:
                 continue
             error = ended.error or f"Its agent has ended with code {ended.exit_code}."
-            self._note_failure(entry, name, error)
+            has_raised = ended.exit_code == EXIT_REFUSED and not self._jobs.progress(entry)
+            is_final = has_raised and entry.submission.is_script and entry.submission.plan
+            self._note_failure(
+                entry, name, error, ended.exit_code == EXIT_CANNOT_RUN or bool(is_final)
+            )
         for entry in (each for each in serving if each.submission.is_server):
             # A replica that cannot load its model does not exit.
             for name, (time_s, error) in self._jobs.measured(entry).refusals.items():
@@ -168,15 +181,25 @@ class PoolLoop:
                 if is_new and name not in self._avoided(entry):
                     self._note_failure(entry, name, error)
 
-    def _note_failure(self, entry: Entry, name: str, error: str) -> None:
+    def _note_failure(self, entry: Entry, name: str, error: str, is_final: bool = False) -> None:
         exits = self._exits[entry.id]
         earlier = exits.pop(name, Exits())  # The newest error comes last.
         exits[name] = earlier.after(error, self._jobs.progress(entry), self._now_s)
+        if is_final:
+            exits[name] = exits[name].as_final(self._now_s)
         self._tell(f"{entry.name} has failed on {name}: {error}")
         # The devices of other servers may never become free.
         servers = {job for job, start in self._starts.items() if start.is_server} - {entry.id}
         others = [each for each, report in self._reports.items() if report.target not in servers]
-        if all(exits.get(each, Exits()).is_hopeless for each in (name, *others)):
+        own = [each for each in exits if each in self._reports and self._reports[each].is_own]
+        if own and entry.submission.plan and entry.submission.is_script:
+            # What fails in its own environment does not wait for machines that are away.
+            barred = self._barred(entry)
+            reports = {each: self._reports[each] for each in others if each not in barred}
+            others = [n for n, r in reports.items() if self._is_present(r) and not r.state.held]
+        if all(exits.get(each, Exits()).is_hopeless for each in (name, *own, *others)):
+            name = own[-1] if own and is_final else name
+            error = exits[name].error
             job_process.cancel(self._queue, entry, f"No device can run it. On {name}: {error}")
 
     def _decide(self) -> None:
@@ -205,7 +228,7 @@ class PoolLoop:
             start = self._starts.get(entry.id)
             if entry.is_cancelled or (start and start.is_ending and not entry.is_stopping):
                 continue
-            if (submission := entry.submission).is_unchosen:
+            if (submission := entry.submission).is_unchosen or self._awaits_model(entry):
                 continue
             waited_until_s = entry.started_s if start and entry.started_s else time.time()
             yield Demand(
@@ -214,15 +237,41 @@ class PoolLoop:
                 priority=entry.priority,
                 is_server=submission.is_server,
                 is_script=submission.is_script,
-                is_rigid=submission.has_ranks,
+                is_rigid=submission.has_ranks or submission.is_command,
+                is_on_one_machine=submission.is_command,
+                is_resumable=submission.is_resumable,
                 min_devices=submission.min_devices,
                 max_devices=submission.max_devices,
                 memory_bytes=submission.memory_bytes,
                 waited_s=max(0.0, waited_until_s - entry.waiting_since_s),
                 running_s=max(0.0, time.time() - waited_until_s),
-                refused_by=tuple(self._avoided(entry)),
+                refused_by=(*self._avoided(entry), *self._barred(entry)),
                 measured=self._jobs.measured(entry),
             )
+
+    def _awaits_model(self, entry: Entry) -> bool:
+        if not entry.submission.after or entry.started_s:
+            return False
+        training = self._entries.get(entry.submission.after) or self._queue.get(
+            entry.submission.after
+        )
+        if not training.ended_s:
+            if entry.reason != (reason := f"It waits until {training.name} has finished."):
+                self._queue.update(entry.id, {"is_cancelled": False}, reason=reason)
+        elif training.state != "done":
+            job_process.cancel(self._queue, entry, f"{training.name} {ENDINGS[training.state]}.")
+        return training.state != "done"
+
+    def _barred(self, entry: Entry) -> list[str]:
+        """Return the devices that a job does not get, although it has not failed on them."""
+        submission = entry.submission
+        if submission.is_command and entry.state == "running":
+            others = [n for n, r in self._reports.items() if r.state.run_id != entry.run_id]
+            if len(others) < len(self._reports):  # It may still be running on a silent machine.
+                return others
+        if submission.plan and submission.plan.obstacle:
+            return [name for name, report in self._reports.items() if not report.is_own]
+        return []
 
     def _avoided(self, entry: Entry) -> dict[str, str]:
         exits = self._exits.get(entry.id, {}).items()
@@ -238,6 +287,7 @@ class PoolLoop:
             flops=state.flops,
             kind=state.kind,
             is_own=report.is_own,
+            machine=report.pairing_id,
             held=state.held,
             job=report.target if report.target in self._entries else None,
             assigned_s=self._now_s - report.target_since_s,
@@ -278,6 +328,8 @@ class PoolLoop:
                 entry = self._entries[job]
                 measured = self._jobs.measured(entry)
                 errors = [f"On {name}: {error}" for name, error in self._avoided(entry).items()]
+                if (plan := entry.submission.plan) and plan.obstacle and self._barred(entry):
+                    errors.insert(0, f"It stays on the pool's machine. {plan.obstacle}")
                 changes = {
                     "reason": " ".join([reason, *errors[-1:]]),
                     "fraction": measured.fraction,

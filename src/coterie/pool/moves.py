@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 FIRST_AVOIDANCE_S = 10.0
 MAX_AVOIDANCE_S = 1800.0
@@ -68,6 +68,10 @@ class Exits:
         wait_s = min(FIRST_AVOIDANCE_S * 3 ** min(num_earlier, 9), MAX_AVOIDANCE_S)
         num_vain = 1 if steps > self.steps else self.num_vain + 1
         return Exits(error, num_earlier + 1, num_vain, max(steps, self.steps), now_s + wait_s)
+
+    def as_final(self, now_s: float) -> Exits:
+        """Return the record after a failure that another try would only repeat."""
+        return replace(self, num_vain=MAX_VAIN_EXITS, avoided_until_s=now_s + MAX_AVOIDANCE_S)
 
     @property
     def is_hopeless(self) -> bool:

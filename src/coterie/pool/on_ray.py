@@ -30,6 +30,10 @@ from coterie.transport.pairing.assignments import DeviceState
 
 RAY = "ray"
 NO_SERVERS = "A pool on Ray runs no servers. Start this one with: coterie serve --engine ray"
+NO_WORKSPACES = (
+    "A pool on Ray runs no commands, and sends neither inputs nor variables. Start the pool "
+    "without --engine ray."
+)
 
 
 def run_ray_pool(
@@ -74,6 +78,8 @@ class RayLoop(PoolLoop):
         active = self._queue.active()
         for entry in (each for each in active if each.submission.is_server):
             job_process.cancel(self._queue, entry, NO_SERVERS)
+        for entry in (each for each in active if each.submission.is_command):
+            job_process.cancel(self._queue, entry, NO_WORKSPACES)
         run_ids = {name: each.run_id for each in active for name in self._devices_of(each)}
         nodes = {node.id: node for node in self._nodes()}
         devices = [
@@ -82,6 +88,9 @@ class RayLoop(PoolLoop):
         ]
         self.assign(Machine(RAY, RAY, False, devices))
         super().tick(now_s)
+
+    def _barred(self, entry: Entry) -> list[str]:
+        return []
 
     def _devices_of(self, entry: Entry) -> Sequence[str]:
         engine = job_process.engine_of(self._queue, entry)

@@ -7,8 +7,8 @@ from coterie.machine.fork_server import serve
 
 def preload() -> str:
     """Import what a job's process needs. None of it prevents forking."""
-    for module in ("coterie.cli", "coterie.pool.job_process", "coterie.pool.queued_run"):
-        importlib.import_module(module)
+    for module in ("cli", "pool.job_process", "pool.queued_run", "pool.hosting"):
+        importlib.import_module(f"coterie.{module}")
     return ""
 
 

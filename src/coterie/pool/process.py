@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -11,9 +10,11 @@ from functools import partial
 
 from filelock import FileLock, Timeout
 
+import coterie
 from coterie.errors import CoterieError, JobError
 from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.pool import job_process
+from coterie.pool.consent import record_pool_variables
 from coterie.pool.loop import PoolLoop
 from coterie.pool.port import Machine, PoolPort
 from coterie.pool.queue import Queue
@@ -96,7 +97,7 @@ def repeat(
 @contextmanager
 def as_only_pool(queue: Queue) -> Iterator[None]:
     """Hold the queue's lock until the block ends, or raise JobError if another pool has it."""
-    queue.fact("python")  # This creates the folder, or says why it cannot.
+    queue.fact("version")  # This creates the folder, or says why it cannot.
     lock = FileLock(queue.lock_path, timeout=1.0)  # Commands hold it to look for a pool.
     try:
         lock.acquire()
@@ -105,7 +106,8 @@ def as_only_pool(queue: Queue) -> Iterator[None]:
     try:
         queue.set_fact("join", "")
         queue.set_fact("engine", "local")
-        queue.set_fact("python", sys.prefix)
+        queue.set_fact("version", coterie.__version__)
+        record_pool_variables()
         yield
     finally:
         lock.release()

@@ -15,7 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from filelock import FileLock, Timeout
 from pydantic import BaseModel, ConfigDict, Field
@@ -23,10 +23,13 @@ from pydantic import BaseModel, ConfigDict, Field
 from coterie.errors import CoterieError, JobError
 from coterie.machine.identity import config_folder
 
+if TYPE_CHECKING:
+    from coterie.workspaces.plan import Plan
+
 FOLDER_VARIABLE = "COTERIE_POOL"
 PRIORITIES = {"low": -1, "normal": 0, "high": 1}
 BUSY_TIMEOUT_S = 60.0
-VERSION = 1
+VERSION = 2  # A pool of version 1 would run newer jobs without their workspaces.
 SCHEMA = f"""
 BEGIN IMMEDIATE;
 CREATE TABLE IF NOT EXISTS jobs (
@@ -71,6 +74,13 @@ class Submission(BaseModel):
     search: str = ""  # the space from which the pool chooses these settings, as JSON
     score_file: str = ""  # the JSON file, relative to the working folder, with a trial's score
     is_command: bool = False  # whether the arguments of its job's script are a whole command line
+    is_resumable: bool = False  # whether that command continues from the files that it has written
+    workspace: str = ""  # its plan as JSON, which the jobs of release 0.16 lack
+    after: int = 0  # the job that trains the model of this server
+
+    @property
+    def plan(self) -> Plan | None:
+        return _parse_plan(self.workspace) if self.workspace else None
 
     @property
     def is_unchosen(self) -> bool:
@@ -152,7 +162,7 @@ class Queue:
                     raise CoterieError(
                         f"A newer version of Coterie has written {self.path}. Upgrade Coterie."
                     )
-                if version < VERSION:
+                if not version:
                     connection.executescript(SCHEMA)
                 yield connection
         except (OSError, sqlite3.Error) as error:
@@ -173,6 +183,8 @@ class Queue:
         )
         values = {"priority": priority, "now_s": time.time()}
         with self.connect() as connection:
+            # Until now, the running jobs of an earlier release could still record their ends.
+            connection.execute(f"PRAGMA user_version = {VERSION}")
             ids = [
                 connection.execute(statement, values | {"text": each.model_dump_json()}).lastrowid
                 for each in submissions
@@ -270,6 +282,13 @@ def update_job(
 @lru_cache(maxsize=4096)
 def _parse(text: str) -> Submission:
     return Submission.model_validate_json(text)
+
+
+@lru_cache(maxsize=1024)
+def _parse_plan(text: str) -> Plan:
+    from coterie.workspaces.plan import Plan
+
+    return Plan.model_validate_json(text)
 
 
 def priority_of(name: str) -> int:

@@ -32,7 +32,7 @@ POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
 def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple[int, str]:
     """Train until the run ends or is stopped, and return its exit code and its error or verdict."""
     submitted = parse_job(read_yaml(entry.submission.job, entry.name))
-    folder = Path(entry.submission.run_folder)
+    folder = _run_folder(entry)
     has_started = count_events(folder / EVENTS_FILE) > entry.submission.num_events
     if has_started and finished_summary(folder, submitted) is not None:
         return 0, _verdict(submitted, folder)  # Its process has died just after the end.
@@ -50,6 +50,12 @@ def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple
     return 0, _verdict(submitted, folder)
 
 
+def _run_folder(entry: Entry) -> Path:
+    submission = entry.submission
+    is_in_workspace = submission.plan and submission.plan.roots
+    return submission.run_path if is_in_workspace else Path(submission.run_folder)
+
+
 def _verdict(job: Job, folder: Path) -> str:
     """Return the conclusion with which a fine-tuning ends on a screen, or "" for other jobs."""
     lines: list[str] = []
@@ -60,7 +66,7 @@ def _verdict(job: Job, folder: Path) -> str:
 
 def _prepare(entry: Entry) -> Path | None:
     """Return the folder if it can be resumed, and otherwise make it ready for a new run."""
-    folder = Path(entry.submission.run_folder)
+    folder = _run_folder(entry)
     if is_resumable(folder):
         return folder
     if (folder / EVENTS_FILE).exists():

@@ -25,6 +25,7 @@ from coterie.pool.moves import Start
 from coterie.pool.queue import Entry, Queue
 from coterie.transport.control.admission import RUN_KEY_FILE
 from coterie.transport.control.keys import JoinKey
+from coterie.transport.pairing.assignments import WorkspaceAccess
 
 NUM_PORTS = 64  # after the pool's own, so that a firewall needs only one range
 
@@ -36,6 +37,7 @@ class RunningJobs:
     queue: Queue
     endpoint: str  # of the pool
     fork_server: ForkServer | None = None
+    workspaces: dict[str, WorkspaceAccess | None] = field(default_factory=dict)  # by run ID
     _children: dict[int, subprocess.Popen[bytes] | ForkedProcess] = field(default_factory=dict)
     _watches: dict[int, RunWatch] = field(default_factory=dict)
     _keys: dict[str, str] = field(default_factory=dict)  # by the run IDs of starts that listen
@@ -52,6 +54,10 @@ class RunningJobs:
         entries = self.queue.active()
         self._watches = {entry.id: self._watch(entry) for entry in entries}
         running = [entry for entry in entries if entry.state == "running"]
+        self.workspaces = {
+            e.run_id: self.workspaces.get(e.run_id) or job_process.workspace_access(self.queue, e)
+            for e in running
+        }
         self._keys = {entry.run_id: key for entry in running if (key := self._key(entry))}
         for entry in running:
             self._steps.setdefault(entry.id, self.progress(entry))
@@ -88,14 +94,24 @@ class RunningJobs:
     ) -> None:
         """Start jobs, each with the number of agents that it waits for."""
         host, own_port = split_host_port(self.endpoint)
+        taken_ports = {*taken_ports, *(each.port for each in self.workspaces.values() if each)}
         ports = range(own_port + 1, min(own_port + NUM_PORTS, MAX_PORT) + 1)
         free = (_free_port(host, port) for port in ports if port not in taken_ports)
         for entry, num_awaited in starting:
             port = next(filter(None, free), 0) or _free_port(host, 0)
+            workspace_port = port if entry.submission.is_command else 0
+            if entry.submission.workspace and not workspace_port:
+                workspace_port = next(filter(None, free), 0) or _free_port(host, 0)
             self._steps[entry.id] = self.progress(entry)
             engine = (engines or {}).get(entry.id)
             child = job_process.start(
-                self.queue, entry, host, port, num_awaited, engine, self.fork_server
+                self.queue,
+                entry,
+                host,
+                (port, workspace_port),
+                num_awaited,
+                engine,
+                self.fork_server,
             )
             if child:
                 self._children[entry.id] = child

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import glob
 import os
-from collections.abc import Sequence
-from dataclasses import dataclass
+import shutil
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 
 from coterie.agents.whole_model import least_whole_bytes
@@ -14,15 +16,23 @@ from coterie.config.data_paths import data_paths
 from coterie.config.job import Job, dump_job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import check_named_code
+from coterie.config.overrides import with_overrides
+from coterie.config.run_names import run_name_like
+from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import JobError
 from coterie.launch.jobs.open_job import can_ship
 from coterie.launch.start.choose_trainer import check_launch
-from coterie.pool.code_copy import code_files, copy_code
+from coterie.pool.consent import Consent
+from coterie.pool.freezing import Frozen, code_files, freeze, freeze_environment
 from coterie.pool.queue import Submission
-from coterie.pool.run_claim import reserve_run
+from coterie.pool.run_claim import release_claim, reserve_run
 from coterie.runs.folder.backup_job import portable_job
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import count_events
+from coterie.runs.log.event_text import printable
+from coterie.transport.fetch.shared_folder import name_files
+from coterie.workspaces.roles import CODE, is_code
+from coterie.workspaces.tree import SNAPSHOT_NAME
 
 
 @dataclass(frozen=True)
@@ -35,6 +45,17 @@ class Request:
     max_devices: int | None = None
     score_file: str = ""
     is_command: bool = False
+    is_resumable: bool = False
+    consent: Consent = field(default_factory=Consent)
+    on_frozen: Callable[[Job, Frozen], object] = lambda job, frozen: None
+
+    def freeze(self, jobs: Sequence[Job], name: str) -> Frozen:
+        """Fix the files and the environment of a job, or of the trials of a sweep."""
+        if self.consent.inputs and jobs[0].share_data is False:
+            raise JobError("--input sends files, which --no-share-data forbids. Remove one.")
+        frozen = freeze(jobs, self.runs / f"{name}.code", self.consent, self.is_command)
+        self.on_frozen(jobs[0], frozen)
+        return frozen
 
     def device_range(self, least: int, most: int | None) -> dict[str, int | None]:
         """Combine the options with the numbers of devices that the job itself allows."""
@@ -50,11 +71,15 @@ def submit_training(job: Job, request: Request, resumed: Path | None = None) -> 
     job, needs = check_training(job, request, resumed)
     try_rewards(job)
     run_folder, claim = reserve_run(request.runs, job.name, resumed)
-    root = str(copy_code(job, request.runs, run_folder.name))
-    text = dump_job(job.model_copy(update={"root": root}))
-    values = {"run_folder": str(run_folder), "claim": claim, "job": text, "root": root}
-    num_events = count_events(run_folder / EVENTS_FILE)
-    return needs.model_copy(update={**values, "num_events": num_events})
+    needs = needs.model_copy(update={"run_folder": str(run_folder), "claim": claim})
+    try:
+        frozen = request.freeze([job], run_folder.name)
+    except JobError:
+        release_claim(needs)
+        raise
+    text = dump_job(job.model_copy(update={"root": frozen.root}))
+    values = {"job": text, "root": frozen.root, "workspace": frozen.plan_for_job()}
+    return needs.model_copy(update={**values, "num_events": count_events(run_folder / EVENTS_FILE)})
 
 
 def submit_server(name: str, job: Job | None, num_devices: int, request: Request) -> Submission:
@@ -63,14 +88,43 @@ def submit_server(name: str, job: Job | None, num_devices: int, request: Request
 
     devices = request.device_range(num_devices, None)
     run_folder, claim = reserve_run(request.runs, FOLDER_PREFIX + name)
-    has_code = job is not None and can_ship(job)
-    root = str(copy_code(job, request.runs, run_folder.name)) if job and has_code else ""
+    frozen = freeze_environment(request.consent, [])
+    if job is not None and can_ship(job):
+        root = job.root  # The code of a job from the pool is frozen already.
+        if not any(SNAPSHOT_NAME.fullmatch(part) for part in Path(root).parts):
+            root = freeze([job], Path(f"{run_folder}.code"), request.consent, False).root
+        frozen = freeze_environment(request.consent, [], root, code_files(job))
     values = {"words": request.words, "folder": os.getcwd(), "run_folder": str(run_folder)}
-    return Submission.model_validate({**values, **devices, "root": root, "claim": claim})
+    values |= {"root": frozen.root, "claim": claim, "workspace": frozen.plan_for_job()}
+    return Submission.model_validate({**values, **devices})
+
+
+def command_job(words: Sequence[str], overrides: Sequence[str]) -> Job:
+    """Describe a command as a job, whose script's arguments are the whole command line."""
+    if not (shutil.which(words[0]) or words[0] == "python"):
+        raise JobError(
+            f"There is no program {words[0]}. Name one of the commands train, finetune, run or "
+            "serve before it, or a program such as python or bash."
+        )
+    files = [Path(each).stem for each in words if CODE.search(each) and os.path.isfile(each)]
+    modules = [module for flag, module in pairwise(words) if flag == "-m"]
+    name = run_name_like([*files, *modules, Path(words[0]).stem][0])
+    values = {
+        "name": name,
+        "script": {"path": ".", "args": words, "digest": ""},
+        "root": os.getcwd(),
+    }
+    return parse_job(with_overrides(values, overrides), "The command")
 
 
 def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Job, Submission]:
     """Return the job as it is queued, and a submission that still lacks its run and its code."""
+    values: dict[str, object] = {"words": request.words, "folder": os.getcwd(), "run_folder": ""}
+    values |= {"score_file": request.score_file, "is_script": job.script is not None}
+    if request.is_command:
+        least = request.device_range(1, None)["min_devices"]
+        values |= {"is_command": True, "is_resumable": request.is_resumable}
+        return job, Submission.model_validate(values | {"min_devices": least, "max_devices": least})
     _check_keys(job)
     _check_data(job)
     code_files(job)
@@ -86,18 +140,49 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
     devices = request.device_range(_least_devices(job), most)
     checked, _, is_split = check_launch(in_pool(job, devices["min_devices"] or 1), resumed)
     is_whole_model = isinstance(job.task, LanguageModelSpec) and not is_split
-    values = {
-        "words": request.words,
-        "folder": os.getcwd(),
-        "run_folder": "",
-        "score_file": request.score_file,
-        "is_script": job.script is not None,
+    values |= {
         "is_language_model": isinstance(job.task, LanguageModelSpec),
         "has_ranks": (checked.ranks or 1) > 1,
         "memory_bytes": least_whole_bytes(checked) if is_whole_model else 0,
     }
     pinned = job.model_copy(update={"task": checked.task, "ranks": checked.ranks})
     return pinned, Submission.model_validate(values | devices)
+
+
+def describe_offer(job: Job, frozen: Frozen) -> list[str]:
+    """Say what was frozen, what other machines can receive, and what keeps the job from them."""
+    plan = frozen.plan
+    sent, withheld, needed = plan.divide(frozen.project)
+    code = {name for name, item in sent.items() if is_code(name, item)}
+    files = {name for name, item in sent.items() if item.kind != "folder"} - code
+    phrases = ["the command, and the files that it writes"]
+    if plan.kind != "command":
+        phrases = replace(RunOffer.of(in_pool(job, 1)), ships_code=False).describe()
+    listed = {
+        "code": plan.shown(code),
+        "inputs": plan.shown(files),
+        "variables": name_files(plan.passed),
+    }
+    phrases += [f"the {kind}: {names}" for kind, names in listed.items() if names]
+    lines = ["Other machines of the pool can receive:", *(f"  {each}" for each in phrases)]
+    if plan.snapshot:
+        snapshot = plan.relative(plan.snapshot)
+        lines.insert(0, f"Its code and configuration are frozen in {snapshot}.")
+    if plan.is_script and (others := plan.shown(withheld.keys() - needed)):
+        lines.append(f"They do not get {others}.")
+    if plan.obstacle:
+        lines.append(f"It stays on this machine. {plan.obstacle}")
+    elif needed:
+        lines.append(
+            f"It runs only on machines that have the same {plan.shown(needed)}. To send files, "
+            "name them with --input."
+        )
+    elif plan.needed_variables:
+        lines.append(
+            f"It runs only on machines that have the same {name_files(plan.needed_variables)}. "
+            "To send variables, name them with --env or --secret."
+        )
+    return [*map(printable, lines)]
 
 
 def in_pool(job: Job, num_awaited: int) -> Job:

@@ -161,6 +161,8 @@ class FolderSync:
         done_order = self._done_order  # It is read first, because the notes must precede it.
         unsent = [each for each in self._unsent() if self._can_send(each)][:MAX_ANNOUNCED]
         self._may_write |= bool(unsent or (self.is_main and self.is_main()))
+        if self._may_write:
+            self.files.mark_as_writer()
         return FolderStatus(
             folder=_unicode(str(self.files.project)),
             unsent={_unicode(each.name): each.version * (each.state != "open") for each in unsent},

@@ -163,6 +163,7 @@ class WriteWatcher:
         """Count this process as the main one, also for the files that it has already written."""
         self._is_main = lambda: True
         with unwatched(), suppress(OSError):
+            self.files.mark_as_writer()
             for record in self.files.records.all().values():
                 if record.version and not record.written_ns:
                     self.files.records.put(replace(record, written_ns=timestamp_ns()))

@@ -88,7 +88,8 @@ def _wrap(load: Callable[..., Any], with_weights: bool) -> Callable[..., Any]:
 
 
 def _find(name: object, options: Mapping[str, Any], with_weights: bool) -> Path | None:
-    if not name or not isinstance(name, str | Path) or os.path.exists(name):
+    # In a workspace, `exists` would count as a search for a file that the run does not send.
+    if not name or not isinstance(name, str | Path) or os.access(name, os.F_OK):
         return None
     if any(map(options.get, OTHER_FILES)) or options.get("use_safetensors") is False:
         return None

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import os
+import json
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -13,20 +14,28 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
+import coterie
 from coterie.cli.help_screen import Command
 from coterie.cli.models.serve import check_serve_options, serve
 from coterie.cli.models.serve_options import ServeOptions
 from coterie.cli.option_groups import expand_options
-from coterie.cli.output import AsJson, WriteOutput, command_output, parse_overrides, reject_option
+from coterie.cli.output import (
+    DEFAULT_RUNS_FOLDER,
+    AsJson,
+    WriteOutput,
+    command_output,
+    parse_overrides,
+    reject_option,
+)
 from coterie.cli.training import train
 from coterie.cli.training.finetune import FinetuneOptions, finetune
 from coterie.errors import JobError
-from coterie.runs.log.event_log import WARNING_PREFIX
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
     from coterie.pool.queue import Entry, Queue, Submission
     from coterie.pool.submission import Request
+    from coterie.serving.loading.source import Source
 
 COMMANDS: dict[str, Callable[..., None]] = {
     "train": train.train,
@@ -87,6 +96,63 @@ class SubmitOptions:
             "`--sweep` then also takes ranges, such as `lr=1e-5..1e-2`.",
         ),
     ] = None
+    best: Annotated[
+        str,
+        typer.Option(metavar="METRIC[:min|max]", help="The metric by which trials are ranked."),
+    ] = ""
+    score_file: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE", help="The JSON file into which each trial writes that metric."
+        ),
+    ] = ""
+    inputs: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--input",
+            metavar="PATH",
+            help="A file or folder that the job reads, and that other machines may receive. `.` is "
+            "the whole project. Can be repeated.",
+        ),
+    ] = None
+    env: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME[=VALUE]",
+            help="A variable that the job has on every machine. Can be repeated.",
+        ),
+    ] = None
+    secret: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Send a variable as `--env` does, and hide it in logs."),
+    ] = None
+    remember: Annotated[
+        bool,
+        typer.Option(
+            "--remember",
+            help="Use this `--input`, `--env` and `--secret` for all later jobs from this folder, "
+            "in place of what was remembered before.",
+        ),
+    ] = False
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="The name of the job.")] = ""
+    resumable: Annotated[
+        bool,
+        typer.Option(
+            "--resumable",
+            help="Declare that a program continues from the files that it has written, so that "
+            "the pool may interrupt it.",
+        ),
+    ] = False
+
+    def overrides(self) -> list[str]:
+        """Return the keys of the job that these options set."""
+        metric, mode = re.split(r":(?=(?:min|max)$)|$", self.best, maxsplit=1)
+        values = {"name": self.name, "best": metric, "best.mode": mode}
+        return [
+            f"{key}={json.dumps(value, ensure_ascii=False)}"
+            for key, value in values.items()
+            if value
+        ]
 
 
 @expand_options(SubmitOptions)
@@ -96,7 +162,8 @@ def submit(
         list[str],
         typer.Argument(
             metavar="COMMAND [ARGS]",
-            help="`train`, `finetune`, `run` or `serve`, with its usual arguments and options.",
+            help="`train`, `finetune`, `run` or `serve` with its usual options, or any "
+            "other program with its arguments.",
             callback=reject_option,
         ),
     ],
@@ -105,25 +172,28 @@ def submit(
 ) -> None:
     """Add a job to the pool's queue.
 
-    The job is checked at once, and its Python files are copied. The options of `submit` go before
-    the job's command.
+    The job is checked at once, and its code, configuration and variables are frozen. The options of
+    `submit` go before the job's command.
 
         coterie submit train job.yaml --epochs 20
         coterie submit finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
         coterie submit --priority high --max-replicas 2 serve support
         coterie submit --sweep batch=16,32,64 train job.yaml
+        coterie submit --input . python -m project.train
     """
     with command_output(as_json):
+        words = _without_run(words)
         given = _parse(context, words)
+        given["changed_keys"] = [*(given.get("changed_keys") or ()), *options.overrides()]
     with command_output(as_json or given["as_json"]) as write_output:
         from coterie.pool.overview import job_row
         from coterie.pool.queue import Queue, priority_of
-        from coterie.pool.submission import Request, submit_training
+        from coterie.pool.submission import submit_training
 
         queue = Queue()
         priority = priority_of(options.priority)
-        queue.fact("python")  # A queue that cannot be used must not leave folders behind.
-        request = Request(words, given["runs"], options.min_devices, options.max_devices)
+        offered: list[str] = []
+        request = _request(words, given["runs"], options, queue, offered)
         if options.sweep or options.trials:
             submissions = _sweep(given, options, request, queue, write_output)
         elif words[0] == "serve":
@@ -133,16 +203,67 @@ def submit(
             _check_not_queued(queue, resumed)
             submissions = [submit_training(job, request, resumed)]
         entries = queue.add(submissions, priority)
-        write_output({"jobs": [*map(job_row, entries)]}, _describe(queue, entries))
+        if options.remember:
+            request.consent.remember()
+        result = {"jobs": [*map(job_row, entries)], "sent": offered}
+        write_output(result, _describe(queue, entries, offered))
+
+
+def _without_run(words: list[str]) -> list[str]:
+    """Turn `run -m MODULE` and `run SCRIPT.sh` into the commands that they mean."""
+    if words[:2] == ["run", "-m"]:
+        return ["python", *words[1:]]
+    if words[0] == "run" and words[1:] and words[1].endswith(".sh"):
+        return ["bash", *words[1:]]
+    return words[1:] if words[0] == "coterie" and COMMANDS.keys() & words[1:2] else words
+
+
+def _request(
+    words: list[str], runs: Path, options: SubmitOptions, queue: Queue, offered: list[str]
+) -> Request:
+    """Check the options before anything is written. `offered` later receives lines to print."""
+    from coterie.pool.consent import Consent
+    from coterie.pool.submission import Request, describe_offer
+    from coterie.transport.control.encoding import version_refusal
+
+    version = queue.fact("version")
+    if queue.has_pool() and (not version or version_refusal(version, coterie.__version__)):
+        raise JobError(
+            f"The pool runs another release of Coterie than {sys.executable}. Install the same "
+            "release in both environments, and restart the pool."
+        )
+    is_command = words[0] not in COMMANDS
+    consent = Consent(
+        inputs=options.inputs or [], env=options.env or [], secrets=options.secret or []
+    )
+    if (is_command or consent != Consent()) and queue.is_on_ray():
+        from coterie.pool.on_ray import NO_WORKSPACES
+
+        raise JobError(NO_WORKSPACES)
+    if options.resumable and not is_command:
+        raise JobError(f"The pool finds out whether `{words[0]}` can resume. Remove --resumable.")
+    if words[0] == "serve" and options.overrides():
+        raise JobError("A server has no --best, and takes --name after `serve`. Correct that.")
+    if options.score_file and not options.sweep:
+        raise JobError("--score-file ranks the trials of a sweep. Add --sweep, or remove it.")
+    consent = consent if options.remember else consent.with_remembered()
+    variables = consent.variables()
+    for name in (each for each in consent.secrets if variables[each] in " ".join(words)):
+        raise JobError(f"The queue stores arguments. Let the job read the variable {name} instead.")
+    return Request(
+        *(words, runs, options.min_devices, options.max_devices),
+        score_file=options.score_file,
+        is_command=is_command,
+        is_resumable=options.resumable,
+        consent=consent,
+        on_frozen=lambda job, frozen: offered.extend(describe_offer(job, frozen)),
+    )
 
 
 def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
     """Parse a command line as the command itself would, and return its parameters."""
     if words[0] not in COMMANDS:
-        raise JobError(
-            f"Name one of the commands {', '.join(COMMANDS)} before {words[0]}, as in: coterie "
-            "submit train job.yaml"
-        )
+        return {"runs": DEFAULT_RUNS_FOLDER, "as_json": False, "resume": False, "resume_from": None}
 
     @wraps(COMMANDS[words[0]])
     def collect(**given: Any) -> dict[str, Any]:
@@ -172,8 +293,11 @@ def _training_job(
     from coterie.config.job import load_job
     from coterie.launch.finetuning import write_job
     from coterie.launch.start.choose_trainer import script_job
+    from coterie.pool.submission import command_job
     from coterie.runs.folder.job_runs import JobRuns
 
+    if request.is_command:
+        return command_job(request.words, given["changed_keys"]), None, 0
     command = request.words[0]
     num_train = 0
     if command == "finetune":
@@ -240,7 +364,6 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
     from coterie.pool.on_ray import NO_SERVERS
     from coterie.pool.queue import Queue
     from coterie.pool.submission import submit_server
-    from coterie.serving.loading.source import find_sources
 
     if Queue().is_on_ray():
         raise JobError(NO_SERVERS)
@@ -263,8 +386,10 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
                     f"{other.name} has the port {port}. Choose another one with {option}, or "
                     "cancel that server first."
                 )
-    (source,) = find_sources(given["source"], request.runs)
-    if not source.newest_version(options.step):
+    source, after = _served_source(given["source"][0], request.runs)
+    if after and source.newest_version(options.step):
+        after = 0
+    elif not (after or source.newest_version(options.step)):
         raise JobError(
             f"{source.name} has no weights yet. Submit the server once it has saved some."
         )
@@ -272,11 +397,26 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
     job = source.job and source.job.model_copy(update={"root": source.root})
     submission = submit_server(options.name or source.name, job, num_devices, request)
     is_language_model = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
-    ports = {"http_port": options.port, "grpc_port": options.grpc_port}
+    ports = {"http_port": options.port, "grpc_port": options.grpc_port, "after": after}
     return submission.model_copy(update={"is_language_model": is_language_model, **ports})
 
 
-def _describe(queue: Queue, entries: Sequence[Entry]) -> list[str]:
+def _served_source(name: str, runs: Path) -> tuple[Source, int]:
+    """Return the model to serve, and the ID of the queued job that still trains it, or else 0."""
+    from coterie.config.job import parse_job
+    from coterie.config.yaml_io import read_yaml
+    from coterie.pool.queue import Queue
+    from coterie.serving.loading.source import Source
+
+    for entry in Queue().active():
+        folder = entry.submission.run_path.resolve()
+        if entry.submission.job and folder in (Path(name).resolve(), (runs / name).resolve()):
+            job = parse_job(read_yaml(entry.submission.job, entry.name))
+            return Source(folder, entry.name, job), entry.id
+    return Source.find(name, runs), 0
+
+
+def _describe(queue: Queue, entries: Sequence[Entry], offered: Sequence[str]) -> list[str]:
     from coterie.pool.overview import NO_POOL
     from coterie.pool.sweeps.results import metric_of
 
@@ -291,13 +431,4 @@ def _describe(queue: Queue, entries: Sequence[Entry]) -> list[str]:
             f"To rank its trials by the {'lowest' if best.is_lower_better else 'highest'} "
             f"{best.metric}, run: coterie trials {sweep}",
         ]
-    if ".code" in (root := entries[0].submission.root):
-        lines.append(
-            f"Its Python files were copied to {os.path.relpath(root)}. It reads other files, such "
-            "as data and configuration, when it runs."
-        )
-    if not queue.has_pool():
-        lines.append(NO_POOL)
-    elif (python := queue.fact("python")) != sys.prefix:
-        lines.append(f"{WARNING_PREFIX}The job will run in the pool's environment, {python}.")
-    return lines
+    return [*lines, *offered] if queue.has_pool() else [*lines, *offered, NO_POOL]

@@ -11,7 +11,9 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
@@ -19,7 +21,7 @@ from coterie.engines.processes.activity import cpu_seconds
 from coterie.launch.start.early_imports import Workload, can_fork
 from coterie.machine.child_process import last_log_line, start_process
 from coterie.machine.devices import may_use_gpu
-from coterie.machine.fork_client import ForkServer, ModuleCommand, agent_environment
+from coterie.machine.fork_client import ForkServer, ModuleCommand, agent_environment, is_own_python
 from coterie.machine.lent_agents import LOAN_VARIABLE, Family, Loan, forget
 from coterie.machine.signals import send_signal
 
@@ -50,17 +52,27 @@ class ForkServers(ExitStack):
         return self._running.get(workload)
 
 
+class Interpreter(NamedTuple):
+    """A job's Python with all its variables, in place of those of this process."""
+
+    python: str
+    variables: Mapping[str, str]
+
+
+@dataclass(frozen=True)
 class _Command(ModuleCommand):
+    python: str
+
     def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
         with self.log.open("ab") as log:
-            return _spawn(self.arguments, self.environment, stdout=log, stderr=log)
+            return _spawn(self.python, self.arguments, self.environment, stdout=log, stderr=log)
 
 
 def _spawn(
-    arguments: Sequence[str], environment: Mapping[str, str], **outputs: object
+    python: str, arguments: Sequence[str], environment: Mapping[str, str], **outputs: object
 ) -> subprocess.Popen[bytes]:
     # With -P, files in the working folder cannot shadow installed modules.
-    command = [sys.executable, "-P", "-m", *arguments]
+    command = [python, "-P", "-m", *arguments]
     options = {"env": environment, "stdin": subprocess.DEVNULL, **outputs}
     return start_process(command, True, (), False, **options)
 
@@ -76,6 +88,7 @@ class LentProcess:
         title: str,
         log: Path | None = None,
         server: ForkServer | None = None,
+        interpreter: Interpreter | None = None,
     ) -> None:
         self.began_s = time.monotonic()
         self.is_leaving = False
@@ -88,10 +101,12 @@ class LentProcess:
         variables = {**variables, LOAN_VARIABLE: self._loan.mark}
         if log is not None:
             log.write_bytes(b"")
+        python, base = interpreter or (sys.executable, agent_environment())
+        server = server if is_own_python(python) else None
         self._process = (
-            _Command(arguments, {**agent_environment(), **variables}, log).start(server)
+            _Command(arguments, {**base, **variables}, log, python).start(server)
             if log
-            else _spawn(arguments, {**os.environ, **variables})
+            else _spawn(python, arguments, {**os.environ, **variables})
         )
         self.pid = self._process.pid
 

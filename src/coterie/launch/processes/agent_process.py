@@ -66,6 +66,7 @@ from coterie.machine.pod import report_termination
 from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device
 from coterie.machine.torch_import import reuse_freed_memory
+from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.runs.log.event_text import printable
 from coterie.scripts.agent_folder import AgentFolder
 from coterie.scripts.ranks.agent import RankAgent, RankHosting
@@ -88,6 +89,8 @@ from coterie.transport.control.messages import Goodbye, Hello, JobRefused, State
 from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
 from coterie.transport.fetch.client import FetchClient
+from coterie.workspaces.guard import guard_missing_files
+from coterie.workspaces.inside import Location
 
 NUM_SCRIPT_FAILURES = 5  # A new process forgets its failures, so it always waits as after these.
 SERVING = "serving"  # the kind of job with which a pool welcomes its replicas or stages
@@ -202,6 +205,10 @@ def _join_once(
         files = _receive_files(client, welcome.num_files)
         root = _accept(settings, welcome, client, is_training=True, can_receive=bool(forwarder))
         job = {**welcome.job, "root": str(root.resolve())}
+        if job.get("script") and (location := Location.current()):
+            job["script"] = job["script"] | {
+                "args": [*map(location.relocate, job["script"]["args"])]
+            }
         if welcome.staging_folder and not forwarder:  # A remote run may not name a folder here.
             transports.file_sender.staging_folder = Path(welcome.staging_folder)
         restart = partial(_restart, settings, welcome, root)
@@ -437,6 +444,8 @@ def _code_folder(
             return settings.root
         if not (welcome.code_digests or welcome.source_files):  # A built-in task has no code.
             return settings.root
+        if WORKSPACE_VARIABLE in os.environ:
+            return settings.root
         return _shipped_copy(frozenset(welcome.source_files.items()))
     except JobError as error:
         client.send(Goodbye(reason=str(error)))
@@ -483,6 +492,8 @@ def main(
     With `num_threads` of 0, it uses one thread for each core of its CPU quota, which torch ignores.
     """
     _configure_torch(num_threads)
+    if location := Location.current():
+        guard_missing_files(location)
     return _run_with_exit_code(lambda: join_run(name, settings, rest_s))
 
 

@@ -21,6 +21,7 @@ from coterie.launch.lending.lent_devices import (
     list_devices,
 )
 from coterie.launch.lending.lent_process import ForkServers, LentProcess
+from coterie.launch.lending.visiting_process import VisitingProcess
 from coterie.launch.processes.gpu_agents import agent_names
 from coterie.machine.addresses import format_host_port, split_host_port
 from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE, describe_exit
@@ -30,9 +31,18 @@ from coterie.machine.pause import describe_pause, lending_folder
 from coterie.machine.resources import granted_cores
 from coterie.runs.log.event_text import printable
 from coterie.transport.control.admission import to_agent_name
-from coterie.transport.pairing.assignments import AgentExit, Assignment, DeviceState
+from coterie.transport.control.keys import JoinKey
+from coterie.transport.fetch.client import FetchClient
+from coterie.transport.pairing.assignments import (
+    AgentExit,
+    Assignment,
+    DeviceState,
+    WorkspaceAccess,
+)
 from coterie.transport.pairing.exchange import Grant, Request
 from coterie.transport.pairing.store import PairingStore, StoredPairing
+from coterie.workspaces.plan import workspaces_folder
+from coterie.workspaces.visit import Machine, Visit
 
 TICK_S = 0.25
 LEAVING_TICK_S = 0.05
@@ -43,6 +53,7 @@ POOL_GONE_S = 3.0
 MIN_RETRY_S, MAX_RETRY_S = 10.0, 600.0
 MAX_ERROR_LENGTH = 800
 JOIN_ARGUMENTS = ("coterie.cli", "join")
+Process = LentProcess | VisitingProcess
 
 
 def retry_delay_s(previous_delay_s: float, worked_s: float) -> float:
@@ -66,7 +77,7 @@ class Work:
     run_id: str
     devices: Sequence[LentDevice]
     title: str
-    process: LentProcess
+    process: Process
 
     def obeys(self, asker: Asker) -> bool:
         """Return whether `asker` contacts the pool that assigned this work, at any address."""
@@ -100,6 +111,7 @@ class StayingMachine:
         self._owners: list[StoredPairing] = []
         self._askers: dict[tuple[str, str], Asker] = {}  # by the pairing's ID and the endpoint
         self._works: tuple[Work, ...] = ()  # Other threads read it, so it is only ever replaced.
+        self._visits: dict[Visit, str] = {}  # with their run IDs
         self._exits: dict[tuple[str, LentDevice], AgentExit] = {}
         self._retries: dict[tuple[str, LentDevice], tuple[float, float]] = {}  # delay and time
         self._reported: set[tuple[str, str]] = set()
@@ -122,7 +134,7 @@ class StayingMachine:
         try:
             if self._works:
                 self._tell("Waiting for the agents to save and leave. Ctrl-C kills them.")
-            while self._processes():
+            while self._processes() or any(each.is_sending for each in self._visits):
                 self.tick()
                 self._sleep()
         finally:
@@ -182,7 +194,7 @@ class StayingMachine:
         is_leaving = any(each.is_leaving for each in self._processes())
         self._wake.wait(LEAVING_TICK_S if is_leaving else TICK_S)
 
-    def _processes(self) -> list[LentProcess]:
+    def _processes(self) -> list[Process]:
         measuring = [each.measuring for each in self._devices if each.measuring]
         return [*measuring, *(work.process for work in self._works)]
 
@@ -281,6 +293,9 @@ class StayingMachine:
             worked_s = time.monotonic() - process.began_s
             error = process.last_words() if exit_code else ""
             self._record_exit(work.owner, work.run_id, work.devices, exit_code, error, worked_s)
+        elif work.pool_id and not any(self._held[device] for device in work.devices):
+            for device in work.devices:  # The job has dismissed it, and its offer is outdated.
+                self._retries.setdefault((work.run_id, device), (0.0, time.monotonic() + READ_S))
         self._works = tuple(each for each in self._works if each is not work)
         self._ask_now()
 
@@ -393,6 +408,15 @@ class StayingMachine:
 
     def _join_job(self, asker: Asker, assignment: Assignment, device: LentDevice) -> None:
         owner = asker.owner
+        devices = [device]
+        if assignment.num_devices > 1:
+            offered = (asker.grant and asker.grant.assignments) or ()
+            names = [each.device for each in offered if each.run_id == assignment.run_id]
+            devices = [
+                d for n, d in self._lent_to(owner).items() if n in names and self._is_free(d)
+            ]
+            if len(devices) < assignment.num_devices:
+                return
         name = assignment.agent or assignment.device
         arguments = [*JOIN_ARGUMENTS, _beside(asker.endpoint, assignment.port)]
         arguments += [each for each in owner.arguments if each != "--all-gpus"]
@@ -401,13 +425,42 @@ class StayingMachine:
         if self._is_own:
             folder = assignment.folder or folder
             arguments += [f"--root={assignment.root or folder}", "--allow=*"]
-        variables = {**environment_for([device]), RELAUNCH_KEY_VARIABLE: assignment.key}
+        variables = {**environment_for(devices), RELAUNCH_KEY_VARIABLE: assignment.key}
         variables |= {OWN_MACHINE_VARIABLE: "1"} if self._is_own else {}
         title = f"the job {assignment.job} as {name}"
         log = self._folder / f"agent-{self._devices.index(device)}.log"
         server = self._servers.get(assignment.is_language_model)
-        start = partial(LentProcess, arguments, variables, folder, title, log, server)
-        self._start(asker, assignment.run_id, [device], title, start)
+        launch = partial(
+            LentProcess, variables=variables, folder=folder, title=title, log=log, server=server
+        )
+
+        def start() -> Process:
+            if assignment.workspace is None:
+                return launch(arguments)
+            visit = self._visit(asker, assignment.run_id, assignment.workspace, name)
+            return VisitingProcess(visit, arguments, launch)
+
+        self._start(asker, assignment.run_id, devices, title, start)
+
+    def _visit(self, asker: Asker, run_id: str, access: WorkspaceAccess, name: str) -> Visit:
+        """Return this machine's visit to a job's workspace, which begins if there is none."""
+        self._visits = {each: run for each, run in self._visits.items() if not each.is_over}
+        for visit, run in self._visits.items():
+            if run == run_id and not visit.is_leaving:
+                return visit
+        owner = asker.owner
+        machine = Machine(
+            workspaces_folder(self._folder),
+            Path(owner.folder),
+            Path(owner.folder, owner.option("root") or ""),
+            "--accept-code" in owner.arguments,
+            access.own_token if self._is_own else "",
+        )
+        endpoint = _beside(asker.endpoint, access.port)
+        visit = Visit(FetchClient(endpoint, JoinKey.parse(access.key), name), machine)
+        self._visits[visit] = run_id
+        threading.Thread(target=visit.run, args=(self._wake.set,), daemon=True).start()
+        return visit
 
     def _start(
         self,
@@ -415,7 +468,7 @@ class StayingMachine:
         run_id: str,
         devices: Sequence[LentDevice],
         title: str,
-        start: Callable[[], LentProcess],
+        start: Callable[[], Process],
     ) -> None:
         self._tell(f"Joining {title}.")
         try:

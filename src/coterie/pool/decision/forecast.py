@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
-from statistics import geometric_mean, median
+from statistics import geometric_mean, median, mode
 
 from coterie.pool.decision.inputs import Demand, Device
 from coterie.types import BYTES_PER_VALUE
@@ -63,7 +63,7 @@ class Forecast:
         self.is_rigid = job.is_rigid or measured.has_ranks
         self.can_resume = measured.can_resume is not False
         if job.is_script:
-            self.can_resume = bool(measured.can_resume and measured.steps)
+            self.can_resume = job.is_resumable or bool(measured.can_resume and measured.steps)
         self.min_devices = max(1, job.min_devices, measured.num_stages)
         self.max_devices = max(self.min_devices, self._useful_devices())
         self.start_s = PROCESS_S + measured.start_s
@@ -110,6 +110,8 @@ class Forecast:
 
     def is_enough(self, names: Collection[str]) -> bool:
         """Return whether the job can run on these devices."""
+        if self.job.is_on_one_machine:
+            names = self.largest(names, len(names))
         needed_bytes = self.job.measured.split_bytes
         memory_bytes = (self._hardware.devices[name].memory_bytes for name in names)
         return len(names) >= self.min_devices and (
@@ -117,7 +119,10 @@ class Forecast:
         )
 
     def largest(self, names: Collection[str], count: int) -> list[str]:
-        """Return those of the devices that have the most memory."""
+        """Return those of the devices that have the most memory, on one machine if need be."""
+        if self.job.is_on_one_machine and names:
+            machine = mode(self._hardware.devices[name].machine for name in names)
+            names = [name for name in names if self._hardware.devices[name].machine == machine]
         return sorted(names, key=lambda name: -self._hardware.devices[name].memory_bytes)[:count]
 
     def rate(self, names: Collection[str]) -> float:

@@ -18,6 +18,7 @@ class Device:
     held: str = ""  # why its owner keeps it, in which case no job gets it
     job: int | None = None  # to which the previous decision gave it
     assigned_s: float = 0.0  # for how long that job has had it
+    machine: str = ""
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,8 @@ class Demand:
     running_s: float = 0.0  # since that wait has ended
     refused_by: Collection[str] = ()  # the devices that cannot run it
     measured: Measurements = field(default_factory=Measurements)
+    is_on_one_machine: bool = False
+    is_resumable: bool = False  # as the user has declared
 
 
 @dataclass(frozen=True)

@@ -98,6 +98,8 @@ def _find_obstacle(job: Forecast, devices: Sequence[Device]) -> str:
         others = f" and {len(refusing) - 3} more" if len(refusing) > 3 else ""
         return f"{needs}, but was refused by {', '.join(refusing[:3])}{others}."
     if not job.is_enough([device.name for device in usable]):
+        if job.job.is_on_one_machine:
+            return f"{needs} on one machine, but no machine lends that many."
         needed = format_size(job.job.measured.split_bytes, "GB")
         total = format_size(sum(device.memory_bytes for device in usable), "GB")
         return f"Its split model needs {needed} of memory, but its devices would have {total}."

@@ -12,7 +12,6 @@ from coterie.config.installed import require_package
 from coterie.config.job import Job, dump_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
-from coterie.pool.code_copy import copy_code
 from coterie.pool.queue import Submission
 from coterie.pool.run_claim import reserve_run
 from coterie.pool.submission import Request, check_training, try_rewards
@@ -45,7 +44,7 @@ def submit_sweep(
         all_settings = [{}] * space.num_searched
     sweep, first = _reserve_name(request.runs, job.name, taken_names)
     try:
-        root = str(copy_code(trials[0], request.runs, sweep, trials[1:]))
+        frozen = request.freeze(trials, sweep)
     except JobError:
         first.rmdir()
         raise
@@ -54,8 +53,9 @@ def submit_sweep(
         folder, claim = reserve_run(
             request.runs, f"{sweep}-{number}", first if number == 1 else None
         )
-        text = dump_job(trial.model_copy(update={"root": root, "name": folder.name}))
-        values = {"run_folder": str(folder), "claim": claim, "job": text, "root": root}
+        text = dump_job(trial.model_copy(update={"root": frozen.root, "name": folder.name}))
+        values = {"run_folder": str(folder), "claim": claim, "job": text, "root": frozen.root}
+        values["workspace"] = frozen.plan_for_job()
         submissions.append(needs.model_copy(update=values | {"sweep": sweep, "settings": settings}))
     return submissions
 

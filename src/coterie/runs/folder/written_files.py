@@ -28,6 +28,8 @@ from coterie.runs.folder.find_run import OWN_FILES
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
 SET_ASIDE = "set-aside"
+WORKSPACE_VARIABLE = "COTERIE_VISIT"  # names the folder with the state of a queued job's workspace
+WRITER_FILE = "writer"  # appears there once the files of that machine count as the job's
 # While a restarted script catches up, these functions are replaced by ones that hide its changes.
 _lstat = os.lstat
 _mkdir = os.mkdir
@@ -162,10 +164,17 @@ class WrittenFiles:
     def __init__(self, project: Path, folder: Path) -> None:
         self.project = project.resolve()
         self.folder = folder.resolve()
+        self.is_workspace = WORKSPACE_VARIABLE in os.environ  # All its files are the job's own.
         self.records = RecordStore(self.folder / "written")
         # A name that is here without a record is that of a deleted file.
         self.exchanged = RecordStore(self.folder / "exchanged")
         self._remembered: list[Record] = []
+
+    def mark_as_writer(self) -> None:
+        """Tell a workspace to send home everything that is written in it."""
+        if folder := os.environ.get(WORKSPACE_VARIABLE):
+            with suppress(OSError):
+                _mkdir(Path(folder, WRITER_FILE))
 
     def is_watched(self, name: str) -> bool:
         """Return whether a file is outside of caches, virtual environments and a run's files."""

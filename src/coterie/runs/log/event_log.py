@@ -23,6 +23,7 @@ from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
+from coterie.config.hidden_secrets import hide_values
 from coterie.errors import CoterieError
 from coterie.runs.log.compaction import seq_and_kind
 from coterie.runs.log.compactor import Compactor
@@ -81,6 +82,9 @@ class EventLog:
                 "sets seq, time_s and kind. Rename them."
             )
         event: dict[str, Any] = _json_value(stamp | fields)
+        for key in ("text", "reason", "traceback"):
+            if isinstance(event.get(key), str):
+                event[key] = hide_values(event[key])
         with self._lock:
             event["seq"] = self._next_seq
             self._append(json.dumps(event, allow_nan=False).encode() + b"\n")

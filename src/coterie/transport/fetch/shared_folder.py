@@ -191,7 +191,8 @@ class SharedFolder:
     def keep(self, name: str, reason: str) -> None:
         """Note that a file is not sent."""
         place = f"in {self.files.project} on {self._machine}"
-        self.report(name, f"Other machines do not get {{}} {place}, because {reason}.")
+        if not self.files.is_workspace:  # A workspace sends such files itself.
+            self.report(name, f"Other machines do not get {{}} {place}, because {reason}.")
 
     # -- receiving --------------------------------------------------------------------------------
 
@@ -264,7 +265,7 @@ class SharedFolder:
         if not is_busy and self._has_same_content(entry, path):
             status = path.lstat()
             is_same_file = (status.st_ino, status.st_mtime_ns) == (entry.inode, entry.mtime_ns)
-            if is_same_file or (own and not self._is_hub):
+            if is_same_file or (own and not self._is_hub) or (self.files.is_workspace and not own):
                 self._adopt(entry)
             return "done"
         is_next = own is not None and self._follows(entry, own)
@@ -274,6 +275,8 @@ class SharedFolder:
             return "later"
         if content is None and entry.state != "link":
             return "send"
+        if self.files.is_workspace and is_code(entry.name, content):
+            return "done"
         if reason := self._objection(entry, content, own):
             is_replaceable = not own and entry.state == "finished"
             self._set_aside(entry.name, content, entry.origin, reason, is_replaceable)
@@ -306,7 +309,7 @@ class SharedFolder:
         if path.parent.resolve() != path.parent:
             return "its folder is a symbolic link"
         is_blocked = any(each.is_file() for each in path.parents)
-        if is_blocked or (own is None and os.path.lexists(path)):
+        if is_blocked or (own is None and os.path.lexists(path) and not self.files.is_workspace):
             return "a file that the run did not write has that name"
         if entry.state == "link" and not self._is_written(entry.target):
             return "it is a link to a file that the run did not write"

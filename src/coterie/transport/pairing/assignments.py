@@ -33,6 +33,14 @@ class DeviceState(BaseModel):
     last_exit: AgentExit | None = None
 
 
+class WorkspaceAccess(BaseModel):
+    """Where a machine gets a job's files and variables."""
+
+    port: int = Field(gt=0, lt=1 << 16)
+    key: str = Field(repr=False)
+    own_token: str = Field(default="", repr=False)  # Only the pool's own machine receives it.
+
+
 class Assignment(BaseModel):
     """The run for which a device should work. A device without an assignment leaves its run."""
 
@@ -43,6 +51,8 @@ class Assignment(BaseModel):
     key: str = Field(repr=False)
     is_language_model: bool = False  # whether its agents import transformers
     agent: Name | None = None  # the device's name in the pool, which the pool's port fills in
+    workspace: WorkspaceAccess | None = None  # Jobs of release 0.16 have none.
+    num_devices: int = 1  # of this machine, which one process uses together
     # Only the pool's own machine receives and follows these paths.
     folder: str = ""  # the working folder
     root: str = ""  # the folder of the job's code

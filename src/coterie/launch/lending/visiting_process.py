@@ -1,0 +1,94 @@
+"""Starts a queued job's agent or command on a lent device, once its workspace is ready."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from coterie.config.hidden_secrets import SECRETS_VARIABLE
+from coterie.errors import EXIT_FAILED, JobError, quoted
+from coterie.launch.lending.lent_process import MAX_LEAVE_S, Interpreter, LentProcess
+from coterie.machine.fork_client import agent_environment
+from coterie.workspaces.inside import EXIT_CANNOT_RUN
+from coterie.workspaces.visit import EXIT_FILE, OUTPUT_FILE, Setup, Visit
+
+COMMAND_MODULE = "coterie.launch.lending.command"
+DISMISSED_S = 20.0  # after which the processes of a job that has ended are killed
+
+
+class VisitingProcess:
+    """Behaves like a `LentProcess`. The devices of one machine share a visit."""
+
+    def __init__(
+        self, visit: Visit, arguments: Sequence[str], start: Callable[..., LentProcess]
+    ) -> None:
+        self.began_s = time.monotonic()
+        self.is_leaving = False
+        self._visit = visit
+        self._arguments = arguments
+        self._start = start
+        self._process: LentProcess | None = None
+        self._exit_code: int | None = None
+        self._error = ""
+        visit.users.add(self)
+
+    def pids(self) -> list[int]:
+        return self._process.pids() if self._process else []
+
+    def stop(self, deadline_s: float = MAX_LEAVE_S) -> None:
+        self.is_leaving = True
+        self._visit.is_leaving |= all(each.is_leaving for each in self._visit.users)
+        if self._process and self._exit_code is None:
+            is_command = self._visit.setup and self._visit.setup.words
+            self._process.stop(min(deadline_s, DISMISSED_S) if is_command else deadline_s)
+
+    def kill(self) -> None:
+        if self._process:
+            self._process.kill()
+
+    def poll(self) -> int | None:
+        """Return the exit code once the files are sent, or at once if the device is needed."""
+        visit = self._visit
+        if visit.is_dismissed:
+            self.stop(DISMISSED_S)
+        if self._exit_code is None:
+            self._exit_code = self._process.poll() if self._process else self._begin()
+            if self._exit_code is not None:
+                visit.users.remove(self)
+                if not visit.users:
+                    visit.end(has_succeeded=not self._exit_code)
+        return self._exit_code if visit.is_over or visit.users or self.is_leaving else None
+
+    def last_words(self) -> str:
+        return self._process.last_words() if self._process else self._error
+
+    def _begin(self) -> int | None:
+        error = self._visit.error
+        if self.is_leaving:
+            return EXIT_FAILED
+        if self._visit.setup and not error:
+            try:
+                self._process = self._launch(self._visit.setup)
+            except (OSError, ValueError) as failure:
+                error = failure
+        if error is None:
+            return None
+        self._error = quoted(error)
+        return EXIT_CANNOT_RUN if isinstance(error, JobError) else EXIT_FAILED
+
+    def _launch(self, setup: Setup) -> LentProcess:
+        options: dict[str, object] = {"folder": setup.folder} if setup.folder else {}
+        if setup.words:
+            folder = self._visit.own_folder
+            arguments = [COMMAND_MODULE, str(folder / EXIT_FILE), *setup.words]
+            interpreter = Interpreter(setup.python, {"PYTHONUNBUFFERED": "1", **setup.variables})
+            options |= {"log": folder / OUTPUT_FILE, "server": None}
+            return self._start(arguments, interpreter=interpreter, **options)
+        arguments = [*self._arguments]
+        if setup.root:
+            arguments.append(f"--root={setup.root}")
+        if SECRETS_VARIABLE in setup.variables:
+            arguments = [COMMAND_MODULE, "", setup.python, "-P", "-m", *arguments]
+            options["server"] = None
+        interpreter = Interpreter(setup.python, agent_environment(setup.variables))
+        return self._start(arguments, interpreter=interpreter, **options)

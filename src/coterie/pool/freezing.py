@@ -1,0 +1,183 @@
+"""Fixes the code, the configuration and the environment of a job when it is submitted."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+import shutil
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from coterie.config.hidden_secrets import SECRETS_VARIABLE
+from coterie.config.installed import needed_packages
+from coterie.config.job import Job
+from coterie.config.user_code import called_names, read_modules, read_sources
+from coterie.errors import JobError
+from coterie.pool.consent import Consent, private_folder
+from coterie.pool.queue import Queue
+from coterie.runs.folder.find_run import reserve_folder
+from coterie.workspaces import outside, roles
+from coterie.workspaces.packages import find_packages
+from coterie.workspaces.plan import Kind, Plan, workspaces_folder
+from coterie.workspaces.snapshot import frozen_names, write_snapshot
+from coterie.workspaces.tree import Tree, is_within, name_of, path_of, scan_project
+
+# Beyond these limits, a workspace links to the project's data. Tasks rarely write any files.
+SCRIPT_LIMITS = {"max_files": 50_000, "max_bytes": 8 * 10**9}
+TASK_LIMITS = {"max_files": 1000, "max_bytes": 10**8}
+
+
+@dataclass(frozen=True)
+class Frozen:
+    """The result of `freeze`, which the trials of a sweep share."""
+
+    plan: Plan
+    variables: dict[str, str]
+    root: str = ""  # the folder of the job's code from now on
+    project: Tree = field(default_factory=dict)
+
+    def plan_for_job(self) -> str:
+        """Store the variables for one job, and return its plan as JSON."""
+        plan = self.plan.model_copy(update={"id": secrets.token_hex(6)})
+        plan.store_variables(self.variables)
+        return plan.model_dump_json()
+
+
+def freeze_environment(
+    consent: Consent, modules: Sequence[str], root: str = "", files: Sequence[Path] = ()
+) -> Frozen:
+    """Fix the interpreter, variables and packages of a job that needs no workspace."""
+    packages = find_packages(sys.executable, Path.cwd(), files, modules)
+    plan = _new_plan("built-in", consent).model_copy(update={"packages": packages})
+    return Frozen(plan, {**os.environ, **consent.variables()}, root)
+
+
+def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bool) -> Frozen:
+    """Copy the code and configuration of a job, or of a sweep's trials, into a new folder."""
+    job = jobs[0]
+    root = Path(job.root).resolve()
+    words = [*dict.fromkeys(word for each in jobs if each.script for word in each.script.args)]
+    modules = [call.partition(":")[0] for each in jobs for call in called_names(each)]
+    modules = [each.partition(".")[0] for each in modules] + [p for p, _ in needed_packages(job)]
+    named = [name_of(file) for each in jobs for file in code_files(each)]
+    if not (named or job.script):
+        frozen = freeze_environment(consent, modules, str(root))
+        if not any(Path(p, m).exists() for p in frozen.plan.packages.search_path for m in modules):
+            return frozen
+    python = sys.executable
+    if is_command:
+        program = words[0] if roles.PYTHON.fullmatch(words[0]) else "python"
+        python = os.path.abspath(shutil.which(program) or python)
+        if program != words[0] and os.path.isfile(words[0]) and not os.path.isabs(words[0]):
+            named.append(name_of(words[0]))
+    plan = _new_plan("command" if is_command else "script" if job.script else "task", consent)
+    plan, project = _with_files(plan, name_of(root), named, python, [*words, *modules])
+    files = {*frozen_names(project, plan.folder), *named}
+    if not job.script:  # Rewards and tools run on this machine.
+        local = {*named} - {name_of(root / name) for each in jobs for name in read_sources(each)}
+        plan = plan.model_copy(update={"code": [each for each in plan.code if each not in local]})
+    plan = _with_needs(plan, files if job.script else files & {*plan.code}, words, consent)
+    task = "".join(each.task.model_dump_json() for each in jobs if each.task)
+    # Paths such as ../data must lead to the same files from the snapshot.
+    above = [os.path.normpath(root / up) for up in re.findall(r"(?:\.\.(?:/|\\\\))+", task)]
+    base = next(each for each in plan.roots if is_within(plan.root, [each]))
+    top = Path(os.path.commonpath([path_of(base), *above]))
+    snapshot = reserve_folder(snapshot.parent, snapshot.name).resolve()
+    plan = plan.model_copy(update={"snapshot": name_of(snapshot), "top": name_of(top)})
+    try:
+        write_snapshot(plan, files, re.split(r'[/\\"]', task))
+    except OSError as error:
+        shutil.rmtree(snapshot, ignore_errors=True)
+        raise JobError(f"Cannot copy the job's code to {snapshot}: {error}") from None
+    variables = {**os.environ, **consent.variables()}
+    if "keras" in plan.packages.required and "KERAS_BACKEND" not in variables:
+        with suppress(OSError, ValueError, KeyError):  # Other machines have their own keras.json.
+            path = Path(os.environ.get("KERAS_HOME", "~/.keras"), "keras.json").expanduser()
+            if job.script and (backend := json.loads(path.read_bytes())["backend"]) != "tensorflow":
+                variables["KERAS_BACKEND"] = backend
+                plan = plan.model_copy(update={"passed": [*plan.passed, "KERAS_BACKEND"]})
+    return Frozen(plan, variables, str(snapshot / root.relative_to(top)), project)
+
+
+def _new_plan(kind: Kind, consent: Consent) -> Plan:
+    passed = [
+        *consent.variables(),
+        *(each for each in roles.LIBRARY_VARIABLES if each in os.environ),
+    ]
+    return Plan(
+        kind=kind,
+        python=sys.executable,
+        private_folder=str(private_folder()),
+        store=str(workspaces_folder(Queue().folder)),
+        folder=name_of(Path.cwd()),
+        frozen_ns=time.time_ns(),
+        inputs=[*map(name_of, consent.inputs)],
+        passed=sorted({*passed} - {SECRETS_VARIABLE}),
+    )
+
+
+def _with_files(
+    plan: Plan, root: str, named: Sequence[str], python: str, words: Sequence[str]
+) -> tuple[Plan, Tree]:
+    """Find the project's folders and its packages, and list their files."""
+    home = name_of(os.path.realpath(os.path.expanduser("~")))
+    folder = plan.folder
+    if not folder:
+        raise JobError("A job cannot start in the root folder. Submit it from its project's.")
+    repository = next((p for p in (Path.cwd(), *Path.cwd().parents) if (p / ".git").exists()), None)
+    if plan.is_script and repository and not is_within(home, [name_of(repository)]):
+        folder = name_of(repository) or folder
+    # A home folder also holds other projects, whose code is not this job's.
+    is_project = plan.is_script and not is_within(home, [folder])
+    limits = SCRIPT_LIMITS if is_project else TASK_LIMITS
+    settings = [each for each in outside.named_paths(words) if roles.CONFIGURATION.search(each)]
+    roots = _outermost([folder, root, *named, *plan.inputs, *settings])
+    project = scan_project(roots, limits["max_files"])
+    files = [*named, *(frozen_names(project, plan.folder) if is_project else ())]
+    packages = find_packages(python, path_of(folder), [*map(path_of, files)], words)
+    others = [*map(name_of, packages.outside)]
+    project |= scan_project(others, limits["max_files"])
+    code = [*named, *others, *map(name_of, packages.search_path)]
+    values = {"root": root, "roots": _outermost([*roots, *others]), "packages": packages}
+    values["code"] = [*code, folder, root] if is_project else code
+    return plan.model_copy(update=values | limits), project
+
+
+def _with_needs(plan: Plan, files: Iterable[str], words: Sequence[str], consent: Consent) -> Plan:
+    """Add what the job might read outside its workspace. That can only keep it at home."""
+    text = outside.text_of(files)
+    unsent = {n for n in os.environ if not roles.MACHINE_VARIABLE.fullmatch(n)} - {*plan.passed}
+    if plan.inputs or not plan.is_script:
+        unusual = consent.unusual_variables() if plan.is_script else set()
+        unsent = {n for n in unsent if n in unusual or n in text or n in " ".join(words)}
+    values: dict[str, Any] = {"needed_variables": sorted(unsent)}
+    if plan.is_script:
+        arguments = [*words[plan.kind == "command" :], *consent.variables().values()]
+        values |= outside.needed_paths(plan, arguments, text)
+    return plan.model_copy(update=values)
+
+
+def _outermost(names: Sequence[str]) -> list[str]:
+    return [n for n in dict.fromkeys(names) if not is_within(n.rpartition("/")[0], names)]
+
+
+def code_files(job: Job) -> list[Path]:
+    """Return the Python files that a job names or imports, with those of its rewards and tools."""
+    root = Path(job.root).resolve()
+    sources = []
+    if online := getattr(job.task, "online", None):
+        from coterie.llm.post_training.built_in_rewards import is_built_in
+
+        sources = [name.rpartition(":")[0] for name in online.functions if not is_built_in(name)]
+    for source in filter(os.path.isabs, sources):
+        raise JobError(f"A queued job needs a copy of {source}. Name it by a relative path.")
+    modules = read_modules(root, (each for each in sources if not each.endswith(".py")))
+    names = [*read_sources(job), *modules, *(each for each in sources if each.endswith(".py"))]
+    return [Path(os.path.normpath(root / name)) for name in names]

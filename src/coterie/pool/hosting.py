@@ -1,0 +1,176 @@
+"""Surrounds one start of a queued job with its workspace, and delivers its files at the end."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import chdir, closing, contextmanager, suppress
+from pathlib import Path
+
+from coterie.config.hidden_secrets import hide_values_in
+from coterie.errors import EXIT_FAILED
+from coterie.machine.child_process import EXIT_INTERRUPTED
+from coterie.pool.queue import Entry, Queue
+from coterie.pool.queued_command import QueuedCommand
+from coterie.pool.sweeps.results import is_best_so_far
+from coterie.runs.checkpoints.staged_files import is_staging
+from coterie.runs.folder.find_run import MACHINES_FILE
+from coterie.runs.folder.run_folder import is_resumable
+from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
+from coterie.transport.control.admission import Admission
+from coterie.transport.control.channel import ControlServer
+from coterie.transport.control.key_files import TOKEN_FILE, read_key_files
+from coterie.transport.fetch.broker import FetchBroker
+from coterie.workspaces import tree
+from coterie.workspaces.delivery import deliver, show_new_files
+from coterie.workspaces.home import HomeWorkspace
+from coterie.workspaces.host import WorkspaceHost
+from coterie.workspaces.inside import Location
+from coterie.workspaces.offer import WorkspaceOffer
+from coterie.workspaces.snapshot import private_snapshot
+from coterie.workspaces.visit import REPEAT_S, job_variables, repeat_until
+
+CANCEL_S = 20.0  # in which a cancelled script must have begun to save
+LACKS_SOMETHING = re.compile(r"NotFoundError|ImportError|No module named|No such file|code 12[67]")
+Result = tuple[int, str]
+
+
+def home_of(entry: Entry) -> HomeWorkspace:
+    submission = entry.submission
+    assert submission.plan is not None
+    return HomeWorkspace(submission.plan, submission.run_path, submission.files_path)
+
+
+def run_hosted(
+    queue: Queue, entry: Entry, listen: str, keys: Path, run: Callable[[], Result]
+) -> Result:
+    """Call `run`, or wait for the job's command, while machines can enter its workspace."""
+    home = home_of(entry)
+    plan = home.plan
+    command = QueuedCommand(entry)
+    if plan.roots and not (home.state.initial and home.path.is_dir()):
+        home.create()
+    offer = WorkspaceOffer(home, plan.variables(), command.words)
+    host = WorkspaceHost(
+        home,
+        offer,
+        (keys / TOKEN_FILE).read_text("ascii"),
+        lambda: entry.submission.is_resumable or is_resumable(home.run),
+        command.record,
+    )
+    if plan.roots:
+        location = Location(path=home.path, roots=offer.common.roots)
+        os.environ.update(job_variables(offer.for_home(), location))
+        os.environ[WORKSPACE_VARIABLE] = str(keys)
+    folder = home.path / plan.folder if plan.roots else Path.cwd()
+    with chdir(folder), _serving(host, listen, keys), _watching(queue, entry, host):
+        exit_code = EXIT_FAILED
+        try:
+            exit_code, text = command.wait(host) if command.words else run()
+        finally:
+            problem = host.finish(has_succeeded=not exit_code)
+            _record_machines(host)
+            for log in (*home.run.glob("*.log"), *queue.job_folder(entry.id).glob("*.log")):
+                hide_values_in(log)
+    return _checked(host, exit_code, text, problem)
+
+
+def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Result:
+    """Refuse a success without all files, and repeat at home what another machine has spoilt."""
+    home, state = host.home, host.home.state
+    if exit_code == EXIT_INTERRUPTED or not home.plan.is_script:
+        return exit_code, text
+    if exit_code:
+        for each in host.last_writers():
+            if not each.is_own and (each.lacks_files or LACKS_SOMETHING.search(text)):
+                state.obstacle = f"It has failed on {each.name}, which may lack something. {text}"
+                home.save()
+                return EXIT_INTERRUPTED, ""
+        return exit_code, text
+    if state.writer:
+        return EXIT_FAILED, f"{state.writer} has not sent its last files. {problem}".strip()
+    if lost := [n for n, stamp in state.unsent.items() if tree.stamp_at(home.path / n) == stamp]:
+        return EXIT_FAILED, f"A machine was lost before it had sent {home.plan.shown(lost)}."
+    return 0, text
+
+
+@contextmanager
+def _serving(host: WorkspaceHost, listen: str, folder: Path) -> Iterator[None]:
+    (keys,) = read_key_files(folder)
+    admission = Admission(frozenset({keys.join_key.agent_public}))
+    with (
+        closing(ControlServer(listen, keys, admission)) as server,
+        closing(FetchBroker(server.port_forwarder, keys, admission)) as broker,
+        _repeating(server.receive),  # It tells machines the other addresses of this one.
+    ):
+        host.serve(broker)
+        yield
+
+
+@contextmanager
+def _watching(queue: Queue, entry: Entry, host: WorkspaceHost) -> Iterator[None]:
+    """Show the job's new files in the project, and end a cancelled script that does not stop."""
+    home = host.home
+    since_s = time.monotonic()
+
+    def show() -> None:
+        if home.plan.roots:
+            with host.lock:
+                show_new_files(home)
+
+    def enforce() -> None:
+        nonlocal since_s
+        if not queue.get(entry.id).is_cancelled or is_staging(home.run, 2 * REPEAT_S):
+            since_s = time.monotonic()
+        elif home.plan.is_script and time.monotonic() > since_s + CANCEL_S:
+            host.dismiss()
+
+    with _repeating(show), _repeating(enforce):
+        yield
+
+
+@contextmanager
+def _repeating(step: Callable[[], object]) -> Iterator[None]:
+    is_over = threading.Event()
+    thread = threading.Thread(target=repeat_until, args=(is_over, step), daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def _record_machines(host: WorkspaceHost) -> None:
+    path = host.home.run / MACHINES_FILE
+    with suppress(OSError, ValueError):
+        machines = json.loads(path.read_bytes()) if path.exists() else {}
+        machines |= {v.name: v.status.versions for v in host.visitors.values() if v.status.versions}
+        if machines:
+            path.write_text(json.dumps(machines, indent=2), "ascii")
+
+
+def deliver_files(queue: Queue, entry: Entry, is_done: bool) -> list[str]:
+    """Bring the files of a job that ends into the project, and return notes for the user."""
+    home = home_of(entry)
+    if not home.state.initial:
+        return []
+    home.keep(home.kept)
+    is_trial = bool(entry.submission.sweep)
+    is_best = is_trial and is_done and is_best_so_far(queue, entry)
+    return [*home.state.notes, *deliver(home, is_trial, is_best)]
+
+
+def clean_up(queue: Queue, entry: Entry, keeps_workspace: bool) -> None:
+    """Delete the secrets and the workspace of a job that has ended."""
+    home = home_of(entry)
+    home.plan.variables_path.unlink(missing_ok=True)
+    if all(each.submission.root != entry.submission.root for each in queue.active()):
+        shutil.rmtree(private_snapshot(home.plan), ignore_errors=True)
+    if not keeps_workspace:
+        home.remove()

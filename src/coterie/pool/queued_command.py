@@ -1,0 +1,61 @@
+"""Records the run of a queued command, which a lent machine executes unchanged."""
+
+from __future__ import annotations
+
+import time
+
+from coterie.config.yaml_io import read_yaml
+from coterie.errors import EXIT_FAILED
+from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line
+from coterie.machine.signals import call_on_interrupt
+from coterie.pool.queue import Entry
+from coterie.runs.folder.run_lock import exclusive_use
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log import events
+from coterie.runs.log.process_logs import LOG_SUFFIX, append_line, trim_logs
+from coterie.runs.recorder import RunRecorder
+from coterie.workspaces.host import POLL_S, WorkspaceHost
+from coterie.workspaces.messages import Status
+
+LOG = "agent-0"
+
+
+class QueuedCommand:
+    """Its `words` are empty if the job is no command."""
+
+    def __init__(self, entry: Entry) -> None:
+        submission = entry.submission
+        self._folder = submission.run_path
+        self._end: tuple[str, int] | None = None  # the machine and the exit code
+        self.words: list[str] = []
+        if submission.is_command:
+            self.words = read_yaml(submission.job, entry.name)["script"]["args"]
+
+    def record(self, machine: str, status: Status) -> None:
+        """Take the output and the exit code from a machine's report."""
+        if status.output:
+            append_line(self._folder, LOG, status.output.encode())
+            trim_logs(self._folder)
+        if status.phase == "left" and status.exit_code is not None:
+            self._end = (machine, status.exit_code)
+
+    def wait(self, host: WorkspaceHost) -> tuple[int, str]:
+        """Wait until the command has ended or was interrupted, and return the job's result."""
+        with (
+            call_on_interrupt(host.dismiss),
+            exclusive_use(self._folder),
+            RunRecorder(self._folder) as run,
+        ):
+            run.start(events.Run(agents=1))
+            while self._end is None and (host.present() or not host.is_closed):
+                time.sleep(POLL_S)
+            if self._end is None:
+                run.finish(INTERRUPTED)
+                return EXIT_INTERRUPTED, ""
+            machine, exit_code = self._end
+            append_line(self._folder, LOG, b"\n")  # The last line may be unfinished.
+            if not exit_code:
+                return run.finish(f"the command has ended on {machine}").exit_code, ""
+            output = last_log_line(self._folder / f"{LOG}{LOG_SUFFIX}")
+            run.fail(text := f"It has ended with code {exit_code} on {machine}. {output}".strip())
+            return EXIT_FAILED, text

@@ -1,0 +1,127 @@
+"""Puts the files that a job has written into the project, without destroying any other version."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import defaultdict
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.workspaces import tree
+from coterie.workspaces.home import Delivered, HomeWorkspace
+from coterie.workspaces.tree import Item, path_of, stamp_at
+
+REPLACED = ".replaced"
+MAX_MERGED_BYTES = 64 << 20
+NOT_DELIVERED = "The project keeps another version of {names}. This job's is in {kept}."
+SHARED = "Another job has also written {names}. Each job's own version is in its .files folder."
+CHANGED = "{names} was too large to be copied, and was changed in the project while the job ran."
+
+
+def show_new_files(home: HomeWorkspace) -> None:
+    """Copy a running job's files to the project, as far as that replaces only its own."""
+    changes = home.changes()
+    with home.ledger() as ledger:
+        for name in sorted(ledger.keys() - changes.keys(), reverse=True):
+            if ledger[name].job == home.plan.id:
+                tree.remove(path_of(name))
+                del ledger[name]
+        for name, item in changes.items():
+            is_own = name in ledger and ledger[name].job == home.plan.id
+            is_new = name not in home.state.initial and not stamp_at(path_of(name))
+            if item and (is_own or is_new) and not home.is_of_run(name):
+                with suppress(OSError):  # The job has just renamed it.
+                    _place(home, name, item, ledger)
+
+
+def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool) -> list[str]:
+    """Apply all changes of a job that has ended, and return what the user should know.
+
+    A trial replaces only the files of the other trials, and only if it is the best so far.
+    """
+    show_new_files(home)
+    notes = defaultdict[str, list[str]](list)
+    for name, before in home.state.project.items():
+        if _is_linked_file(home, name) and stamp_at(path_of(name)) != before.stamp:
+            notes[CHANGED].append(name)
+    changes = home.changes()
+    with home.ledger() as ledger:
+        # A renamed link stands for a large file, which must move before its name is reused.
+        for name, item in [*changes.items()]:
+            if item and item.kind == "link" and not is_trial and _follow_rename(home, name):
+                del changes[name]
+        for name, item in changes.items():
+            earlier = ledger.get(name)
+            if is_trial and stamp_at(path_of(name)) not in ("", Item("folder").stamp):
+                if not earlier or earlier.snapshot != home.plan.snapshot:
+                    notes[NOT_DELIVERED].append(name)
+                elif item and is_best:
+                    _place(home, name, item, ledger)
+            elif note := _apply(home, name, item, ledger):
+                notes[note].append(name)
+    kept = os.path.join(home.kept.parent.name, home.kept.name)
+    return [text.format(names=home.plan.shown(names), kept=kept) for text, names in notes.items()]
+
+
+def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: dict[str, Delivered]) -> str:
+    path = path_of(name)
+    now = tree.item_at(path)
+    before = home.state.project.get(name)
+    is_unchanged = bool(now and before and now.stamp == before.stamp)
+    is_own = name in ledger and ledger[name].job == home.plan.id
+    if home.is_of_run(name):
+        return NOT_DELIVERED
+    if now and now.kind == "folder":
+        if item != now and is_unchanged:
+            tree.remove(path)
+        if path.exists():
+            return NOT_DELIVERED if item and item != now else ""
+    elif now and not is_own:
+        if not is_unchanged and not (item and name in ledger):
+            return NOT_DELIVERED if item else ""
+        if item and before and not is_unchanged and _append(home.path / name, path, before):
+            ledger[name] = Delivered(stamp_at(path), item.stamp, home.plan.id, home.plan.snapshot)
+            return ""
+        shutil.move(path, home.kept_path(name, home.kept / REPLACED))
+    if item:
+        _place(home, name, item, ledger)
+    return SHARED if now and not (is_own or is_unchanged) else ""
+
+
+def _place(home: HomeWorkspace, name: str, item: Item, ledger: dict[str, Delivered]) -> None:
+    version = (item.stamp, home.plan.id, home.plan.snapshot)
+    if name not in ledger or ledger[name][1:] != version:
+        home.copy_out(name, item, path_of(name))
+        ledger[name] = Delivered(stamp_at(path_of(name)), *version)
+
+
+def _append(source: Path, target: Path, before: Item) -> bool:
+    """Add a job's lines to a file to which another job has appended lines meanwhile."""
+    start = before.num_bytes
+    if not all(
+        p.is_file() and start < p.stat().st_size < MAX_MERGED_BYTES for p in (source, target)
+    ):
+        return False
+    ours, theirs = source.read_bytes(), target.read_bytes()
+    if ours[:start] != theirs[:start] or {ours[start - 1 : start], theirs[-1:]} != {b"\n"}:
+        return False
+    with target.open("ab") as file:
+        file.write(ours[start:])
+    return True
+
+
+def _is_linked_file(home: HomeWorkspace, name: str) -> bool:
+    return home.state.project[name].kind == "file" and home.state.initial[name].kind == "link"
+
+
+def _follow_rename(home: HomeWorkspace, name: str) -> bool:
+    source = tree.name_of(os.readlink(home.path / name))
+    if source not in home.state.project or os.path.islink(home.path / source):
+        return False
+    if home.state.initial[source].kind != "link" or not path_of(source).exists():
+        return False
+    if os.path.lexists(path := path_of(name)):
+        shutil.move(path, home.kept_path(name, home.kept / REPLACED))
+    shutil.move(path_of(source), path)
+    return True

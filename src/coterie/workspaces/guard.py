@@ -1,0 +1,59 @@
+"""Notices when the code of a job file looks for a file that has stayed on the user's machine."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from coterie.runs.folder.written_files import key_of
+from coterie.tasks.sharing.loading import is_remote_agent
+from coterie.workspaces.inside import EXIT_CANNOT_RUN, Location
+from coterie.workspaces.tree import parents_of
+
+
+def guard_missing_files(location: Location) -> None:
+    """End this process if its code looks for a missing file, so that the job runs at home."""
+    if not location.missing:
+        return
+
+    def watch(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def call(*args: Any, **options: Any) -> Any:
+            _check(location, args[0] if args else options.get("path", "."), original.__name__)
+            return original(*args, **options)
+
+        for known in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+            if original in known:
+                known.add(call)
+        return call
+
+    def audit(event: str, args: tuple[Any, ...]) -> None:
+        if event == "os.scandir":
+            _check(location, args[0] or ".", event)
+        elif event == "open" and not args[2] & os.O_TRUNC:
+            _check(location, args[0], event)
+
+    os.stat = watch(os.stat)
+    os.listdir = watch(os.listdir)
+    for name in ("exists", "isfile", "isdir"):  # They do not call `stat` on Windows.
+        setattr(os.path, name, watch(getattr(os.path, name)))
+    sys.addaudithook(audit)
+
+
+def _check(location: Location, file: object, action: str) -> None:
+    # While a dataset is being read, the agent has no loader. The run then sends the samples.
+    if not (is_remote_agent() and isinstance(file, str | os.PathLike)):
+        return
+    path = os.path.abspath(os.fsdecode(file))
+    if not path.startswith(prefix := f"{location.path}{os.sep}"):
+        return
+    name = path.removeprefix(prefix).replace(os.sep, "/")
+    keys = [key_of(name), *(key_of(f"{each}/") for each in parents_of(name))]
+    is_listed = action == "os.scandir" or (action == "listdir" and file not in sys.path)
+    if location.missing.intersection(keys) and (is_listed or not os.path.lexists(path)):
+        text = f"It reads {os.path.relpath(path)}. To send files, name them with --input."
+        print(f"coterie: {text}", file=sys.__stderr__, flush=True)
+        os._exit(EXIT_CANNOT_RUN)

@@ -1,0 +1,211 @@
+"""A job's workspace on the user's machine, which collects what the job writes on any machine."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from filelock import FileLock
+from pydantic import BaseModel
+
+from coterie.errors import JobError
+from coterie.machine.atomic_file import atomic_write
+from coterie.runs.folder.find_run import OWN_FILES, reserve_folder
+from coterie.runs.folder.written_files import RUN_ENTRIES, key_of
+from coterie.transport.fetch.files import link_or_copy
+from coterie.workspaces import snapshot, tree
+from coterie.workspaces.plan import Plan, place_in
+from coterie.workspaces.tree import Item, Tree, name_of, parents_of, path_of, stamp_at
+
+
+class Delivered(NamedTuple):
+    """A version that a job has put into the project."""
+
+    stamp: str
+    source_stamp: str  # in the job's workspace
+    job: str
+    snapshot: str  # which the trials of a sweep share
+
+
+class State(BaseModel):
+    """What lasts from a job's first start until its end."""
+
+    project: Tree = {}  # as the job has got it
+    initial: Tree = {}  # the workspace before the job ran
+    notes: list[str] = []
+    obstacle: str = ""  # why other machines no longer get the job
+    unsent: dict[str, str] = {}  # the stamps of files of which another machine has a newer version
+    writer: str = ""  # the other machine, if any, whose last files have yet to arrive
+
+
+class HomeWorkspace:
+    """Holds the frozen files of the job's submission, and the data of its start."""
+
+    def __init__(self, plan: Plan, run: Path, kept: Path) -> None:
+        self.plan = plan
+        self.run = run
+        self.kept = kept  # the folder in which the job's files stay
+        self.path = Path(plan.store, plan.id)
+        self._run_name = name_of(run.resolve())
+        self._state_path = self.path.with_suffix(".json")
+        self.state = State()
+        with suppress(FileNotFoundError):
+            self.state = State.model_validate(json.loads(self._state_path.read_bytes()))
+
+    def save(self) -> None:
+        with atomic_write(self._state_path, is_durable=True) as partial:
+            partial.write_text(json.dumps(dict(self.state)), "ascii")
+
+    def changes(self) -> dict[str, Item | None]:
+        """Return what the job has written or deleted."""
+        if not (self.state.initial and self.path.is_dir()):
+            return {}
+        return tree.changes(self.state.initial, tree.scan(self.path))
+
+    def is_of_run(self, name: str) -> bool:
+        """Check for the run's own files, since a script may write into the run's folder."""
+        if not name.startswith(f"{self._run_name}/"):
+            return False
+        first = name[len(self._run_name) + 1 :].partition("/")[0]
+        return bool(OWN_FILES.fullmatch(first) or RUN_ENTRIES.fullmatch(first))
+
+    @contextmanager
+    def ledger(self) -> Iterator[dict[str, Delivered]]:
+        """Lock the project against other jobs, and yield what jobs have put into it."""
+        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path = self.path.with_name(f"project-{key_of(self.plan.roots[0])}.json")
+        with FileLock(path.with_suffix(".lock")):
+            stored = {}
+            with suppress(FileNotFoundError, ValueError):
+                stored = {n: Delivered(*each) for n, each in json.loads(path.read_bytes()).items()}
+            ledger = {n: each for n, each in stored.items() if each.stamp == stamp_at(path_of(n))}
+            try:
+                yield ledger
+            finally:
+                if ledger != stored:
+                    with atomic_write(path) as partial:
+                        partial.write_text(json.dumps(ledger), "ascii")
+
+    def create(self) -> None:
+        """Fill the workspace anew. The files of an attempt that cannot continue are set aside."""
+        if not path_of(self.plan.snapshot).is_dir():
+            raise JobError(f"{path_of(self.plan.snapshot)} is gone. Submit the job again.")
+        try:
+            if self.changes():
+                self.keep(reserve_folder(self.kept, ".interrupted"))
+            self.state = State(obstacle=self.state.obstacle)
+            with self.ledger() as ledger:
+                self.save()
+                for name in sorted(ledger, reverse=True):
+                    if ledger[name].job == self.plan.id:
+                        tree.remove(path_of(name))
+                        del ledger[name]
+                for name, item in reversed(tree.scan(self.path).items()):
+                    if item.kind == "folder":
+                        shutil.rmtree(self.path / name / "__pycache__", ignore_errors=True)
+                    if name != self.plan.folder:  # The run's processes are working in it.
+                        tree.remove(self.path / name)
+                self._fill(self._choose_files(ledger))
+            self.state.initial = tree.scan(self.path)
+            self.save()
+        except OSError as error:
+            raise JobError(
+                f"Cannot create the job's workspace: {error}. Free some space, or set "
+                "COTERIE_WORKSPACES to a folder on another disk."
+            ) from None
+
+    def _choose_files(self, ledger: dict[str, Delivered]) -> dict[str, Path]:
+        """List the project as the job gets it, and return the sources of the frozen files."""
+        plan = self.plan
+        project = tree.scan_project(plan.roots, plan.max_files, self._run_name)
+        # What an earlier job has written is data. A trial must not continue another one's work.
+        of_trials = {name for name, each in ledger.items() if each.snapshot == plan.snapshot}
+        outputs = ledger.keys() - of_trials
+        frozen = {n: path for n, path in snapshot.read_snapshot(plan).items() if n not in outputs}
+        folders = {next(parents_of(name)) for name in frozen}
+        added = {*snapshot.frozen_names(project, plan.folder)} - outputs
+        hidden = of_trials | {name for name in added if next(parents_of(name)) in folders}
+        hidden |= {self._run_name, *filter(self.is_of_run, project)}
+        project = {name: item for name, item in project.items() if name not in hidden}
+        newer = [n for n, i in project.items() if i.mtime_ns > plan.frozen_ns and n not in outputs]
+        if plan.is_script and (shown := plan.shown({*newer} - {*frozen})):
+            self.state.notes.append(f"It has started with the newer data in {shown}.")
+        self.state.project = project | {n: i for n, p in frozen.items() if (i := tree.item_at(p))}
+        for name in [*frozen, *plan.inputs]:
+            self._open_folders_above(name)
+        return frozen
+
+    def _open_folders_above(self, name: str) -> None:
+        """Replace each link on the way to a name with a folder that links to the contents."""
+        project = self.state.project
+        for folder in reversed([*parents_of(name)]):
+            if (item := project.get(folder)) and item.kind != "folder":
+                project[folder] = Item("folder")
+                for path in path_of(folder).glob("*"):
+                    project.setdefault(f"{folder}/{path.name}", item)
+
+    def _fill(self, frozen: dict[str, Path]) -> None:
+        plan = self.plan
+        room_bytes = min(plan.max_bytes, shutil.disk_usage(self.path.parent).free // 4)
+        for name, item in sorted(self.state.project.items(), key=lambda each: each[1].num_bytes):
+            source, path = frozen.get(name) or path_of(name), self.path / name
+            room_bytes -= item.num_bytes
+            if item.kind == "folder":
+                path.mkdir(parents=True, exist_ok=True)
+            elif item.kind == "link" and (target := plan.inner_target(name)):
+                tree.link_within(target, name, path)
+            elif name in frozen or (
+                item.kind == "file" and room_bytes >= 0 and os.access(source, os.R_OK)
+            ):
+                tree.copy(source, path)
+            else:
+                tree.link(source, path)
+        for folder in {"", *(each for root in plan.roots for each in parents_of(root))}:
+            for source in path_of(folder).glob("*"):
+                with suppress(OSError):  # It is on the way to the project, or cannot be read.
+                    if os.name != "nt" or (folder and source.is_dir()):
+                        tree.link(source, self.path / folder / source.name)
+
+    def keep(self, folder: Path) -> None:
+        """Store everything that the job has written in a folder that mirrors the working folder."""
+        for name, item in self.changes().items():
+            if item is not None:
+                self.copy_out(name, item, self.kept_path(name, folder), may_link=True)
+
+    def kept_path(self, name: str, folder: Path) -> Path:
+        """Prepare the place for a name in `kept`, or in one of its subfolders."""
+        path = place_in(folder, self.plan.folder, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        (self.kept / tree.JOB_MARK).touch()
+        return path
+
+    def copy_out(self, name: str, item: Item, path: Path, may_link: bool = False) -> None:
+        """Give a path the content of an entry of the workspace."""
+        source = self.path / name
+        if item.kind == "folder":
+            path.mkdir(parents=True, exist_ok=True)
+        elif item.kind == "link":
+            tree.remove(path)
+            if target := tree.link_target(self.path, name):
+                tree.link_within(target, name, path)
+            else:
+                tree.link(os.readlink(source), path)
+        elif may_link:
+            link_or_copy(source, path)
+        else:
+            with atomic_write(path) as partial:
+                tree.copy(source, partial)
+
+    def remove(self) -> None:
+        """Delete the workspace. Absolute paths in the job's files then lead to the project."""
+        self._state_path.unlink(missing_ok=True)
+        shutil.rmtree(self.path, ignore_errors=True)
+        if self.state.initial:
+            for root in self.plan.roots:
+                with suppress(OSError):
+                    tree.link(path_of(root), self.path / root)

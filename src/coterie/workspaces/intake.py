@@ -1,0 +1,108 @@
+"""Stores the files that other machines have written in a job's workspace at home."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+from coterie.transport.fetch.files import BLOCK_BYTES, block_hash, describe
+from coterie.transport.fetch.progress import check_free_space
+from coterie.transport.fetch.shared_folder import is_code
+from coterie.workspaces import roles, tree
+from coterie.workspaces.home import HomeWorkspace
+from coterie.workspaces.messages import Entry, entry_of
+from coterie.workspaces.tree import is_within
+
+SET_ASIDE = (
+    "Some of its files are only in {}, because another machine may neither add code to the "
+    "project nor write outside it."
+)
+
+
+class Intake:
+    """Asks only for the blocks that the present version of a file lacks."""
+
+    def __init__(self, home: HomeWorkspace) -> None:
+        self._home = home
+        self.folder = home.path.with_suffix(".incoming")
+
+    def store_block(self, agent: str, block: bytes) -> bytes:
+        (self.folder / block_hash(block)).write_bytes(block)
+        return b""
+
+    def take(self, entries: dict[str, Entry]) -> list[str]:
+        """Apply all changes if their content is here, and otherwise return the missing blocks."""
+        self.folder.mkdir(exist_ok=True)
+        present = {name: self._present(name) for name in entries}
+        wanted = {
+            block: entry.info.block_bytes(number)
+            for name, entry in entries.items()
+            for number, block in {*enumerate(entry.info.blocks)} - present[name]
+        }
+        if missing := wanted.keys() - os.listdir(self.folder):
+            num_bytes = 2 * sum(wanted.values())
+            check_free_space(self.folder, num_bytes, "the job's files", "Free some space.")
+            return [*missing]
+        for name, entry in entries.items():
+            self._apply(name, entry, self._assemble(name, entry, present[name]))
+        for block in wanted:
+            (self.folder / block).unlink()
+        return []
+
+    def _is_inside(self, name: str) -> bool:
+        folder = (self._home.path / name).parent
+        return is_within(name, self._home.plan.roots) and folder.resolve() == folder
+
+    def _present(self, name: str) -> set[tuple[int, str]]:
+        path = self._home.path / name
+        is_usable = self._is_inside(name) and path.is_file() and not path.is_symlink()
+        return {*enumerate(describe(path).blocks)} if is_usable else set()
+
+    def _assemble(self, name: str, entry: Entry, present: set[tuple[int, str]]) -> Path:
+        content = self.folder / "content"
+        content.unlink(missing_ok=True)
+        if present.intersection(enumerate(entry.info.blocks)):
+            shutil.copyfile(self._home.path / name, content)
+        content.touch()
+        with content.open("r+b") as file:
+            for number, block in sorted({*enumerate(entry.info.blocks)} - present):
+                file.seek(number * BLOCK_BYTES)
+                file.write((self.folder / block).read_bytes())
+            file.truncate(entry.info.num_bytes)
+        return content
+
+    def _apply(self, name: str, entry: Entry, content: Path) -> None:
+        home = self._home
+        path = home.path / name
+        if entry.kind == "folder" and path.is_dir():
+            return
+        if not self._is_safe(name, entry, content):
+            if entry.kind != "file":
+                return
+            path = home.kept_path(name, home.kept)
+            if (note := SET_ASIDE.format(home.kept)) not in home.state.notes:
+                home.state.notes.append(note)
+        if entry.kind != "file" or path.is_dir():
+            tree.remove(path)
+        entry.create(name, path, content, shutil.move)
+
+    def _is_safe(self, name: str, entry: Entry, content: Path) -> bool:
+        """Check that a change stays in the project, and adds no code that the project lacks."""
+        home = self._home
+        is_of_tool = any(tree.TOOL_FOLDERS.fullmatch(each) for each in name.split("/"))
+        if is_of_tool or not all(map(self._is_inside, (name, entry.target or name))):
+            return False
+        relative = home.plan.relative(name).replace("../", "")
+        is_hidden = relative.startswith(".") and "/" not in relative
+        if entry.kind in ("folder", "deleted") or not is_code(relative, content):
+            return True
+        if entry.kind == "link" or name in home.state.project:
+            return False
+        if is_hidden and not entry.info.num_bytes:
+            return True
+        return any(  # Many scripts store a copy of their code with their results.
+            entry_of(home.path, each).info == entry.info
+            for each, item in home.state.project.items()
+            if item.num_bytes == entry.info.num_bytes and roles.is_code(each, item)
+        )

@@ -1,0 +1,171 @@
+"""What a job's process and the machines that work for it say to each other on the fetch channel."""
+
+# Pydantic copies default values.
+# ruff: noqa: RUF012
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator
+
+from coterie.machine.records import read_record, records_folder, write_record
+from coterie.runs.folder.written_files import key_of
+from coterie.transport.fetch.files import FileInfo, block_hash, describe
+from coterie.transport.fetch.messages import Message
+from coterie.transport.fetch.shared_folder import Time
+from coterie.workspaces import tree
+from coterie.workspaces.packages import Packages
+from coterie.workspaces.plan import Kind
+
+TERMS = "workspace terms"
+ENTER = "workspace admissions"
+BLOCKS = "workspace files"
+STATUS = "workspace status"
+OFFERS = "workspace offers"
+UPLOADS = "workspace uploads"
+DISMISSED = b"dismissed"  # the response to a status after which the machine ends the job
+MIN_REMEMBERED_BYTES = 256 << 20
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether a name means a path inside a workspace on this system."""
+    odd = r"[\0\\:\ud800-\udfff]|[. ](/|$)" if os.name == "nt" else r"[\0\ud800-\udfff]"
+    return not re.search(odd, name) and {"", ".", ".."}.isdisjoint(name.split("/"))
+
+
+def _check_name(name: str) -> str:
+    if not is_valid_name(name):
+        raise ValueError(f"a workspace cannot have a file named {name!r:.200}")
+    return name
+
+
+Name = Annotated[str, AfterValidator(_check_name)]
+
+
+class Entry(Message, frozen=True):
+    """An entry of a workspace."""
+
+    kind: Literal["file", "folder", "link", "deleted"]
+    info: FileInfo = FileInfo()
+    mtime_ns: Time = 0
+    is_executable: bool = False
+    target: Name | None = None
+
+    @property
+    def digest(self) -> str:
+        return block_hash("".join(self.info.blocks).encode())
+
+    def create(
+        self, name: str, path: Path, content: Path, put: Callable[[Path, Path], object]
+    ) -> None:
+        """Create this entry at a path. `put` copies or moves a file's content there."""
+        if self.kind == "folder":
+            path.mkdir(parents=True, exist_ok=True)
+        elif self.target:
+            tree.link_within(self.target, name, path)
+        elif self.kind == "file":
+            path.parent.mkdir(parents=True, exist_ok=True)
+            put(content, path)
+            if self.is_executable:
+                path.chmod(0o755)
+            os.utime(path, ns=(self.mtime_ns, self.mtime_ns))
+
+
+class Terms(Message, frozen=True):
+    """What a machine should look for in its own copy of the project. Files appear as keys."""
+
+    kind: Kind
+    folder: Name = "_"
+    root: Name = "_"
+    withheld: set[str] = set()
+    offered: set[str] = set()
+    folders: set[str] = set()  # above either of these
+    variables: list[str] = []
+    paths: list[str] = []
+
+
+class Application(Message, frozen=True):
+    """A machine's request to work for the job, with the digests of what it has."""
+
+    visit: str
+    own_token: str = ""  # which only the pool's machine knows
+    accepts_code: bool = False
+    files: dict[str, str] = {}
+    variables: dict[str, str] = {}
+    paths: list[str] = []
+
+
+class Admission(Message, frozen=True):
+    """The response to an `Application`."""
+
+    refusal: str = ""
+    entries: dict[Name, Entry] = {}
+    same: set[str] = set()  # the keys of the machine's own files that it should use
+    missing: list[str] = []  # the keys of what the job would find only at home
+    roots: dict[str, Name] = {}  # by their paths on the user's machine
+    search_path: list[Name] = []
+    words: list[str] = []  # of a command
+    variables: str = "{}"  # as JSON, which can also hold bytes that are not Unicode
+    packages: Packages = Packages()
+    python: str = ""  # on the pool's machine
+    path: str = ""  # of the workspace there
+
+
+class Status(Message, frozen=True):
+    """What a machine regularly reports."""
+
+    visit: str
+    number: int = 0  # A request may arrive twice.
+    phase: Literal["working", "leaving", "left"] = "working"
+    is_writer: bool = False  # whether the files that are written there are the job's
+    unsent: list[Name] = []
+    output: str = ""
+    exit_code: int | None = None  # of a command that has ended by itself
+    problem: str = ""  # why its last files cannot be sent
+    versions: dict[str, str] = {}
+
+
+class Offer(Message, frozen=True):
+    """Changes of a machine's workspace. The response lists the blocks that are needed first."""
+
+    visit: str
+    entries: dict[Name, Entry]
+
+
+def entry_of(workspace: Path, name: str) -> Entry:
+    """Describe a name in a workspace. A link that leads outside counts as what it leads to."""
+    path = workspace / name
+    if path.is_symlink() and (target := tree.link_target(workspace, name)):
+        return Entry(kind="link", target=target)
+    if not path.is_file():
+        return Entry(kind="folder" if path.is_dir() else "deleted")
+    found = path.stat()
+    is_executable = bool(found.st_mode & 0o100)
+    mtime_ns = max(0, found.st_mtime_ns)
+    return Entry(kind="file", info=_info(path), mtime_ns=mtime_ns, is_executable=is_executable)
+
+
+def content_digest(path: Path) -> str:
+    """Return a digest of a file, or of everything in a folder."""
+    if path.is_dir():
+        files = (name for name in sorted(tree.scan(path)) if (path / name).is_file())
+        return key_of(repr([(name, content_digest(path / name)) for name in files]))
+    if path.suffix == ".py":  # Line endings may differ between machines.
+        return block_hash(path.read_bytes().replace(b"\r\n", b"\n"))
+    return key_of("".join(_info(path).blocks))
+
+
+def _info(path: Path) -> FileInfo:
+    found = path.stat()
+    if found.st_size < MIN_REMEMBERED_BYTES or (folder := records_folder()) is None:
+        return describe(path)
+    version = (path.resolve(), found.st_size, found.st_mtime_ns, found.st_ctime_ns)
+    record = folder / f"{key_of(repr(version))}.blocks"
+    if not (text := read_record(record)):
+        write_record(record, text := describe(path).model_dump_json())
+    return FileInfo.model_validate_json(text)

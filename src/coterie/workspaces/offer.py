@@ -1,0 +1,133 @@
+"""Decides whether another machine can run a job, and lists what that machine receives."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+
+from coterie.config.hidden_secrets import SECRETS_VARIABLE
+from coterie.runs.folder.written_files import key_of
+from coterie.transport.fetch.files import BlockServer
+from coterie.transport.fetch.shared_folder import name_files
+from coterie.workspaces import roles, tree
+from coterie.workspaces.home import HomeWorkspace
+from coterie.workspaces.messages import (
+    Admission,
+    Application,
+    Entry,
+    Terms,
+    content_digest,
+    entry_of,
+    is_valid_name,
+)
+from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
+
+NO_CODE = "Let that machine join with --accept-code."
+
+
+class WorkspaceOffer:
+    """Only the blocks of files that it has listed for a machine can be requested."""
+
+    def __init__(
+        self, home: HomeWorkspace, variables: Mapping[str, str], words: Sequence[str]
+    ) -> None:
+        self._home = home
+        self._plan = plan = home.plan
+        self._variables = variables
+        self.blocks = BlockServer()
+        self.common = Admission(
+            roots={str(path_of(name)): name for name in plan.roots},
+            search_path=[*map(name_of, plan.packages.search_path)],
+            words=[*words],
+            packages=plan.packages,
+        )
+
+    def terms(self) -> Terms:
+        plan = self._plan
+        if plan.kind == "built-in":
+            return Terms(kind=plan.kind, variables=plan.passed)
+        sent, withheld, _ = plan.divide(self._home.state.project)
+        return Terms(
+            kind=plan.kind,
+            folder=plan.folder,
+            root=plan.root,
+            withheld={*map(key_of, withheld)},
+            offered={key_of(name) for name, item in sent.items() if item.kind != "folder"},
+            folders={*map(key_of, {each for name in sent | withheld for each in parents_of(name)})},
+            variables=[*plan.needed_variables, *plan.passed],
+            paths=plan.needed_paths,
+        )
+
+    def for_home(self) -> Admission:
+        values = {"python": self._plan.python, "path": str(self._home.path)}
+        return self.common.model_copy(update=values | {"variables": json.dumps(self._variables)})
+
+    def for_other(self, machine: Application) -> Admission:
+        """Return the job's files and variables, or the reason why a machine does not get it."""
+        plan = self._plan
+        sent, withheld, needed = plan.divide(self._home.state.project)
+        same = {name for name in sent | withheld if self._has_same(machine, name)}
+        files = {name for name, item in sent.items() if item.kind != "folder"}
+        if refusal := self._refusal(machine, {*needed} - same, files - same):
+            return Admission(refusal=refusal)
+        names = [name for name in sent if name not in same]
+        for name in (each for each in files - same if sent[each].kind != "file"):
+            if not (sent[name].kind == "link" and plan.inner_target(name)):
+                inside = tree.scan(self._home.path / name, f"{name}/")
+                names += [each for each in inside if not roles.PRIVATE.search(each)]
+        if plan.is_script:
+            names += self._outputs(withheld)
+        if odd := [ascii(plan.relative(name)) for name in names if not is_valid_name(name)]:
+            return Admission(refusal=f"The name {odd[0]} cannot be sent. Rename that file.")
+        missing = {each for name in {*withheld} - same for each in parents_of(f"{name}//")}
+        passed = [*plan.passed, SECRETS_VARIABLE] if machine.accepts_code else []
+        values = {
+            "entries": self._entries(names),
+            "same": {*map(key_of, same)},
+            "missing": [*map(key_of, missing)],
+            "variables": json.dumps({n: v for n, v in self._variables.items() if n in passed}),
+        }
+        return self.common.model_copy(update=values)
+
+    def _has_same(self, machine: Application, name: str) -> bool:
+        with suppress(OSError, KeyError):
+            return machine.files[key_of(name)] == content_digest(self._home.path / name)
+        return False
+
+    def _refusal(self, machine: Application, needed: Collection[str], sent: Collection[str]) -> str:
+        plan = self._plan
+        differing = {n for n, v in self._variables.items() if machine.variables.get(n) != key_of(v)}
+        if obstacle := plan.obstacle or self._home.state.obstacle:
+            return obstacle
+        if needed:
+            return f"It might read {plan.shown(needed)}. To send files, name them with --input."
+        if names := name_files(differing.intersection(plan.needed_variables)):
+            return f"It might read {names}. To send variables, name them with --env or --secret."
+        if paths := name_files({*plan.needed_paths} - {*machine.paths}):
+            return f"Its files name {paths}, which that machine lacks."
+        if machine.accepts_code:
+            return ""
+        if plan.kind == "command":
+            return f"It is a command. {NO_CODE}"
+        lacking = plan.shown(n for n in sent if self._home.state.project[n][:2] != ("file", 0))
+        lacking = lacking or name_files(differing.intersection(plan.passed))
+        return lacking and f"It needs the same {lacking}. {NO_CODE}"
+
+    def _outputs(self, withheld: tree.Tree) -> list[str]:
+        """Return what the job has written, except for withheld files that it changed or renamed."""
+        stamps = {item.stamp for item in withheld.values()}
+        return [
+            name
+            for name, item in self._home.changes().items()
+            if item and item.stamp not in stamps and name not in withheld
+            if is_within(name, self._plan.roots) and not roles.PRIVATE.search(name)
+            if item.kind != "link" or tree.link_target(self._home.path, name)
+        ]
+
+    def _entries(self, names: Sequence[str]) -> dict[str, Entry]:
+        entries = {name: entry_of(self._home.path, name) for name in sorted({*names})}
+        for name, entry in entries.items():
+            if entry.info.blocks:
+                self.blocks.add_described(self._home.path / name, entry.info)
+        return entries

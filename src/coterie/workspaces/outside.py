@@ -1,0 +1,60 @@
+"""Finds the paths outside its workspace that a job's arguments and files name.
+
+What is found can only keep a job on the user's machine, where these paths have their meaning.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.workspaces import roles
+from coterie.workspaces.plan import Plan
+from coterie.workspaces.tree import is_within, name_of, path_of
+
+PATH = re.compile(r"""(?<=["'\s=])(?:~|\$HOME|\.\.|[A-Za-z]:)?[/\\]+[\w.][\w./\\-]*""")
+OF_SYSTEM = re.compile(r"/(s?bin|dev|etc|lib\w*|proc|sys|usr)(/.*)?|/(var/)?tmp/?|~/\..*")
+
+
+def named_paths(words: Iterable[str]) -> list[str]:
+    """Return the names of the paths in arguments, as far as they could be read or written here."""
+    parts = {part for word in words for part in (word, *re.split(r"[=,\[\]'\"]", word))}
+    parts |= {found for word in words for found in PATH.findall(word)}
+    return sorted({name_of(os.path.expanduser(p)) for p in parts if p and _existing_part(p)})
+
+
+def text_of(files: Iterable[str]) -> str:
+    """Return the text of code and configuration, without the lines that are only comments."""
+    texts = []
+    for name in files:
+        with suppress(OSError), path_of(name).open(encoding="utf-8", errors="replace") as file:
+            if not (roles.OF_TOOL.search(name) or ".egg-info/" in name):
+                texts.append(re.sub(r"(?m)^[ \t]*#.*", "", file.read(1 << 20)))
+    return "\n".join(texts)
+
+
+def needed_paths(plan: Plan, words: Sequence[str], text: str) -> dict[str, object]:
+    """Return a plan's `obstacle`, or the `needed_paths` of a job whose inputs are declared."""
+    if names := [each for each in named_paths(words) if not is_within(each, plan.roots)]:
+        remedy = "Use a path in the project, or name it with --input."
+        return {"obstacle": f"It is given {path_of(names[0])}, outside the project. {remedy}"}
+    found = (each.replace("$HOME", "~") for each in {*PATH.findall(text)})
+    paths = sorted({part for each in found if (part := _existing_part(each))})
+    paths = [each for each in paths if not (OF_SYSTEM.fullmatch(each) or each.endswith(".."))]
+    above = [p for p in paths if p.startswith("..") and not is_within(name_of(p), plan.roots)]
+    absolute = [each for each in paths if not each.startswith("..")]
+    if unmet := above if plan.inputs else above + absolute:
+        return {"obstacle": f"Its files name {unmet[0]}. Use a relative path, and add --input."}
+    return {"needed_paths": absolute}
+
+
+def _existing_part(text: str) -> str:
+    """Return the longest start of a path that exists, or "" if that says nothing about the job."""
+    path = Path(text)
+    if OF_SYSTEM.fullmatch(text) or text.startswith(("//", "\\")):
+        return ""
+    starts = (each for each in (path, *path.parents) if str(each) != each.anchor)
+    return next((str(each) for each in starts if os.path.exists(os.path.expanduser(each))), "")

@@ -1,0 +1,140 @@
+"""A job's workspace on another machine, which is filled from a cache and sends its changes home."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from filelock import FileLock
+
+from coterie.config.project_files import is_in_project
+from coterie.errors import JobError
+from coterie.machine.byte_ranges import ByteRange
+from coterie.runs.folder.liveness import file_age_s
+from coterie.runs.folder.written_files import JOINED_FOLDER, WrittenFiles, key_of
+from coterie.transport.fetch.download import Download
+from coterie.transport.fetch.files import BLOCK_BYTES
+from coterie.transport.fetch.shared_folder import is_code, is_hidden
+from coterie.workspaces import messages, tree
+from coterie.workspaces.messages import Admission, Entry, Offer, Terms, entry_of
+
+MAX_CACHE_BYTES = 20 * 10**9
+MAX_COPIED_BYTES = 1 << 30  # of one of the machine's own files
+KEPT_S = 7 * 86_400  # for a workspace whose files could not be sent
+MAX_OPEN_BLOCKS = 16
+NO_SPACE = "Free some space, or set COTERIE_WORKSPACES to a folder on another disk."
+Request = Callable[[str, bytes], Future[bytes]]
+
+
+def own_copies(folder: Path, name: str, terms: Terms, keys: set[str]) -> Iterator[tuple[str, Path]]:
+    """Yield the files below one of this machine's folders whose names have these keys."""
+    for path in folder.glob("*"):
+        key = key_of(inner := f"{name}/{path.name}")
+        if (key in keys or key in terms.folders) and is_in_project(folder, path.name):
+            if key not in keys:
+                yield from own_copies(path, inner, terms, keys)
+            elif os.access(path, os.R_OK):
+                yield inner, path
+
+
+class RemoteWorkspace:
+    """Copies files out of the cache, because a job may change them."""
+
+    def __init__(self, path: Path, folder: str, request: Request) -> None:
+        self.path = path
+        self._folder = folder
+        self._request = request
+        self._sent: tree.Tree = {}
+        self._earlier: Mapping[str, tree.Item | None] = {}
+        self.unsent: list[str] = []
+
+    def fill(self, admission: Admission, own: Mapping[str, Path], accepts_code: bool) -> None:
+        """Create the workspace from this machine's identical files, its cache and the job's."""
+        (self.path / self._folder).mkdir(parents=True)
+        cache = self.path.with_name("cache")
+        cache.mkdir(exist_ok=True)
+        files = {each.digest: each.info for each in admission.entries.values()}
+        with FileLock(cache.with_suffix(".lock")):
+            request = partial(self._request, messages.BLOCKS)
+            Download(request, cache, "the job's files", NO_SPACE).run(files)
+            for name, entry in admission.entries.items():
+                path, content = self.path / name, cache / entry.digest
+                if entry.kind != "folder" and os.path.lexists(path):
+                    raise JobError(f"This machine cannot tell {name} from a similar name.")
+                if accepts_code or not (entry.target or is_code(name, content)):
+                    entry.create(name, path, content, shutil.copyfile)
+                    os.utime(content)
+            _trim(cache)
+        for name, source in own.items():
+            if key_of(name) in admission.same and not os.path.lexists(self.path / name):
+                is_small = source.is_file() and source.stat().st_size <= MAX_COPIED_BYTES
+                (tree.copy if is_small else tree.link)(source, self.path / name)
+        self._sent = tree.scan(self.path)
+
+    def send(self, visit: str, is_last: bool, has_succeeded: bool = False) -> None:
+        """Send the changes. While the job runs, a file waits until it has stopped changing."""
+        changes = tree.changes(self._sent, tree.scan(self.path))
+        for folder in (self.path / self._folder / JOINED_FOLDER).glob("*"):
+            for name in self._sent_by_agent(folder, has_succeeded):
+                changes.pop(name, None)
+        self.unsent = [n for n, item in changes.items() if item and messages.is_valid_name(n)]
+        due = dict(changes)
+        if not is_last and changes != self._earlier:  # Deletions wait for the newer files.
+            due = {n: item for n, item in changes.items() if item and self._earlier.get(n) == item}
+        self._earlier = changes
+        if not due:
+            return
+        entries = {name: entry_of(self.path, name) for name in due}
+        offer = Offer(visit=visit, entries=entries).encode()
+        if blocks := self._request(messages.OFFERS, offer).result():
+            self._upload(entries, {*blocks.decode().split()})
+            if self._request(messages.OFFERS, offer).result():
+                raise JobError("A file has changed while it was being sent.")
+        self._sent = {name: item for name, item in {**self._sent, **due}.items() if item}
+        self.unsent = [name for name in self.unsent if name not in due]
+
+    def _sent_by_agent(self, folder: Path, has_succeeded: bool) -> Iterator[str]:
+        """Yield the files that a script's agent exchanges itself, as it knows which are whole."""
+        files = WrittenFiles(self.path / self._folder, folder)
+        exchanged = files.exchanged.all()
+        for name, record in files.records.all().items():
+            is_sent = name in exchanged and exchanged[name].version == record.version
+            is_pending = record.state == "open" or (record.written_ns and not is_sent)
+            content = files.project / name if record.state == "finished" else None
+            is_handled = files.own(name) and not (has_succeeded and is_pending)
+            if is_handled and not (is_hidden(name) or is_code(name, content)):
+                yield f"{self._folder}/{name}"
+
+    def _upload(self, entries: Mapping[str, Entry], blocks: set[str]) -> None:
+        responses = deque[Future[bytes]]()
+        for name, entry in entries.items():
+            for number, block in enumerate(entry.info.blocks):
+                if block in blocks:
+                    blocks.remove(block)
+                    size = entry.info.block_bytes(number)
+                    data = ByteRange(self.path / name, number * BLOCK_BYTES, size).read()
+                    responses.append(self._request(messages.UPLOADS, data))
+                    if len(responses) > MAX_OPEN_BLOCKS:
+                        responses.popleft().result()
+        for response in responses:
+            response.result()
+
+
+def _trim(cache: Path) -> None:
+    """Delete the least recently used content beyond the limit, and abandoned workspaces."""
+    files = sorted(tree.scan(cache).items(), key=lambda each: -each[1].mtime_ns)
+    used_bytes = sum(item.num_bytes for _, item in files)
+    room_bytes = min(MAX_CACHE_BYTES, (shutil.disk_usage(cache).free + used_bytes) // 4)
+    for name, item in files:
+        if (room_bytes := room_bytes - item.num_bytes) < 0:
+            tree.remove(cache / name)
+    for path in cache.parent.glob("job-*"):
+        with suppress(OSError):
+            if file_age_s(path) > KEPT_S:
+                shutil.rmtree(path)

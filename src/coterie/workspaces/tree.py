@@ -1,0 +1,195 @@
+"""Lists and copies the files of projects and workspaces.
+
+A file's name is its absolute path on the user's machine, without the first slash. Every workspace
+repeats that whole path, so that `../data` and packages beside the project keep their places.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal, NamedTuple
+from urllib.parse import quote, unquote
+
+from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS
+from coterie.machine import windows
+from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, MACHINES_FILE
+from coterie.runs.folder.written_files import JOINED_FOLDER
+
+SKIPPED = ("__pycache__", JOINED_FOLDER)
+JOB_MARK = ".coterie-job"  # in the folders with a job's code and files
+TOOL_FOLDERS = re.compile(r"\.(git\w*|hg|svn|dvc|idea|vscode|[tn]ox|\w+_cache|ipynb_checkpoints)")
+SNAPSHOT_NAME = re.compile(r".+\.code(-\d+)?")
+TOOL_MARKS = {*ENVIRONMENT_MARKS, JOB_MARK, "queue.sqlite"}
+
+
+class Item(NamedTuple):
+    """An entry of a folder. The contents of a `large` folder or a `tool`'s are not listed."""
+
+    kind: Literal["file", "folder", "link", "large", "tool"]
+    num_bytes: int = 0
+    mtime_ns: int = 0
+    inode: int = 0
+    is_executable: bool = False
+
+    @property
+    def stamp(self) -> str:
+        """A text that changes with the content, and that a copy shares."""
+        return f"{self.kind} {self.num_bytes} {self.mtime_ns}"
+
+
+Tree = dict[str, Item]
+
+
+def name_of(path: str | Path) -> str:
+    """Return the name of a path on the user's machine."""
+    path = Path(os.path.abspath(path))
+    return "/".join(filter(None, [quote(path.drive, safe=""), *path.parts[1:]]))
+
+
+def path_of(name: str) -> Path:
+    """Return the path on the user's machine that has this name."""
+    drive, _, rest = name.partition("/")
+    return Path(f"{unquote(drive)}/{rest}" if os.name == "nt" else f"/{name}")
+
+
+def is_within(name: str, folders: Iterable[str]) -> bool:
+    """Return whether a name is one of these, or lies below one."""
+    return any(name == each or name.startswith(f"{each}/") for each in folders)
+
+
+def parents_of(name: str) -> Iterator[str]:
+    """Yield the names of the folders above a name, from the innermost outwards."""
+    while name := name.rpartition("/")[0]:
+        yield name
+
+
+def item_at(path: str | Path) -> Item | None:
+    """Describe a path without following it. Sockets and devices count as those of a tool."""
+    try:
+        found = os.lstat(path)
+    except OSError:
+        return None
+    is_folder = stat.S_ISDIR(found.st_mode)
+    is_junction = getattr(found, "st_reparse_tag", 0) == 0xA0000003
+    if stat.S_ISLNK(found.st_mode) or is_junction:
+        return Item("link", 0, found.st_mtime_ns, found.st_ino)
+    if not stat.S_ISREG(found.st_mode):
+        return Item("folder" if is_folder else "tool")
+    return Item("file", found.st_size, found.st_mtime_ns, found.st_ino, bool(found.st_mode & 0o100))
+
+
+def stamp_at(path: Path) -> str:
+    """Return the stamp of a path, or "" if it does not exist."""
+    return item.stamp if (item := item_at(path)) else ""
+
+
+def scan(folder: str | Path, prefix: str = "") -> Tree:
+    """List everything below a folder, with each folder before its contents."""
+    tree: Tree = {}
+    with suppress(FileNotFoundError, NotADirectoryError):  # A running job has just deleted it.
+        for entry in os.listdir(folder):
+            if entry not in SKIPPED and (item := item_at(path := os.path.join(folder, entry))):
+                tree[prefix + entry] = item
+                if item.kind == "folder":
+                    tree |= scan(path, f"{prefix}{entry}/")
+    return tree
+
+
+def scan_project(roots: Iterable[str], max_files: int, own_run: str = "") -> Tree:
+    """List a project, without the contents of tools' folders, other runs and large datasets."""
+    tree: Tree = {}
+    hidden_at_home = f"{name_of(os.path.expanduser('~'))}/."
+
+    def add(path: str, name: str, is_root: bool) -> int:
+        if (item := item_at(path)) is None:
+            return 0
+        tree[name] = item
+        if item.kind != "folder":
+            return 1
+        entries = {*os.listdir(path)} if os.access(path, os.R_OK | os.X_OK) else {JOB_MARK}
+        is_setting = name.startswith(hidden_at_home) and "/" not in name[len(hidden_at_home) :]
+        if not (is_root or name == own_run) and (is_setting or _is_of_tool(name, entries)):
+            tree[name] = Item("tool")
+            return 1
+        size, num_files = len(tree), 0
+        is_needed = is_root
+        for entry in sorted(entries.difference(SKIPPED)):
+            num_files += add(os.path.join(path, entry), f"{name}/{entry}", False)
+            if num_files > max_files and not (is_needed := is_needed or _has_code(path, entries)):
+                while len(tree) > size:
+                    tree.popitem()
+                tree[name] = Item("large")
+                break
+        return 1 if is_needed else num_files
+
+    for root in roots:
+        add(str(path_of(root)), root, True)
+    return tree
+
+
+def _is_of_tool(name: str, entries: set[str]) -> bool:
+    last = name.rpartition("/")[2]
+    is_run = CLAIM_FILE in entries or (
+        EVENTS_FILE in entries and {"job.yaml", MACHINES_FILE} & entries
+    )
+    is_named = TOOL_FOLDERS.fullmatch(last) or SNAPSHOT_NAME.fullmatch(last)
+    return bool(is_run or is_named or last in PACKAGE_FOLDERS or entries & TOOL_MARKS)
+
+
+def _has_code(path: str, entries: Iterable[str]) -> bool:
+    """Check whether a folder holds a module or, as `src` does, a package."""
+    return any(e.endswith(".py") or os.path.isfile(f"{path}/{e}/__init__.py") for e in entries)
+
+
+def changes(before: Tree, now: Tree) -> dict[str, Item | None]:
+    """Return the deleted entries as None, and then the new and changed ones, in a usable order."""
+    deleted = dict.fromkeys(sorted(before.keys() - now.keys(), reverse=True))
+    return deleted | {n: i for n, i in now.items() if i != before.get(n) and i.kind != "tool"}
+
+
+def copy(source: Path, target: Path) -> None:
+    """Copy a file with its time and permissions."""
+    try:
+        shutil.copy2(source, target)
+    except FileNotFoundError:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(source, target)
+
+
+def link(source: str | Path, target: Path) -> None:
+    """Make `target` lead to `source`, which may be relative to its folder."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    absolute = target.parent / source
+    try:
+        target.symlink_to(source, absolute.is_dir())
+    except OSError:  # Windows allows symbolic links only in its developer mode.
+        if os.name != "nt":
+            raise
+        (windows.make_junction if absolute.is_dir() else shutil.copy2)(absolute, target)
+
+
+def link_target(workspace: Path, name: str) -> str:
+    """Return the name to which a link leads, or "" if that is outside the workspace."""
+    path = workspace / name
+    target = Path(os.path.normpath(path.parent / os.readlink(path)))
+    return target.relative_to(workspace).as_posix() if target.is_relative_to(workspace) else ""
+
+
+def link_within(target: str, name: str, path: Path) -> None:
+    """Create the link `name` at `path`, so that it leads to the name `target` in the same tree."""
+    link(os.path.relpath(target, os.path.dirname(name)), path)
+
+
+def remove(path: Path) -> None:
+    """Delete a file, a link or an empty folder."""
+    if item_at(path) == Item("folder"):
+        with suppress(OSError):
+            path.rmdir()
+    elif os.path.lexists(path):
+        path.unlink()

@@ -1,0 +1,259 @@
+"""One machine's work for one start of a job: it prepares the workspace, and reports to the job.
+
+This happens in threads of the lending process, so files still go home after a pause has ended the
+job's processes.
+"""
+
+from __future__ import annotations
+
+import codecs
+import itertools
+import json
+import os
+import secrets
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from coterie.errors import CoterieError, JobError, quoted
+from coterie.runs.folder.written_files import WORKSPACE_VARIABLE, WRITER_FILE, key_of
+from coterie.transport.fetch.client import FetchClient
+from coterie.transport.fetch.endpoint import FetchError
+from coterie.workspaces import messages, overlay, roles
+from coterie.workspaces.inside import LOCATION_FILE, Location
+from coterie.workspaces.messages import Admission, Application, Status, Terms, content_digest
+from coterie.workspaces.remote import RemoteWorkspace, own_copies
+from coterie.workspaces.tree import is_within
+
+REPORT_S = 0.25
+REPEAT_S = 1.0
+MAX_CPU_SHARE = 0.02  # for looking at the files of a running job
+ABSENCE_S = 600.0  # of the job's process, for which a machine keeps working
+MAX_OUTPUT_BYTES = 1 << 20  # in one report
+MAX_UNSENT = 100
+EXIT_FILE = "exit-code"
+OUTPUT_FILE = "output.log"
+
+
+@dataclass(frozen=True)
+class Machine:
+    """What the owner of this machine has allowed."""
+
+    store: Path  # for workspaces and caches
+    folder: Path  # in which it has joined, and may have a copy of the project
+    root: Path
+    accepts_code: bool = False
+    own_token: str = ""  # if it is the pool's machine
+
+
+@dataclass(frozen=True)
+class Setup:
+    """How the job's processes start. A job without files has no folders."""
+
+    python: str
+    variables: dict[str, str]
+    words: list[str] = field(default_factory=list)  # of a command
+    folder: str = ""
+    root: str = ""
+
+
+class Visit:
+    """Call `run` in a thread, start processes once there is a `setup`, and then call `end`."""
+
+    def __init__(self, client: FetchClient, machine: Machine) -> None:
+        self._client = client
+        self._machine = machine
+        self.users: set[Any] = set()  # the processes, which are one for each device
+        self._status = Status(visit=secrets.token_hex(6))
+        self.own_folder = machine.store / f"job-{self._status.visit}.state"
+        self._remote: RemoteWorkspace | None = None
+        self._kind = ""
+        self._has_ended = threading.Event()
+        self._has_left = threading.Event()
+        self._has_succeeded = False
+        self.setup: Setup | None = None
+        self.error: Exception | None = None
+        self.is_leaving = self.is_dismissed = self.is_over = False
+
+    @property
+    def is_sending(self) -> bool:
+        return self._remote is not None and not self.is_over
+
+    def end(self, has_succeeded: bool) -> None:
+        """Say that none of the job's processes runs here any longer."""
+        self._has_succeeded = has_succeeded
+        self.is_leaving = True
+        self._has_ended.set()
+
+    def run(self, on_ready: Callable[[], object]) -> None:
+        try:
+            with closing(self._client), ExitStack() as stack:
+                self._machine.store.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self.own_folder.mkdir()
+                stack.callback(shutil.rmtree, self.own_folder, ignore_errors=True)
+                self.setup = self._enter(stack)
+                on_ready()
+                self._send_files()
+        except Exception as error:  # The pool must hear of it, and try another machine.
+            self.error = error
+        finally:
+            self.is_over = True
+            if self._remote and not self._status.problem:
+                shutil.rmtree(self._remote.path, ignore_errors=True)
+
+    def _request(self, service: str, body: bytes = b"") -> Future[bytes]:
+        if self._has_ended.is_set() and self.setup is None and service != messages.STATUS:
+            raise FetchError("The machine has left the job.")
+        return self._client.request(service, body, ABSENCE_S)
+
+    def _update(self, **values: object) -> None:
+        self._status = self._status.model_copy(update=values)
+
+    def _enter(self, stack: ExitStack) -> Setup:
+        machine = self._machine
+        terms = Terms.decode(self._request(messages.TERMS).result())
+        own = self._own_copies(terms)
+        paths = terms.paths if machine.accepts_code else []
+        application = Application(
+            visit=self._status.visit,
+            own_token=machine.own_token,
+            accepts_code=machine.accepts_code,
+            files={key_of(name): content_digest(path) for name, path in own.items()},
+            variables={n: key_of(os.environ[n]) for n in terms.variables if n in os.environ},
+            paths=[each for each in paths if os.path.exists(os.path.expanduser(each))],
+        )
+        admission = Admission.decode(self._request(messages.ENTER, application.encode()).result())
+        if admission.refusal:
+            raise JobError(admission.refusal)
+        self._kind = terms.kind
+        reporter = threading.Thread(target=self._keep_reporting, daemon=True)
+        reporter.start()
+        stack.callback(reporter.join)
+        stack.callback(self._has_left.set)
+        if machine.own_token:
+            return self._setup(terms, admission, admission.python, Path(admission.path), {})
+        if not machine.accepts_code:  # Each of these could make it run any code.
+            harmless = {"words": [], "variables": "{}", "search_path": []}
+            admission = admission.model_copy(update=harmless)
+        path = self.own_folder.with_suffix("")
+        if terms.kind != "built-in":
+            self._remote = RemoteWorkspace(path, terms.folder, self._request)
+            self._remote.fill(admission, own, machine.accepts_code)
+        cache = machine.store / "environments"
+        python = stack.enter_context(
+            overlay.provide(admission.packages, cache, machine.accepts_code, self._has_ended.is_set)
+        )
+        variables = dict(os.environ)
+        if admission.words or python != sys.executable:
+            _prepend(variables, "PATH", [*map(os.path.dirname, (python, sys.executable))])
+        return self._setup(terms, admission, python, path, variables)
+
+    def _own_copies(self, terms: Terms) -> dict[str, Path]:
+        machine = self._machine
+        if machine.own_token:
+            return {}
+        keys = terms.withheld if machine.accepts_code else terms.withheld | terms.offered
+        own = dict(own_copies(machine.folder, terms.folder, terms, keys))
+        if not machine.accepts_code:  # The job may run only the code below this machine's root.
+            own = {name: path for name, path in own.items() if not is_within(name, [terms.root])}
+        return dict(own_copies(machine.root, terms.root, terms, keys)) | own
+
+    def _setup(
+        self, terms: Terms, admission: Admission, python: str, path: Path, own: dict[str, str]
+    ) -> Setup:
+        self._update(versions=overlay.installed_versions(python, admission.packages))
+        missing = {*admission.missing} if terms.kind == "task" else set()
+        location = Location(path=path, roots=admission.roots, missing=missing)
+        variables = own | job_variables(admission, location, own.get("PYTHONPATH", ""))
+        if terms.kind == "built-in":
+            return Setup(python, variables)
+        (self.own_folder / LOCATION_FILE).write_text(location.model_dump_json(), "utf-8")
+        variables |= {WORKSPACE_VARIABLE: str(self.own_folder), "PWD": str(path / terms.folder)}
+        words = [*map(location.relocate, admission.words)]
+        if words and roles.PYTHON.fullmatch(words[0]):
+            is_found = shutil.which(words[0], path=variables.get("PATH")) or os.sep in words[0]
+            words[0] = admission.words[0] if self._machine.own_token and is_found else python
+        # At home, a task finds its code and data through the snapshot, as its model does later.
+        root = "" if self._machine.own_token and terms.kind == "task" else str(path / terms.root)
+        return Setup(python, variables, words, str(path / terms.folder), root)
+
+    @property
+    def _is_writer(self) -> bool:
+        return self._kind != "script" or (self.own_folder / WRITER_FILE).exists()
+
+    def _send_files(self) -> None:
+        remote = self._remote
+
+        def send() -> None:
+            os.utime(self.own_folder)  # Otherwise, it would look abandoned after some days.
+            if remote:
+                os.utime(remote.path)
+                if self._is_writer:
+                    remote.send(self._status.visit, is_last=False)
+
+        repeat_until(self._has_ended, send)
+        with suppress(OSError, ValueError):
+            self._update(exit_code=int((self.own_folder / EXIT_FILE).read_bytes()))
+        if remote and self._is_writer:
+            try:
+                remote.send(self._status.visit, True, self._has_succeeded)
+            except (CoterieError, OSError, ValueError) as error:
+                self._update(problem=f"They are in {remote.path} there. {quoted(error)}")
+
+    def _keep_reporting(self) -> None:
+        decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
+        offset_bytes = 0
+        for number in itertools.count(1):
+            has_left = self._has_left.wait(REPORT_S)
+            output = b""
+            with suppress(OSError), (self.own_folder / OUTPUT_FILE).open("rb") as file:
+                file.seek(max(offset_bytes, file.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
+                output = file.read()
+                offset_bytes = file.tell()
+            values = {
+                "number": number,
+                "phase": "left" if has_left else "leaving" if self.is_leaving else "working",
+                "is_writer": self._is_writer,
+                "unsent": self._remote.unsent[:MAX_UNSENT] if self._remote else [],
+                "output": decoder.decode(output),
+            }
+            request = self._status.model_copy(update=values).encode()
+            try:
+                self.is_dismissed |= bool(self._request(messages.STATUS, request).result())
+            except FetchError:
+                self.is_dismissed |= self._kind == "command"  # An agent notices that itself.
+                return
+            if has_left:
+                return
+
+
+def repeat_until(is_over: threading.Event, step: Callable[[], object]) -> None:
+    """Call a function regularly, and less often if it is costly. A failure may pass."""
+    wait_s = REPEAT_S
+    while not is_over.wait(wait_s):
+        began_s = time.thread_time()
+        with suppress(CoterieError, OSError, ValueError):
+            step()
+        wait_s = max(REPEAT_S, (time.thread_time() - began_s) / MAX_CPU_SHARE)
+
+
+def job_variables(admission: Admission, location: Location, own_path: str = "") -> dict[str, str]:
+    """Return the job's variables, with which it imports the frozen copies of its packages."""
+    variables = {"PYTHONPATH": own_path} if own_path else {}
+    for name, value in json.loads(admission.variables).items():
+        is_kept = roles.MACHINE_VARIABLE.fullmatch(name)
+        variables[name] = value if is_kept else location.relocate(value)
+    if admission.roots and admission.search_path:
+        _prepend(variables, "PYTHONPATH", [str(location.path / n) for n in admission.search_path])
+    return variables
+
+
+def _prepend(variables: dict[str, str], name: str, folders: list[str]) -> None:
+    variables[name] = os.pathsep.join(filter(None, [*folders, variables.get(name)]))
