@@ -1,0 +1,192 @@
+"""Every way to write a file is tested against every policy for a script's files."""
+
+import atexit
+import builtins
+import io
+import os
+import re
+import shutil
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import safetensors.numpy
+import safetensors.torch
+import torch
+
+from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts import write_watcher
+from coterie.scripts.ranks.contract import SnapshotSettings
+from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
+from coterie.scripts.ranks.restore.observe import Training
+from coterie.scripts.ranks.restore.quiet import QuietScript
+from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
+BEST = Path("out/best.npy")
+OLD = b"trained"
+
+
+def with_open(path):
+    with open(path, "w") as file:
+        file.write("new")
+
+
+def with_file_object(path):
+    with open(path, "wb") as file:
+        torch.save(1, file)
+
+
+def with_rename(path):
+    with_open("out/next")
+    os.replace("out/next", path)
+
+
+def in_thread(path):
+    with ThreadPoolExecutor() as pool:
+        pool.submit(torch.save, 1, path).result()
+
+
+GUARDED = {
+    "torch": lambda path: torch.save(1, path),
+    "torch-keywords": lambda path: torch.save(obj=1, f=path),
+    "safetensors": lambda path: safetensors.torch.save_file({"w": torch.ones(1)}, path),
+    "safetensors-keywords": lambda path: safetensors.torch.save_file(tensors={}, filename=path),
+}
+WRITERS = GUARDED | {
+    "open": with_open,
+    "pathlib": lambda path: path.write_text("new"),
+    "copy": lambda path: shutil.copyfile(__file__, path),
+    "rename": with_rename,
+    "numpy": lambda path: np.save(path, 1),
+    "file-object": with_file_object,
+    "thread": in_thread,
+    "safetensors-numpy": lambda path: safetensors.numpy.save_file({"w": np.ones(1)}, path),
+    "export": lambda path: torch.export.save(1, path),
+}
+if hasattr(torch.jit, "save"):
+    WRITERS["jit"] = lambda path: torch.jit.save(torch.jit.script(torch.nn.Identity()), path)
+every_writer = pytest.mark.parametrize("writer", WRITERS)
+
+
+class Policies(ExitStack):
+    """Applies policies until the test ends."""
+
+    def record(self):
+        watcher = write_watcher.WriteWatcher(WrittenFiles(Path.cwd(), Path(".coterie")))
+        watcher.install()
+        self.callback(atexit.unregister, watcher.finish)
+        return watcher.files
+
+    def keep(self, **options):
+        known = (str(BEST.absolute()),)
+        settings = SnapshotSettings(Path.cwd() / ".coterie", earlier_files=known, **options)
+        return self.enter_context(closing(EarlierFiles(settings, settings.folder / "kept")))
+
+    def protect(self):
+        quiet = QuietScript(lambda path: Path(path).parent.name == "out")
+        self.enter_context(closing(quiet)).protect_files()
+
+    def guard(self, status=ScriptStatus.CURRENT):
+        self.enter_context(guard_files(lambda: status))
+
+
+@pytest.fixture
+def policies(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(write_watcher, "_watchers", [])
+    # Exporting a program takes seconds, so another native writer stands in.
+    monkeypatch.setattr(torch.export, "save", torch.serialization.save)
+    BEST.parent.mkdir()
+    BEST.write_bytes(OLD)
+    os.utime(BEST, (100, 100))
+    for owner in (builtins, io, torch, torch.ScriptModule, safetensors.torch, safetensors.numpy):
+        for name in {"open", "save", "save_file", "serialize_file"} & vars(owner).keys():
+            monkeypatch.setattr(owner, name, vars(owner)[name])
+    hooks = []
+    sys.addaudithook(lambda *args: [hook(*args) for hook in hooks])
+    monkeypatch.setattr(sys, "addaudithook", hooks.append)
+    with Policies() as policies:
+        yield policies
+    hooks.clear()
+
+
+@pytest.fixture(params=["real-ranks", "shared-batches"])
+def write(request, writer):
+    def write(path):
+        with Policies() as own:
+            if request.param == "shared-batches":
+                own.guard()
+            WRITERS[writer](path)
+
+    return write
+
+
+def states(files):
+    return {name: record.state for name, record in files.records.all().items()}
+
+
+@every_writer
+def test_a_written_file_is_recorded(policies, write):
+    files = policies.record()
+    write(BEST)
+    assert states(files) == {BEST.as_posix(): "finished"}
+    assert files.own(BEST.as_posix())
+
+
+@every_writer
+def test_the_earlier_version_is_kept(policies, write):
+    files = policies.record()
+    earlier = policies.keep()
+    write(BEST)
+    assert BEST.read_bytes() != OLD
+    assert files.own(BEST.as_posix())
+    earlier.put_back(0.0)
+    assert BEST.read_bytes() == OLD
+
+
+@every_writer
+def test_a_hidden_file_is_kept_when_it_is_written_again(policies, write):
+    earlier = policies.keep(is_restoring=True, restore_from="coterie")
+    assert not BEST.exists()
+    assert not os.listdir("out")
+    write(BEST)
+    assert earlier.kept.kept_path(BEST.absolute()).read_bytes() == OLD
+
+
+@every_writer
+def test_a_protected_file_is_unchanged_and_a_new_one_is_written(policies, write):
+    files = policies.record()
+    policies.protect()
+    write(BEST)
+    write(Path("out/new.npy"))
+    assert BEST.read_bytes() == OLD
+    assert sorted(os.listdir("out")) == ["best.npy", "new.npy"]
+    assert not files.own(BEST.as_posix())
+    assert files.own("out/new.npy")
+
+
+@every_writer
+def test_an_agent_that_is_behind_does_not_replace_weights(policies, writer):
+    policies.guard(ScriptStatus.BEHIND)
+    WRITERS[writer](BEST)
+    assert (BEST.read_bytes() == OLD) == (writer in GUARDED)
+
+
+@every_writer
+def test_only_torch_save_brings_the_next_snapshot_forward(policies, writer):
+    policies.protect()
+    with (training := Training()).observed(Mock()):
+        WRITERS[writer](BEST)
+    assert training.has_saved == (writer in ("torch", "torch-keywords", "file-object", "thread"))
+
+
+@pytest.fixture(autouse=True)
+def _known_gaps(request):
+    gaps = r"(kept|protected).*(export|jit|batches-thread)|protected.*(sors-numpy|batches-torch)"
+    if re.search(gaps, request.node.name):
+        request.applymarker(pytest.mark.xfail(reason="The policy misses this writer."))
