@@ -1,12 +1,10 @@
 """Every way to write a file is tested against every policy for a script's files."""
 
-import atexit
-import builtins
 import io
 import os
+import pickle
 import re
 import shutil
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -20,6 +18,7 @@ import torch
 
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts import write_watcher
+from coterie.scripts.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
 from coterie.scripts.ranks.restore.observe import Training
@@ -78,8 +77,7 @@ class Policies(ExitStack):
 
     def record(self):
         watcher = write_watcher.WriteWatcher(WrittenFiles(Path.cwd(), Path(".coterie")))
-        watcher.install()
-        self.callback(atexit.unregister, watcher.finish)
+        self.enter_context(watcher.install())
         return watcher.files
 
     def keep(self, **options):
@@ -98,21 +96,13 @@ class Policies(ExitStack):
 @pytest.fixture
 def policies(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(write_watcher, "_watchers", [])
     # Exporting a program takes seconds, so another native writer stands in.
     monkeypatch.setattr(torch.export, "save", torch.serialization.save)
     BEST.parent.mkdir()
     BEST.write_bytes(OLD)
     os.utime(BEST, (100, 100))
-    for owner in (builtins, io, torch, torch.ScriptModule, safetensors.torch, safetensors.numpy):
-        for name in {"open", "save", "save_file", "serialize_file"} & vars(owner).keys():
-            monkeypatch.setattr(owner, name, vars(owner)[name])
-    hooks = []
-    sys.addaudithook(lambda *args: [hook(*args) for hook in hooks])
-    monkeypatch.setattr(sys, "addaudithook", hooks.append)
     with Policies() as policies:
         yield policies
-    hooks.clear()
 
 
 @pytest.fixture(params=["real-ranks", "shared-batches"])
@@ -185,8 +175,53 @@ def test_only_torch_save_brings_the_next_snapshot_forward(policies, writer):
     assert training.has_saved == (writer in ("torch", "torch-keywords", "file-object", "thread"))
 
 
-@pytest.fixture(autouse=True)
-def _known_gaps(request):
-    gaps = r"(kept|protected).*(export|jit|batches-thread)|protected.*(sors-numpy|batches-torch)"
-    if re.search(gaps, request.node.name):
-        request.applymarker(pytest.mark.xfail(reason="The policy misses this writer."))
+def test_the_order_of_policies_does_not_depend_on_when_they_begin_or_end(policies):
+    seen = []
+
+    def add(policy):
+        handlers = {
+            Calls.MAKE_FOLDER: lambda make, path: (seen.append(policy), make(path)),
+            "os.mkdir": lambda *_: seen.append(policy.name),
+        }
+        return policies.enter_context(intercept(policy, handlers))
+
+    original = os.mkdir
+    first, *_ = map(add, (Policy.HIDE, Policy.KEEP, Policy.PROTECT, Policy.RECORD))
+    first.close()
+    os.mkdir("new")
+    assert seen == [Policy.PROTECT, Policy.KEEP, Policy.RECORD, "RECORD", "KEEP", "PROTECT"]
+    policies.close()
+    assert os.mkdir is original
+
+
+def test_open_still_behaves_like_a_built_in_function(policies):
+    policies.record()
+    policies.protect()
+    assert pickle.loads(pickle.dumps(open)) is open is io.open
+    with type("Reader", (), {"open": open})().open(file=BEST, mode="rb") as file:
+        assert file.read() == OLD
+
+
+def test_skipped_epochs_lose_the_scripts_hidden_files_but_not_those_of_a_library(policies):
+    policies.record()
+    with closing(QuietScript()) as quiet:
+        quiet.begin(trained_since_s=0, is_skipping=True)
+        exec("open('.result', 'w').close()", {"__name__": "__main__"})
+        shutil.copyfile(BEST, ".cached")
+    assert not Path(".result").exists()
+    assert Path(".cached").exists()
+
+
+def test_a_native_reader_is_noticed(policies):
+    WRITERS["safetensors"](BEST)
+    earlier = policies.keep()
+    with safetensors.safe_open(filename=BEST, framework="pt"):
+        assert earlier.newest_read() == str(BEST)
+
+
+def test_the_manual_lists_the_replaced_functions():
+    page = (Path(__file__).parents[2] / "docs/guides/training-loop.md").read_text("utf-8")
+    section = page.split("## What Coterie replaces")[1].split("\n## ")[0]
+    cells = "".join(re.findall(r"^\|(.*?)\|", section, re.MULTILINE))
+    names = {name.replace(":", ".") for calls in Calls for name in calls.value}
+    assert set(re.findall("`(.*?)`", cells)) == {"open", *names}

@@ -7,9 +7,7 @@ from the return of a native writer, or else from the process's list of open file
 from __future__ import annotations
 
 import atexit
-import builtins
 import functools
-import io
 import os
 import sys
 import threading
@@ -17,14 +15,13 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from coterie.machine.import_hooks import after_import
 from coterie.machine.open_files import flush_open_files
 from coterie.runs.folder.written_files import (
     Record,
@@ -33,6 +30,7 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     timestamp_ns,
 )
+from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
 
 MAX_FILES = 10_000  # in one folder and its subfolders
 MAX_LOGS = 100
@@ -40,11 +38,6 @@ POLL_S = 0.5
 CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
 CROWDED = f"the script has written more than {MAX_FILES:,} files, and only the first are shared"
-# The module and the function of each native writer, whose second argument is the path.
-NATIVE_WRITERS = (
-    *(("torch", "save"), ("torch.export", "save")),
-    *(("safetensors.torch", "serialize_file"), ("safetensors.numpy", "serialize_file")),
-)
 
 
 class _ThreadState(threading.local):
@@ -123,9 +116,12 @@ class WriteWatcher:
         self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
         self._open_logs = weakref.WeakKeyDictionary[Any, str]()
         self._poller: threading.Thread | None = None
-        self._handlers: dict[str, Callable[..., object]] = {
+
+    def install(self) -> ExitStack:
+        """Watch this process's writes, also in its exit handlers, unless the result is closed."""
+        events: dict[str, Callable[..., object]] = {
             "open": self._on_open,
-            "os.mkdir": lambda path, *_: self._note_touched(os.path.realpath(_absolute(path))),
+            "os.mkdir": lambda path, *_: self._note_touched(os.path.realpath(absolute_path(path))),
             "os.rename": self._on_rename,
             "os.link": functools.partial(self._on_rename, keeps_source=True),
             "os.symlink": self._on_symlink,
@@ -133,23 +129,18 @@ class WriteWatcher:
             **dict.fromkeys(("os.utime", "os.truncate"), self._on_touch),
             **dict.fromkeys(("os.listdir", "os.scandir"), self._on_access),
         }
-
-    def install(self) -> None:
-        """Start watching this process's writes, including those of the script's exit handlers."""
-        handlers = self._handlers
-
-        def audit(event: str, args: tuple[Any, ...]) -> None:
-            if event in handlers and not _thread.is_ignored:
-                with unwatched(), suppress(OSError, ValueError):
-                    handlers[event](*args)
-
-        sys.addaudithook(audit)
-        builtins.open = io.open = _Open(io.open, self._open)
-        for module, name in NATIVE_WRITERS:
-            after_import(module, functools.partial(self._wrap_writer, name))
-        after_import("torch", lambda torch: self._wrap_writer("save", torch.ScriptModule))
+        stack = intercept(
+            Policy.RECORD,
+            {
+                Calls.OPEN: self._open,
+                Calls.NATIVE_WRITE: self._save,
+                **{name: functools.partial(_on_event, each) for name, each in events.items()},
+            },
+        )
         atexit.register(self.finish)
         _watchers.append(self)
+        stack.callback(_watchers.remove, self)
+        return stack
 
     def finish(self) -> None:
         """Count the files that are still open as finished, because the script has ended."""
@@ -199,15 +190,9 @@ class WriteWatcher:
 
     # -- the beginning and the end of a write -----------------------------------------------------
 
-    def _wrap_writer(self, name: str, owner: Any) -> None:
-        original = getattr(owner, name)
-
-        @functools.wraps(original)
-        def save(*args: Any, **options: Any) -> Any:
-            with self.writing(args[1] if len(args) > 1 else options.get("f")):
-                return original(*args, **options)
-
-        setattr(owner, name, save)
+    def _save(self, save: Any, file: object) -> Any:
+        with self.writing(file):
+            return save(file)
 
     def _open(self, original: Any, file: Any, *args: Any, **options: Any) -> Any:
         if _thread.is_ignored:
@@ -255,7 +240,7 @@ class WriteWatcher:
         # An opener may choose another path and other flags, and raises an event of its own.
         if not flags & (os.O_WRONLY | os.O_RDWR) or (mode and _thread.has_opener):
             return
-        if flags & os.O_EXCL and os.path.lexists(_absolute(path)):
+        if flags & os.O_EXCL and os.path.lexists(absolute_path(path)):
             return
         if write := self._begin(path, truncates=bool(flags & os.O_TRUNC)):
             if _thread.opened is None:
@@ -265,16 +250,16 @@ class WriteWatcher:
                 _thread.opened.append(write)
 
     def _on_touch(self, path: object, *_: object) -> None:
-        record = self.files.own(self.name_of(os.path.realpath(_absolute(path))))
+        record = self.files.own(self.name_of(os.path.realpath(absolute_path(path))))
         if record and record.state != "open" and self._begin(path, truncates=False):
             self._start_polling()
 
     def _on_access(self, path: object) -> None:
-        if self._before_access and f"{_absolute(path)}{os.sep}".startswith(self._prefix):
+        if self._before_access and f"{absolute_path(path)}{os.sep}".startswith(self._prefix):
             self._before_access()
 
     def _begin(self, file: object, truncates: bool) -> _Write | None:
-        given = _absolute(file)
+        given = absolute_path(file)
         path = os.path.realpath(given)
         if not given or (os.path.exists(path) and not os.path.isfile(path)):
             return None
@@ -435,29 +420,15 @@ class WriteWatcher:
         return not full
 
 
-class _Open:
-    """Stands in for `open`. Like a built-in function, it does not bind as a method."""
-
-    def __init__(self, original: Any, call: Callable[..., Any]) -> None:
-        functools.update_wrapper(self, original)
-        self._call = functools.partial(call, original)
-        self.__module__ = "io"
-
-    def __call__(self, file: Any, *args: Any, **options: Any) -> Any:
-        return self._call(file, *args, **options)
-
-    def __reduce__(self) -> str:
-        return "open"
-
-
-def _absolute(path: object) -> str:
-    is_named = isinstance(path, str | bytes | os.PathLike)
-    return os.path.abspath(os.fsdecode(path)) if is_named else ""  # type: ignore[arg-type]
+def _on_event(handler: Callable[..., object], *args: Any) -> None:
+    if not _thread.is_ignored:
+        with unwatched(), suppress(OSError, ValueError):
+            handler(*args)
 
 
 def _entry(path: object, dir_fd: int | None = None) -> str:
     """Return the real path of a folder's entry, without following the entry if it is a link."""
-    folder, name = os.path.split(_absolute(path))
+    folder, name = os.path.split(absolute_path(path))
     return os.path.join(os.path.realpath(folder), name) if name and dir_fd in (None, -1) else ""
 
 

@@ -9,9 +9,7 @@ from __future__ import annotations
 import errno
 import heapq
 import os
-import shutil
 import stat
-import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -19,19 +17,15 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Any
 
-import safetensors.torch
-import torch
-
+from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.kept_files import KeptFiles
-from coterie.scripts.ranks.restore.observe import patched
 from coterie.scripts.write_watcher import current_watcher, is_unwatched, unwatched
 
 MAX_READS = 1000  # Only the newest files are remembered, because a dataset may have millions.
 CODE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".dll", ".dylib")
 CACHE_FOLDERS = ("site-packages", "__pycache__", "torchinductor_")
 SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/")
-_EVENTS = frozenset({"open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree"})
 
 
 class EarlierFiles:
@@ -47,28 +41,27 @@ class EarlierFiles:
         self._started_s = time.time()
         self._reads: dict[str, float] = {}  # with the time of the last change
         self._thread = threading.local()
-        self._is_watching = self._is_starting = self._keeps_all = True
+        self._is_starting = self._keeps_all = True
         self._is_hiding = settings.is_restoring and settings.restore_from == "coterie"
-        self._patches = ExitStack()
-        self._hiding = ExitStack()
         for path in settings.earlier_files:  # A subprocess such as `rm -r` could delete them.
             with suppress(OSError):
                 self._known[path] = os.path.getmtime(path)
                 self.kept.keep(Path(path), may_copy=False)
         if watcher := current_watcher():
             watcher.files.remember()
-        sys.addaudithook(self._audit)
-        for owner, name, replacement in (  # These open their files in native code.
-            (torch, "save", self._save),
-            (safetensors.torch, "serialize_file", self._save),
-            # Newer releases of torch have removed TorchScript.
-            *([(torch.jit, "load", self._load)] if hasattr(torch.jit, "load") else []),
-            (safetensors, "safe_open", self._load),
-            (safetensors.torch, "safe_open", self._load),
-        ):
-            self._patches.enter_context(patched(owner, name, replacement))
-        if self._is_hiding:
-            self._hide()
+        self._keeping = intercept(
+            Policy.KEEP,
+            {
+                Calls.NATIVE_WRITE: self._save,
+                Calls.NATIVE_READ: self._load,
+                "open": self._on_open,
+                "os.truncate": lambda file, _: self._keep(file, will_change=True),
+                "os.rename": self._on_rename,
+                "os.remove": self._on_remove,
+                "shutil.rmtree": self._on_remove,
+            },
+        )
+        self._hiding = self._hide() if self._is_hiding else ExitStack()
 
     def newest_read(self, since_s: float = 0.0) -> str:
         """Return the newest file since a Unix time that the script has read, or ""."""
@@ -112,25 +105,20 @@ class EarlierFiles:
     def close(self) -> None:
         """Stop watching."""
         self._stop_hiding()
-        self._is_watching = False  # An audit hook cannot be removed.
-        self._patches.close()
+        self._keeping.close()
 
     # -- reading and writing ----------------------------------------------------------------------
 
-    def _audit(self, event: str, args: tuple[Any, ...]) -> None:
-        if event not in _EVENTS or not self._is_watching:
-            return
-        if event == "open":
-            self._on_open(args[0], args[2])
-        elif event == "os.truncate":
-            self._keep(args[0], will_change=True)
-        elif args[-1] in (None, -1):  # The path is not relative to an open folder.
-            if event == "os.rename":
-                self._keep(args[1])
-            if self._keeps_all:
-                self._keep(args[0])
+    def _on_rename(self, source: Any, target: Any, _: int, dir_fd: int) -> None:
+        if dir_fd == -1:  # The path is not relative to an open folder.
+            self._keep(target)
+            self._on_remove(source)
 
-    def _on_open(self, file: Any, flags: int) -> None:
+    def _on_remove(self, file: Any, dir_fd: int | None = None) -> None:
+        if self._keeps_all and dir_fd in (None, -1):
+            self._keep(file)
+
+    def _on_open(self, file: Any, _: str | None, flags: int) -> None:
         # What the set-up appends, such as the header of a table, is taken back with a checkpoint.
         may_take_back = self._is_starting and self._settings.is_restoring
         if flags & os.O_TRUNC or (flags & os.O_APPEND and may_take_back):
@@ -149,14 +137,14 @@ class EarlierFiles:
         if len(self._reads) > 2 * MAX_READS:
             self._reads = self.newest_reads()
 
-    def _save(self, original: Any, /, *args: Any, **options: Any) -> Any:
-        self._keep(args[1] if len(args) > 1 else options.get("f"), will_change=True)
-        return original(*args, **options)
+    def _save(self, save: Any, file: object) -> Any:
+        self._keep(file, will_change=True)
+        return save(file)
 
-    def _load(self, original: Any, /, *args: Any, **options: Any) -> Any:
+    def _load(self, load: Any, file: object) -> Any:
         if self._is_starting:
-            self._on_read(args[0] if args else options.get("filename", options.get("f")))
-        return original(*args, **options)
+            self._on_read(file)
+        return load(file)
 
     def _keep(self, file: Any, will_change: bool = False) -> None:
         if not (top := self._path(file)):
@@ -183,12 +171,8 @@ class EarlierFiles:
 
     def _path(self, file: Any) -> str:
         """Return the absolute path, or "" for a descriptor and for Coterie's own accesses."""
-        is_named = isinstance(file, str | bytes | os.PathLike) and os.getpid() == self._pid
-        if not is_named or is_unwatched() or getattr(self._thread, "is_unwatched", False):
-            return ""
-        with suppress(OSError, ValueError):
-            return os.path.abspath(os.fsdecode(file))
-        return ""
+        is_own = is_unwatched() or getattr(self._thread, "is_unwatched", False)
+        return "" if is_own or os.getpid() != self._pid else absolute_path(file)
 
     def _earlier_time_s(self, path: str) -> float | None:
         """Return when a file was last changed, if an earlier attempt may have changed it."""
@@ -218,16 +202,17 @@ class EarlierFiles:
 
     # -- hiding -----------------------------------------------------------------------------------
 
-    def _hide(self) -> None:
-        for owner, names, replacement in (
-            (os, ("stat", "lstat"), self._stat),
-            (os.path, ("exists", "isfile"), self._exists),  # They are native on Windows.
-            (os, ("listdir",), self._list_names),
-            (os, ("scandir",), self._list_entries),
-            (shutil, ("rmtree",), self._delete_folder),
-        ):
-            for name in names:
-                self._hiding.enter_context(patched(owner, name, replacement))
+    def _hide(self) -> ExitStack:
+        return intercept(
+            Policy.HIDE,
+            {
+                Calls.STAT: self._stat,
+                Calls.EXISTS: self._exists,
+                Calls.LIST_NAMES: self._list_names,
+                Calls.LIST_ENTRIES: self._list_entries,
+                Calls.DELETE_FOLDER: self._delete_folder,
+            },
+        )
 
     def _stop_hiding(self) -> None:
         self._is_hiding = False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import sys
 import threading
@@ -22,7 +21,9 @@ from torch.optim.optimizer import (
 )
 from torch.utils.data import DataLoader
 
+from coterie.machine.patching import patched
 from coterie.machine.torch_internals import never_compiled, uncompiled
+from coterie.scripts.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.restore.capture import digest_of, is_dense
 from coterie.scripts.ranks.restore.loops import count_generators
 from coterie.scripts.ranks.restore.position import LoaderPass, Position
@@ -156,7 +157,7 @@ class Training:
             patched(torch.amp.GradScaler, "__init__", self._create_scaler),
             patched(nn.Module, "load_state_dict", self._load_weights),
             patched(Optimizer, "load_state_dict", self._load_optimizer),
-            patched(torch, "save", self._save),
+            intercept(Policy.OBSERVE, {Calls.TORCH_SAVE: self._save}),
             patched(DataLoader, "__iter__", never_compiled(self._iterate)),
             patched(torch.autograd, "backward", self._backward),
             register_optimizer_step_pre_hook(never_compiled(self._before_step)),
@@ -194,9 +195,9 @@ class Training:
         self.has_loaded_optimizer = True
         return original(*args, **options)
 
-    def _save(self, original: Any, /, *args: Any, **options: Any) -> Any:
+    def _save(self, save: Any, file: object) -> Any:
         self.has_saved = True
-        return original(*args, **options)
+        return save(file)
 
     def _backward(self, original: Any, /, *args: Any, **options: Any) -> Any:
         # Reentrant checkpointing calls this function again, with a list.
@@ -261,27 +262,6 @@ class Training:
         self.position.count_step(source, len(self._step_losses))
         self._listener.after_step()
         self._fetched.clear()
-
-
-@contextlib.contextmanager
-def patched(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
-    """Replace a function or method with `replacement(original, *args)` within the block."""
-    original = getattr(owner, name)
-    is_active = True
-
-    @functools.wraps(original)
-    def wrapper(*args: Any, **options: Any) -> Any:
-        if is_active:
-            return replacement(original, *args, **options)
-        return original(*args, **options)
-
-    setattr(owner, name, wrapper)
-    try:
-        yield
-    finally:
-        is_active = False  # The script may have imported or wrapped the replacement.
-        if getattr(owner, name) is wrapper:
-            setattr(owner, name, original)
 
 
 def _caller() -> FrameType:

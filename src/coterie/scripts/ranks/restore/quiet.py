@@ -6,7 +6,6 @@ compiler may read them again.
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import io
 import os
@@ -18,13 +17,11 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-import safetensors.torch
-import torch
-
-from coterie.scripts.ranks.restore.observe import patched
+from coterie.machine.patching import patched
+from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
 from coterie.scripts.user_loop.state.script_variables import is_own_frame
 
-_open, _remove = io.open, os.remove
+_remove = os.remove
 
 
 class QuietScript:
@@ -41,21 +38,17 @@ class QuietScript:
         self._silenced: list[tuple[weakref.ref[Any], int]] = []  # with a copy of the descriptor
         self._created: dict[str, bool] = {}  # whether each is a result rather than a cache
         self._overwritten: dict[str, float] = {}  # in the set-up, with the time of the last change
-        self._stack = stack = contextlib.ExitStack()
-        replacements: list[tuple[Any, tuple[str, ...], Any]] = [
-            (builtins, ("open",), self._open),
-            (io, ("open",), self._open),
-            (torch, ("save",), self._save),
-            (safetensors.torch, ("serialize_file",), self._save),
-            (os, ("remove", "unlink", "rmdir"), self._delete),
-            (shutil, ("rmtree",), self._delete),
-            (os, ("rename", "replace"), self._move),
-            (os, ("link", "symlink"), self._link),
-            (os, ("mkdir",), self._make_folder),
-        ]
-        for owner, names, replacement in replacements:
-            for name in names:
-                stack.enter_context(patched(owner, name, replacement))
+        self._stack = intercept(
+            Policy.PROTECT,
+            {
+                Calls.OPEN: self._open,
+                Calls.NATIVE_WRITE: self._save,
+                Calls.DELETE: self._delete,
+                Calls.MOVE: self._move,
+                Calls.LINK: self._link,
+                Calls.MAKE_FOLDER: self._make_folder,
+            },
+        )
 
     def flush(self) -> None:
         """Write what the script's open files have buffered."""
@@ -78,7 +71,7 @@ class QuietScript:
                 self._silence(file)
         self._flush_output()
         for descriptor in (1, 2):
-            self._silence(self._stack.enter_context(_open(descriptor, "wb", closefd=False)))
+            self._silence(self._stack.enter_context(io.FileIO(descriptor, "w", closefd=False)))
         self._is_quiet = True
         self._is_skipping = is_skipping
 
@@ -124,8 +117,7 @@ class QuietScript:
 
     def _path(self, file: Any) -> str:
         """Return the absolute path, or "" for a descriptor and within a loader's worker."""
-        is_named = isinstance(file, str | bytes | os.PathLike) and os.getpid() == self._pid
-        return os.path.abspath(os.fsdecode(file)) if is_named else ""
+        return absolute_path(file) if os.getpid() == self._pid else ""
 
     def _is_protected(self, path: str) -> bool:
         is_new = any(str(each) in self._created for each in (path, *Path(path).parents))
@@ -144,7 +136,7 @@ class QuietScript:
     def _open(self, original: Any, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         if "r" in mode or options.get("opener") or not (path := self._path(file)):
             return original(file, mode, *args, **options)
-        if self._may_write(path, "w" in mode, is_own_frame(sys._getframe(2))):
+        if self._may_write(path, "w" in mode, _is_called_by_script()):
             opened = original(file, mode, *args, **options)
             if os.path.isfile(path):
                 self._files[opened] = path
@@ -153,10 +145,9 @@ class QuietScript:
             self._silence(opened)
         return opened
 
-    def _save(self, original: Any, /, *args: Any, **options: Any) -> None:
-        path = self._path(args[1] if len(args) > 1 else options.get("f"))
-        if self._may_write(path, truncates=True, is_result=True):
-            original(*args, **options)
+    def _save(self, save: Any, file: object) -> None:
+        if self._may_write(self._path(file), truncates=True, is_result=True):
+            save(file)
 
     def _delete(self, original: Any, path: Any, *args: Any, **options: Any) -> None:
         if not self._is_quiet or options.get("dir_fd") is not None:
@@ -186,6 +177,14 @@ class QuietScript:
         if not (self._is_quiet and self._is_protected(self._path(path))):
             self._may_write(self._path(path), truncates=False)
             original(path, *args, **options)
+
+
+def _is_called_by_script() -> bool:
+    frame = sys._getframe()
+    layer = (__name__, intercept.__module__, patched.__module__)
+    while frame.f_back and frame.f_globals.get("__name__") in layer:
+        frame = frame.f_back
+    return is_own_frame(frame)
 
 
 def _open_unchanged(path: str, flags: int) -> int:

@@ -6,7 +6,6 @@ does not replace the files of an agent that trained them.
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,11 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-import safetensors.torch
-import torch
 
 from coterie.machine.atomic_file import atomic_write
-from coterie.scripts.write_watcher import writing
+from coterie.scripts.file_layer import Calls, Policy, intercept
 
 
 class ScriptStatus(Enum):
@@ -50,8 +47,7 @@ class ScriptFiles:
             print(f"coterie: {target} was not written, since this agent missed some training.")
             return
         with atomic_write(path) as partial:
-            with writing(partial):
-                save(partial)
+            save(partial)
             if self._may_write(path):  # an agent that has trained may have saved meanwhile
                 self._own_times_ns[path] = partial.stat().st_mtime_ns
             else:
@@ -70,15 +66,13 @@ class ScriptFiles:
 
 
 _files: ContextVar[ScriptFiles] = ContextVar("files")
-_torch_save = torch.save
-_save_file = safetensors.torch.save_file
 
 
 @contextmanager
 def guard_files(get_status: Callable[[], ScriptStatus]) -> Iterator[None]:
     """Guard the files that this thread saves."""
-    torch.save = _guarded_torch_save
-    safetensors.torch.save_file = _guarded_save_file
+    # The policy stays, because other threads may run scripts too. Adding it again has no effect.
+    intercept(Policy.GUARD, {Calls.SAVE_WEIGHTS: _save})
     token = _files.set(ScriptFiles(get_status))
     try:
         yield
@@ -86,19 +80,8 @@ def guard_files(get_status: Callable[[], ScriptStatus]) -> Iterator[None]:
         _files.reset(token)
 
 
-@functools.wraps(_torch_save)
-def _guarded_torch_save(obj: object, f: Any, *args: Any, **options: Any) -> None:
-    files = _files.get(None)
-    if files is None or not isinstance(f, str | os.PathLike):
-        with writing(f):
-            _torch_save(obj, f, *args, **options)
+def _save(save: Callable[[Any], object], file: object) -> None:
+    if (files := _files.get(None)) and isinstance(file, str | os.PathLike):
+        files.write(file, save)
     else:
-        files.write(f, lambda path: _torch_save(obj, path, *args, **options))
-
-
-@functools.wraps(_save_file)
-def _guarded_save_file(tensors: Any, filename: Any, *args: Any, **options: Any) -> None:
-    if (files := _files.get(None)) is None:
-        _save_file(tensors, filename, *args, **options)
-    else:
-        files.write(filename, lambda path: _save_file(tensors, path, *args, **options))
+        save(file)
