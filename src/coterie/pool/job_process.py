@@ -249,7 +249,9 @@ def _end(
 ) -> bool:
     if queue.get(entry.id).state != was:
         return False
-    with FileLock(queue.job_folder(entry.id) / "ending"):  # A command and the pool may both try.
+    # A command and the pool may both end a job, and two trials must not both be the best.
+    folder = queue.folder if entry.submission.sweep else queue.job_folder(entry.id)
+    with FileLock(folder / "ending.lock"):
         return _end_once(queue, entry, state, reason, was)
 
 

@@ -118,7 +118,7 @@ class WorkspaceHost:
         with self.lock:
             if self.is_closed or (plan.kind == "command" and self.present()):
                 raise FetchError("The job takes no further machine.")
-            if plan.is_script and not (self.present() or self.can_continue()):
+            if is_first := plan.is_script and not (self.present() or self.can_continue()):
                 self.visitors.clear()
                 if self.home.changes():
                     self.home.create()
@@ -131,7 +131,7 @@ class WorkspaceHost:
                 if plan.is_script and not is_own:
                     self.home.state.writer = agent
                     self.home.save()
-        return admission.encode()
+        return admission.model_copy(update={"is_first": is_first}).encode()
 
     def _on_status(self, agent: str, body: bytes) -> bytes:
         status = Status.decode(body)

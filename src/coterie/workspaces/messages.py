@@ -104,6 +104,7 @@ class Admission(Message, frozen=True):
     """The response to an `Application`."""
 
     refusal: str = ""
+    is_first: bool = False  # whether the job begins anew on this machine
     entries: dict[Name, Entry] = {}
     same: set[str] = set()  # the keys of the machine's own files that it should use
     missing: list[str] = []  # the keys of what the job would find only at home

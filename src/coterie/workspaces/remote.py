@@ -107,7 +107,8 @@ class RemoteWorkspace:
             is_sent = name in exchanged and exchanged[name].version == record.version
             is_pending = record.state == "open" or (record.written_ns and not is_sent)
             content = files.project / name if record.state == "finished" else None
-            is_handled = files.own(name) and not (has_succeeded and is_pending)
+            is_known = record.written_ns or name in exchanged
+            is_handled = is_known and files.own(name) and not (has_succeeded and is_pending)
             if is_handled and not (is_hidden(name) or is_code(name, content)):
                 yield f"{self._folder}/{name}"
 

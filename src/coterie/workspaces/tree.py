@@ -23,7 +23,9 @@ from coterie.runs.folder.written_files import JOINED_FOLDER
 
 SKIPPED = ("__pycache__", JOINED_FOLDER)
 JOB_MARK = ".coterie-job"  # in the folders with a job's code and files
-TOOL_FOLDERS = re.compile(r"\.(git\w*|hg|svn|dvc|idea|vscode|[tn]ox|\w+_cache|ipynb_checkpoints)")
+TOOL_FOLDERS = re.compile(
+    r"\.(git\w*|hg|svn|dvc|venv|idea|vscode|[tn]ox|\w+_cache|ipynb_checkpoints)"
+)
 SNAPSHOT_NAME = re.compile(r".+\.code(-\d+)?")
 TOOL_MARKS = {*ENVIRONMENT_MARKS, JOB_MARK, "queue.sqlite"}
 

@@ -133,6 +133,8 @@ class Visit:
         if admission.refusal:
             raise JobError(admission.refusal)
         self._kind = terms.kind
+        if admission.is_first or terms.kind != "script":
+            (self.own_folder / WRITER_FILE).mkdir()
         reporter = threading.Thread(target=self._keep_reporting, daemon=True)
         reporter.start()
         stack.callback(reporter.join)
@@ -186,7 +188,7 @@ class Visit:
 
     @property
     def _is_writer(self) -> bool:
-        return self._kind != "script" or (self.own_folder / WRITER_FILE).exists()
+        return (self.own_folder / WRITER_FILE).exists()
 
     def _send_files(self) -> None:
         remote = self._remote

@@ -1,0 +1,196 @@
+"""A queued job gives the files of its direct run: at home, on an empty machine, and after a fault."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import yaml
+
+from coterie.pool.queue import Queue
+from tests.conftest import JOB, TASK
+from tests.support.private_network import CODE, SOURCES, private_network
+
+pytestmark = pytest.mark.processes
+
+SECRET = "hunter2-0123456789"
+TRAIN = """
+import glob, os, sqlite3, subprocess, time
+import garden
+
+def main():
+    os.makedirs("out")
+    with open("history.csv", "a") as history:
+        print("started", file=history)
+    seen = [garden.WIDTH, open("conf/job.yaml").read(), os.environ.get("GARDEN_SEED")]
+    seen += [open(path).read() for path in sorted(glob.glob("data/*"))]
+    print("The token is", os.environ["GARDEN_TOKEN"], flush=True)
+    with sqlite3.connect("out/scores.db") as scores:
+        scores.execute("CREATE TABLE seen AS SELECT ?", [repr(seen)])
+    while os.environ.get("COTERIE_TEST_HANGS"):
+        time.sleep(0.1)
+    os.mkdir("out/.hydra")
+    subprocess.run(["cp", "conf/job.yaml", "train.py", "out/.hydra"], check=True)
+    open("model.txt", "w").write(repr(seen))
+    os.symlink("scores.db", "out/last.db")
+    os.remove("stale.txt")
+
+if __name__ == "__main__":
+    main()
+"""
+PROJECT = {
+    "train.py": TRAIN,
+    "all.sh": "python -m train && ls data > out/listing.txt",
+    "src/garden/__init__.py": "WIDTH = 3",
+    "conf/job.yaml": "lr: 0.1",
+    "data/一.txt": "1",
+    "data/two.txt": "2",
+    "history.csv": "earlier\n",
+    "model.txt": "an earlier model",
+    "stale.txt": "x",
+}
+COMMANDS = {"script": ["run", "train.py"], "shell": ["bash", "all.sh"]}
+CONSENT = ["--input", ".", "--env", "GARDEN_SEED", "--secret", "GARDEN_TOKEN"]
+
+
+def files_in(folder):
+    paths = (each for each in folder.rglob("*") if not {"runs", "__pycache__"} & {*each.parts})
+    return {
+        str(p.relative_to(folder)): os.readlink(p) if p.is_symlink() else p.read_bytes()
+        for p in paths
+        if p.is_file()
+    }
+
+
+def until(condition):
+    deadline_s = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.1)
+
+
+class Site:
+    """A pool on a desk that is paused at first, and an empty laptop."""
+
+    def __init__(self, desk, laptop):
+        self.desk = desk
+        self.laptop = laptop
+        self.queue = Queue(desk.home / ".config/coterie/pool")
+        desk.run("pause")
+        self.pool = desk.start("pool")
+
+    def join(self, **variables):
+        self.laptop.env |= variables
+        at = ["--at", f"{self.desk.address}:7391"]
+        self.laptop.start("join", self.pool.await_output(CODE)[1], *at, "--stay", "--accept-code")
+
+    def write(self, files):
+        for name, text in files.items():
+            (path := self.desk.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+
+    def submit(self, kind, *options):
+        """Queue the project, edit it, and return the files that it should have in the end."""
+        self.write(PROJECT)
+        direct = shutil.copytree(self.desk.folder, self.desk.disk / "direct")
+        self.desk.env = {"GARDEN_SEED": "7", "GARDEN_TOKEN": SECRET, "PYTHONPATH": f"{SOURCES}:src"}
+        self.desk.env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        words = ["python" if each == "run" else each for each in COMMANDS[kind]]
+        subprocess.run(words, cwd=direct, env=self.desk.env, check=True)
+        self.desk.run("submit", "--name", "job", *options, *COMMANDS[kind])
+        self.write(edits := {"conf/job.yaml": "lr: 0.2", "src/garden/__init__.py": "WIDTH = 400"})
+        return files_in(direct) | {name: text.encode() for name, text in edits.items()}
+
+    def end(self, state="done"):
+        until(lambda: not self.queue.active())
+        assert self.queue.get(1).state == state, self.queue.get(1).reason
+        return json.loads((self.queue.get(1).submission.run_path / "machines.json").read_text())
+
+
+@pytest.fixture
+def site(tmp_path):
+    with private_network(tmp_path, "desk", "laptop") as hosts:
+        yield Site(*hosts)
+
+
+@pytest.mark.parametrize("kind", [pytest.param("script", marks=pytest.mark.smoke), "shell"])
+def test_an_empty_machine_gives_the_direct_result_and_no_secret_is_stored(site, kind):
+    expected = site.submit(kind, *CONSENT)
+    site.join()
+    assert [*site.end()] == ["laptop"]
+    assert files_in(site.desk.folder) == expected
+    assert not [*site.laptop.folder.iterdir()]
+    assert "The token is ***" in site.desk.run("logs", "job")
+    stored = (p for p in site.desk.disk.parent.rglob("*") if p.is_file() and not p.is_symlink())
+    assert not [path for path in stored if SECRET.encode() in path.read_bytes()]
+
+
+@pytest.mark.parametrize("kind", COMMANDS)
+def test_without_consent_a_job_stays_at_home_and_the_queue_says_why(site, kind):
+    expected = site.submit(kind)
+    site.join()
+    until(lambda: "It might read conf/job.yaml, data/" in site.queue.get(1).reason)
+    site.desk.run("pause", "--end")
+    assert [*site.end()] == ["desk"]
+    assert files_in(site.desk.folder) == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "fault"),
+    [
+        pytest.param("shell", "power", marks=pytest.mark.smoke),
+        *(("script", "pause"), ("shell", "pause"), ("script", "power")),
+    ],
+)
+def test_a_job_that_loses_its_machine_starts_again_with_its_first_files(site, kind, fault):
+    expected = site.submit(kind, *CONSENT)
+    site.join(COTERIE_TEST_HANGS="1")
+    until((site.desk.folder / "out/scores.db").exists)
+    if fault == "pause":
+        site.laptop.run("pause")
+        site.desk.run("pause", "--end")
+    else:
+        site.laptop.power_off()
+        site.laptop.env.clear()
+        site.laptop.start("join", "--stay")
+    site.end()
+    assert files_in(site.desk.folder) == expected
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", ["run", "python"])
+def test_cancel_ends_a_job_that_ignores_sigterm(site, program):
+    lines = ["import os, signal, time", "signal.signal(signal.SIGTERM, signal.SIG_IGN)"]
+    lines += ["open('pid', 'w').write(str(os.getpid()))", "while True: time.sleep(0.01)"]
+    site.write({"stubborn.py": "\n".join(lines)})
+    site.desk.run("submit", program, "stubborn.py")
+    site.join()
+    until((pid := site.desk.folder / "pid").exists)
+    site.desk.run("cancel", "stubborn")
+    site.end("cancelled")
+    assert not Path("/proc", pid.read_text(), "exe").exists()
+
+
+def test_a_command_fails_with_its_exit_code(site):
+    site.desk.run("submit", "sh", "-c", "echo once >> log.txt; echo broken; exit 3")
+    site.join()
+    site.end("failed")
+    assert site.queue.get(1).reason == "It has ended with code 3 on laptop. broken"
+    assert (site.desk.folder / "log.txt").read_text() == "once\n"
+
+
+def test_a_task_that_looks_for_a_file_at_home_runs_there_and_is_served(site):
+    probe = "\nimport os\nHAS_WEIGHTS = os.path.exists('weights.pt')\n"
+    site.write({"shop.py": TASK + probe, "job.yaml": yaml.safe_dump(JOB), "weights.pt": "1"})
+    site.desk.run("submit", "--max-devices", "1", "train", "job.yaml")
+    site.desk.run("submit", "serve", "small")
+    site.join()
+    until(lambda: "It reads weights.pt" in site.queue.get(1).reason)
+    assert site.queue.get(2).reason == "It waits until small has finished."
+    site.desk.run("pause", "--end")
+    log = site.desk.folder / "runs/serve-small/events.jsonl"
+    until(lambda: log.exists() and '"ready"' in log.read_text())

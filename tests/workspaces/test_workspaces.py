@@ -1,0 +1,257 @@
+"""What a job's workspace holds, what leaves the machine, and what reaches the project."""
+
+import os
+import shutil
+from concurrent.futures import Future
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.pool import freezing
+from coterie.pool.consent import Consent, record_pool_variables
+from coterie.pool.submission import command_job
+from coterie.runs.folder.written_files import key_of
+from coterie.transport.fetch.endpoint import FetchError
+from coterie.transport.fetch.files import block_hash
+from coterie.workspaces import messages, remote
+from coterie.workspaces.delivery import deliver, show_new_files
+from coterie.workspaces.home import HomeWorkspace
+from coterie.workspaces.host import WorkspaceHost
+from coterie.workspaces.offer import WorkspaceOffer
+from coterie.workspaces.packages import Packages
+from coterie.workspaces.plan import Plan
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setattr(freezing, "find_packages", lambda *_: Packages())
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+    write(Path(), {"train.py": "pass"})
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def read(folder):
+    files = (p for p in folder.rglob("*") if p.is_file() and p.name != ".coterie-job")
+    found = {p.relative_to(folder).as_posix(): p.read_text() for p in files}
+    return {n: text for n, text in found.items() if not n.startswith(("runs/", "train.py"))}
+
+
+def submit(*words, **consent):
+    job = command_job(["python", "train.py", *words], [])
+    return freezing.freeze([job], Path("runs/train.code"), Consent(**consent), True)
+
+
+class Started:
+    """A job whose machines are called directly, in place of the fetch channel."""
+
+    def __init__(self, frozen):
+        self.plan = Plan.model_validate_json(frozen.plan_for_job())
+        run = Path("runs", self.plan.id).absolute()
+        self.home = HomeWorkspace(self.plan, run, run.with_suffix(".files"))
+        self.home.create()
+        self.folder = self.home.path / self.plan.folder
+        self.services = {}
+        self.traffic = []
+        offer = WorkspaceOffer(self.home, self.plan.variables(), [])
+        self.host = WorkspaceHost(self.home, offer, "token", lambda: True, print)
+        self.host.serve(SimpleNamespace(provide=self.services.__setitem__))
+
+    def request(self, service, body=b""):
+        (response := Future()).set_result(self.services[service]("laptop", body))
+        self.traffic.append((service, response.result()))
+        return response
+
+    def enter(self, variables=os.environ):
+        """Return the working folder on the laptop, or the reason why it is refused."""
+        terms = messages.Terms.decode(self.request(messages.TERMS).result())
+        own = dict(remote.own_copies(Path("../laptop"), terms.folder, terms, terms.withheld))
+        application = messages.Application(
+            visit="v",
+            accepts_code=True,
+            files={key_of(name): messages.content_digest(path) for name, path in own.items()},
+            variables={name: key_of(value) for name, value in variables.items()},
+        )
+        response = self.request(messages.ENTER, application.encode()).result()
+        if (admission := messages.Admission.decode(response)).refusal:
+            return admission.refusal
+        path = Path("../store", self.plan.id).resolve()
+        self.remote = remote.RemoteWorkspace(path, terms.folder, self.request)
+        self.remote.fill(admission, own, True)
+        return path / terms.folder
+
+    def end(self, is_trial=False, is_best=False):
+        if hasattr(self, "remote"):
+            self.remote.send("v", is_last=True)
+        self.home.keep(self.home.kept)
+        notes = [*self.home.state.notes, *deliver(self.home, is_trial, is_best)]
+        self.home.remove()
+        return " ".join(notes)
+
+
+def test_settings_are_those_of_the_submission_and_data_is_that_of_the_start():
+    write(Path(), dict.fromkeys(["a.yaml", ".env", "lib/net.py", "rows.csv", "../b.toml"], "old"))
+    frozen = submit("--config=../b.toml")
+    write(Path(), dict.fromkeys(["a.yaml", ".env", "added.yaml", "rows.csv", "../b.toml"], "start"))
+    shutil.rmtree("lib")
+    job = Started(frozen)
+    write(Path(), {"rows.csv": "later"})
+    old = dict.fromkeys(["a.yaml", ".env", "lib/net.py"], "old")
+    assert read(job.folder) == old | {"rows.csv": "start"}
+    assert (job.folder / "../b.toml").read_text() == "old"
+    assert Path("runs/train.code/.env").is_symlink()
+
+
+def test_a_job_reads_what_an_earlier_job_has_written():
+    write(Path(), {"vocab.json": "old"})
+    first, second = Started(submit()), submit()
+    write(first.folder, outputs := {"vocab.json": "newer", "split.json": "[]"})
+    first.end()
+    assert read(Started(second).folder) == outputs
+
+
+def test_two_jobs_with_the_same_paths_keep_their_results_and_their_rows():
+    write(Path(), {"model.pt": "the user's", "rows.csv": "name\n"})
+    jobs = {name: Started(submit()) for name in ("a", "bb")}
+    for name, job in jobs.items():
+        write(job.folder, {"model.pt": name, "rows.csv": f"name\n{name}\n"})
+    assert not jobs["a"].end()
+    assert "Another job has also written model.pt" in jobs["bb"].end()
+    assert read(Path()) == {"model.pt": "bb", "rows.csv": "name\na\nbb\n"}
+    assert [read(job.home.kept)["model.pt"] for job in jobs.values()] == [*jobs]
+    assert read(jobs["a"].home.kept)[".replaced/model.pt"] == "the user's"
+
+
+def test_what_the_user_has_edited_meanwhile_is_neither_replaced_nor_deleted():
+    write(Path(), {"notes.txt": "1", "plan.txt": "1"})
+    job = Started(submit())
+    write(Path(), edits := {"notes.txt": "edited", "plan.txt": "edited"})
+    write(job.folder, {"notes.txt": "job"})
+    (job.folder / "plan.txt").unlink()
+    assert "keeps another version of notes.txt" in job.end()
+    assert read(Path()) == edits
+
+
+def test_trials_do_not_see_each_other_and_the_project_gets_the_best():
+    sweep = submit()
+    for name, is_best in (("first", True), ("best", True), ("worst", False)):
+        trial = Started(sweep)
+        (trial.folder / "out").mkdir()
+        write(trial.folder, {"out/last.pt": name})
+        trial.end(True, is_best)
+    assert read(Path()) == {"out/last.pt": "best"}
+
+
+def test_a_new_attempt_has_no_file_of_the_interrupted_one_which_is_kept():
+    job = Started(submit())
+    write(job.folder, {"out/log.txt": "1"})
+    show_new_files(job.home)
+    assert read(Path()) == {"out/log.txt": "1"}
+    job.home.create()
+    assert not (job.folder / "out").exists()
+    assert read(job.home.kept) == {".interrupted/out/log.txt": "1"}
+
+
+def test_paths_above_the_project_and_absolute_paths_in_results_stay_valid():
+    write(Path(), {"../data/rows.csv": "1"})
+    job = Started(submit())
+    write(job.folder, {"../out/a": (job.folder / "../data/rows.csv").read_text(), "b": "2"})
+    job.end()
+    assert (Path("../out/a").read_text(), (job.folder / "b").read_text()) == ("1", "2")
+
+
+def test_data_beyond_the_limits_is_linked_and_can_still_be_sent_and_renamed(monkeypatch):
+    monkeypatch.setattr(freezing, "SCRIPT_LIMITS", {"max_files": 2, "max_bytes": 10})
+    write(Path(), files := {"big.pt": "x" * 20, "many/a": "a", "many/b": "b", "many/c": "c"})
+    job = Started(submit(inputs=["."]))
+    assert all((job.folder / name).is_symlink() for name in ("big.pt", "many"))
+    assert read(job.enter()) == files
+    (job.folder / "big.pt").rename(job.folder / "big.bak")
+    write(job.folder, {"big.pt": "new"})
+    job.end()
+    assert read(Path()) == files | {"big.bak": "x" * 20, "big.pt": "new"}
+
+
+@pytest.mark.parametrize(
+    ("files", "words", "inputs", "reason"),
+    [
+        ({"a.yaml": "1"}, [], [], "It might read a.yaml"),
+        ({".env": "1"}, [], ["."], "It might read .env"),
+        ({"data/credentials.json": "1"}, [], ["data"], "It might read data/credentials.json"),
+        ({"../data/a": "1"}, ["--data=../data"], ["."], "outside the project"),
+        ({}, ["--out", "../new"], ["."], "outside the project"),
+        ({"../data/a": "1", "b.py": "glob('../data/*')"}, [], ["."], "Its files name ../data"),
+    ],
+)
+def test_a_job_stays_at_home_without_what_it_might_read(files, words, inputs, reason):
+    write(Path(), files)
+    assert reason in Started(submit(*words, inputs=inputs)).enter()
+
+
+@pytest.mark.parametrize("theirs", ["same", "older"])
+def test_a_machine_with_its_own_copy_qualifies_only_with_the_same_content(theirs):
+    write(Path(), {"data/a.txt": "same", "../laptop/data/a.txt": theirs, "../laptop/own": "1"})
+    result = Started(submit()).enter()
+    assert read(result) == {"data/a.txt": "same"} if theirs == "same" else "a.txt" in result
+
+
+def test_declared_inputs_excuse_only_the_usual_variables_that_the_code_does_not_name(monkeypatch):
+    write(Path(), {"train.py": "os.getenv('NAMED')"})
+    monkeypatch.setenv("NAMED", "1")
+    monkeypatch.setenv("AMBIENT", "1")
+    record_pool_variables()
+    monkeypatch.setenv("FOR_THIS_JOB", "1")
+    assert "AMBIENT" in submit().plan.needed_variables
+    assert "read FOR_THIS_JOB, NAMED." in Started(submit(inputs=["."])).enter({})
+    assert Started(submit(inputs=["."], env=["NAMED", "FOR_THIS_JOB=2"])).enter({}).is_dir()
+
+
+def test_consent_is_remembered_for_one_folder_until_it_is_replaced(monkeypatch):
+    Consent(inputs=["data"]).remember()
+    assert Consent(inputs=["more"]).with_remembered().inputs == ["data", "more"]
+    with monkeypatch.context() as patch:
+        patch.chdir("..")
+        assert not Consent().with_remembered().inputs
+    Consent().remember()
+    assert not Consent().with_remembered().inputs
+
+
+def test_nothing_but_code_and_inputs_can_be_obtained(monkeypatch):
+    private = ["CANARY.csv", "a.yaml", ".env", ".git/hook.py", ".own/x.py", "../b.py", "secrets.py"]
+    write(Path(), dict.fromkeys(private, "CANARY") | {"data/a": "public"})
+    monkeypatch.setenv("SSH_PASSWORD", "CANARY")
+    job = Started(submit(inputs=["data"]))
+    (job.folder / "a.yaml").rename(job.folder / "renamed")
+    assert read(job.enter()) == {"data/a": "public"}
+    assert not any(b"CANARY" in response for _, response in job.traffic)
+    with pytest.raises(FetchError):
+        job.request(messages.BLOCKS, block_hash(b"CANARY").encode())
+
+
+def test_content_is_sent_once_although_a_job_edits_it_and_the_cache_has_a_limit(monkeypatch):
+    write(Path(), files := {"a": "same", "b": "same", "c": "other"})
+    for expected, limit_bytes in ((3, 100), (0, 0), (3, 0)):
+        monkeypatch.setattr(remote, "MAX_CACHE_BYTES", limit_bytes)
+        job = Started(submit(inputs=["."]))
+        assert read(folder := job.enter()) == files
+        write(folder, {"a": "edit"})
+        assert sum(service == messages.BLOCKS for service, _ in job.traffic) == expected
+
+
+def test_another_machine_adds_no_code_and_writes_nowhere_else():
+    write(Path(), {".git/config": "own", "../other/a": "own"})
+    job = Started(submit())
+    names = ["train.py", "numpy/__init__.py", ".git/config", "../other/a"]
+    write(job.enter(), dict.fromkeys(names, "theirs") | {"out/train.py": "pass"})
+    assert "only in" in job.end()
+    assert read(Path()) == {".git/config": "own", "out/train.py": "pass"}
+    assert (Path("train.py").read_text(), Path("../other/a").read_text()) == ("pass", "own")
+    assert read(job.home.kept)["numpy/__init__.py"] == "theirs"
