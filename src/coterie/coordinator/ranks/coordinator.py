@@ -183,6 +183,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             case messages.ScriptOutput():
                 for event in output_events(name, message):
                     run.outbox.log(event)
+            case messages.Scores() if name == run.home:
+                run.outbox.log(events.Scores(member=name, metrics=message.metrics))
             case messages.DataWarning():
                 run.say_once(events.RunWarning(text=message.text))
                 if run.is_resumed or run.num_attempts > 1:  # It may qualify the restored state.

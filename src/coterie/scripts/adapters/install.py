@@ -13,10 +13,12 @@ from coterie.machine.import_hooks import after_import
 from coterie.scripts.adapters import launcher, unsupported
 from coterie.scripts.adapters.keras.imports import on_torch_backend
 from coterie.scripts.adapters.patching import AdaptedScript, current_script
+from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
 from coterie.scripts.adapters.script_sources import may_call_join
 from coterie.scripts.adapters.shared_ddp import patches as ddp
 from coterie.scripts.user_loop.api import current_agent
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
+from coterie.transport.control.messages import Scores
 
 # Each entry names a library's module, and the function in this package that patches it.
 PATCHES: tuple[tuple[str, str], ...] = (
@@ -43,6 +45,8 @@ def adapters_installed(
     keeps_backend = script.has_joined or script.has_ranks or context.job.agents.in_pool
     script_token = current_script.set(script)
     agent_token = current_agent.set(script.join)
+    receiver = functools.partial(_report, script) if context.job.best else None
+    metrics_token = metrics_receiver.set(receiver)
     try:
         with (
             nullcontext() if keeps_backend else on_torch_backend(path, context.job.seed, me.warn),
@@ -54,6 +58,7 @@ def adapters_installed(
         ):
             yield script
     finally:
+        metrics_receiver.reset(metrics_token)
         current_agent.reset(agent_token)
         current_script.reset(script_token)
 
@@ -66,6 +71,15 @@ def watch_imports() -> None:
     for module in unsupported.ENTRY_POINTS:
         after_import(module, unsupported.patch)
     launcher.patch()
+    watch_metrics()
+
+
+def _report(script: AdaptedScript, metrics: dict[str, float]) -> None:
+    me = script.me
+    # Until a resumed script trains, it evaluates its initial weights.
+    if not script.has_joined and (me.is_first if me.member else not me.is_resumed):
+        number = me.member.committed_round if me.member else 0
+        script.context.send(Scores(round=number, metrics=metrics, seconds=0.0))
 
 
 def _patch(function: str, module: ModuleType) -> None:

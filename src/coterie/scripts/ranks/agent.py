@@ -286,6 +286,8 @@ class RankAgent:
         match kind:
             case "progress" if rank == 0 and fields["num_steps"]:
                 self._update(progress=TrainedSoFar(**fields))
+            case "scores" if rank == 0:
+                self._client.send(messages.Scores(round=0, seconds=0.0, **fields))
             case "place":
                 places = {r: each for r, each in self._status.places.items() if r != rank}
                 own = {rank: RankPlace(**fields["place"])} if fields["place"] else {}

@@ -34,6 +34,7 @@ from coterie.machine.torch_device import (
 )
 from coterie.machine.torch_import import reuse_freed_memory
 from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
 from coterie.scripts.ranks.backend.install import install_backend
 from coterie.scripts.ranks.contract import RankSetup, RunAccess
 from coterie.scripts.ranks.guards import RankGuards
@@ -127,6 +128,9 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
     install_backend(setup.network)
     RankGuards(job, link).install()
     threading.Thread(target=_report_memory, args=(link, setup.device), daemon=True).start()
+    if job.best is not None:  # on all ranks, because Lightning may reduce metrics as they are read
+        watch_metrics()
+        metrics_receiver.set(lambda metrics: link.report("scores", metrics=metrics))
     if setup.rest_ratio:
         _rest_after_steps(setup.rest_ratio)
     # Ranks draw different numbers, as under torchrun, but the same ones in every attempt.
