@@ -210,7 +210,8 @@ def test_every_tutorial_is_followed_to_its_end():
     """The tests below run only first steps, but need neither libraries nor network namespaces."""
     tests = (ROOT / "tests" / "libraries" / "test_tutorials.py").read_text()
     followed = re.findall(r"^def test_(\w+)\(reader\b", tests, flags=re.MULTILINE)
-    assert set(followed) == {page.stem.replace("-", "_") for page in DOCS.glob("tutorials/*.md")}
+    pages = {page.stem.replace("-", "_") for page in DOCS.glob("tutorials/*.md")}
+    assert set(followed) == {*pages, "readme"}
 
 
 def follow(page, start, options=""):

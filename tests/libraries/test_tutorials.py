@@ -1,4 +1,4 @@
-"""Run every command of every tutorial. Each test has the name of its page.
+"""Run the commands of every tutorial and of the README's pool. A test has the name of its page.
 
 The hosts have a network of their own, so fixed ports and discovery work as the pages say. Tiny
 models in the first host's Hugging Face cache stand in for those of the Hub.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
 import signal
 from pathlib import Path
@@ -17,7 +18,7 @@ import torch
 
 from tests.libraries.tiny_models import SIZES, transformers
 from tests.support.image_jobs import write_images
-from tests.support.manual import DOCS, blocks
+from tests.support.manual import DOCS, EXAMPLES, ROOT, blocks
 from tests.support.private_network import private_network
 from tests.support.tutorial_reader import CODE, Reader, finish
 
@@ -35,7 +36,8 @@ def reader(request, tmp_path, monkeypatch):
     name = request.node.name.removeprefix("test_").replace("_", "-")
     with private_network(tmp_path, "first", "second") as (first, second):
         monkeypatch.chdir(first.folder)
-        reader = Reader(DOCS / "tutorials" / f"{name}.md", first, second)
+        page = ROOT / "README.md" if name == "readme" else DOCS / "tutorials" / f"{name}.md"
+        reader = Reader(page, first, second)
         yield reader
     assert not reader.remaining, "The test has not run these commands of the tutorial."
 
@@ -159,6 +161,27 @@ def test_pool(reader):
     reader.second.run(*reader.take("coterie pause").split()[1:])
     reader.run("coterie wait")
     assert "exactly once" in reader.run("coterie audit")
+
+
+@pytest.mark.long
+def test_readme(reader, language_model):
+    (block,) = (each for each in blocks(reader.page, "sh") if each.startswith("coterie pool"))
+    reader.remaining = block.splitlines()
+    shutil.copytree(EXAMPLES, "examples")
+    pool = reader.start("coterie pool")
+    reader.join(pool).await_output("Paired")
+    reader.run("python")
+    while reader.remaining[0].startswith("coterie submit"):
+        reader.run("coterie submit")
+    assert re.search(r"support +high", reader.run("coterie queue"))
+    jobs = json.loads(reader.first.run("queue", "--all", "--json"))["jobs"]
+    *finite, _server = sorted(each["id"] for each in jobs)
+    reader.first.run("wait", *finite)
+    assert "The best trial is" in reader.first.run("trials")
+    reader.second.run(*shlex.split(reader.take("coterie pause"), comments=True)[1:])
+    body = {"model": "support", "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 2}
+    line = f"curl http://127.0.0.1:8080/v1/chat/completions --json '{json.dumps(body)}'"
+    assert '"finish_reason"' in reader.curl(line)
 
 
 def test_split_model(reader, language_model):

@@ -31,7 +31,7 @@ class Reader:
 
     def start(self, start: str, options: str = "") -> Command:
         """Start the next command on the first host. `options` are added to shorten a run."""
-        program, *words = shlex.split(f"{self.take(start)} {options}")
+        program, *words = shlex.split(f"{self.take(start)}\n{options}", comments=True)
         return {"coterie": self.first.start, "python": self.first.python}[program](*words)
 
     def run(self, start: str, options: str = "") -> str:
@@ -43,22 +43,26 @@ class Reader:
     def join(self, inviting: Command) -> Command:
         """Start the next command on the second host, with the code that was really printed."""
         line = re.sub(CODE, inviting.await_output(CODE)[0], self.take("coterie join"))
-        return self.second.start(*shlex.split(line)[1:])
+        return self.second.start(*shlex.split(line, comments=True)[1:])
 
     def request(self, server: Command, line: str = "") -> str:
         """Send the page's next request or the given one, and then stop the server."""
+        server.await_output(r"http://127\.0\.0\.1:8080")
+        response = self.curl(line or self.take("curl"))
+        server.process.send_signal(signal.SIGINT)
+        server.wait()
+        return response
+
+    def curl(self, line: str) -> str:
+        """Repeat a request on the first host until its server is ready."""
         if not shutil.which("curl"):
             self.remaining.clear()
             pytest.skip("This test needs curl.")
-        server.await_output(r"http://127\.0\.0\.1:8080")
         patiently = (
             "-sS --fail-with-body --noproxy '*' --retry 120 --retry-delay 1 --retry-connrefused"
         )
         folder = shlex.quote(str(self.first.folder))
-        response = self.first.shell(f"cd {folder}", f"{line or self.take('curl')} {patiently}")
-        server.process.send_signal(signal.SIGINT)
-        server.wait()
-        return response
+        return self.first.shell(f"cd {folder}", f"{line} {patiently}")
 
 
 def finish(command: Command) -> str:
