@@ -2,7 +2,9 @@
 
 import json
 import math
+import re
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -14,12 +16,18 @@ from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
+from coterie.launch.start.choose_trainer import script_job
 from coterie.pool import job_process
 from coterie.pool.queue import Queue
+from coterie.pool.submission import Request
+from coterie.pool.sweeps import results
 from coterie.pool.sweeps.comparable import check_comparable, ranking_metric
 from coterie.pool.sweeps.search import Sweeps
 from coterie.pool.sweeps.space import Space, _script_args
+from coterie.pool.sweeps.submission import submit_sweep
+from coterie.runs.limits import Limits
 from tests.support.dashboard import append, event
+from tests.support.manual import EXAMPLES, ROOT
 
 SEARCH = "submit --sweep lr=1e-4..1 --sweep batch=16,32 --trials {} train job.yaml"
 
@@ -100,20 +108,20 @@ def test_a_script_gets_its_own_options_as_they_were_written():
         ("--sweep lr=1, train job.yaml", "cannot use"),
         ("--sweep lr=1 --sweep optimizer.with.lr=2 train job.yaml", "twice"),
         ("--trials 3 train job.yaml", "needs settings"),
-        ("--sweep seed=1,2 train job.yaml", "cannot vary `seed`"),
         ("--sweep task.test.with.num=8,16 train job.yaml", "cannot vary"),
         ("--sweep lora=4,8 train job.yaml", "no LoRA adapter"),
         (
             "--sweep task.loss.with.label_smoothing=0,1 train job.yaml --set best=test_loss",
             "meaning",
         ),
-        ("--sweep lr=1,2 train job.yaml --set until.minutes=3", "epochs or steps"),
-        ("--sweep lr=1,2 train job.yaml --agents 2", "--exact"),
+        ("--sweep lr=1,2 train job.yaml --set 'until={minutes: 3}'", "epochs or steps"),
+        ("--sweep lr=1,2 run --set best=f1 --agents 2 train.py", "--exact"),
+        ("--sweep lr=1,2 --min-devices 2 train job.yaml", "--exact"),
         ("--sweep lr=1,2 train job.yaml --resume", "new runs"),
         ("--sweep lr=1,2 serve small", "new runs"),
-        ("--sweep lr=1,2 run train.py", "--set best=accuracy"),
-        ("--sweep lr=1,2 run --set best=val_loss train.py", "best.mode=min"),
-        ("--sweep lr=1,2 run --set best=f1 --script-mode real-ranks train.py", "no metric"),
+        ("--sweep lr=1,2 run train.py", "--best"),
+        ("--sweep lr=1,2 run --set best=val_loss train.py", "--best val_loss:min"),
+        ("--sweep amp=true,false run --set best=f1 train.py --amp True", "write --amp={amp}"),
         ("--sweep lr=1,2 run --set best=f1 train.py --lr 3", "write --lr={lr}"),
     ],
 )
@@ -176,10 +184,98 @@ def test_only_finished_trials_with_a_finite_score_are_ranked():
 def test_a_sweep_ends_when_its_script_turns_out_to_report_no_metric():
     command("submit --sweep lr=1,2,3 run --set best=f1 train.py")
     report(1, 0.5)
+    report(2, state="running")
+    Queue().job_folder(2).mkdir(parents=True)
     assert not advance()
+    job_process.settle(Queue(), Queue().get(2))
     trials = command("trials")["trials"]
     assert [each["state"] for each in trials] == ["no score", "failed", "failed"]
-    assert "without reporting `f1`" in trials[1]["reason"]
+    assert "no value of `f1`, but only of accuracy" in trials[1]["reason"]
+    assert CliRunner().invoke(app, ["trials"]).output.count("only of accuracy") == 1
+
+
+def test_seeds_reach_jobs_and_scripts_and_a_flag_is_present_or_absent():
+    command("submit --sweep seed=1,2 train job.yaml")
+    axes = "--sweep seed=7 --sweep amp=true,False --sweep ema=false --sweep tie=true"
+    command(f"submit {axes} run --set best=f1 train.py --amp +ema={{ema}}")
+    assert [job.seed for job in jobs()] == [1, 2, 7, 7]
+    rest = ["+ema=false", "--seed=7", "--tie=true"]
+    assert [job.script.args for job in jobs()[2:]] == [["--amp", *rest], rest]
+    report(3, state="failed")
+    assert "If --tie takes no value" in CliRunner().invoke(app, ["trials"]).output
+
+
+def test_a_job_may_have_several_agents_and_a_time_limit_beside_another_limit():
+    command("submit --sweep batch=8 train job.yaml --agents 2 --set until.minutes=2")
+    submission = Queue().get(1).submission
+    assert submission.max_devices == 1
+    report(1, 0.5)
+    reason = Limits({"minutes": 2}).reached({"minutes": 2.1})
+    append(submission.run_path, event("stopped", reason=reason, ok=True))
+    assert "reached its time limit" in CliRunner().invoke(app, ["trials"]).output
+
+
+def test_the_sweep_of_the_readme_is_accepted():
+    shutil.copytree(EXAMPLES / "01_digits", "examples/01_digits")
+    (line,) = re.findall(r"^coterie (submit --sweep .*)", (ROOT / "README.md").read_text(), re.M)
+    assert len(command(line)["jobs"]) == 3
+
+
+def test_a_script_that_saves_its_own_weights_is_ranked_by_its_last_evaluation():
+    command("submit --sweep lr=1,2 run --set best=accuracy train.py")
+    report(1, 0.9, 0.5)
+    report(2, 0.4, 0.6)
+    assert [each["score"] for each in command("trials")["trials"]] == [0.6, 0.5]
+
+
+def sweep_script(values="1,2,3", **options):
+    job = script_job(Path("train.py"), [], {"best": {"metric": "val.loss", "mode": "min"}})
+    request = Request(["run"], Path("runs"), **options)
+    return Queue().add(submit_sweep(job, Space.parse([f"lr={values}"], None), request, ()), 0)
+
+
+def write_score(trial, text, name="out/m.json"):
+    (path := trial.submission.files_path / name).parent.mkdir(parents=True)
+    path.write_text(text)
+
+
+def test_a_score_file_ranks_the_trials_and_decides_whose_files_the_project_gets():
+    trials = sweep_script("1,2,3,4,5", score_file="*/m.json")
+    are_best = []
+    for trial, loss in zip(trials, ["NaN", 2, 3, 1, 1], strict=True):
+        write_score(trial, f'{{"val": {{"loss": {loss}}}}}')
+        report(trial.id, state="running")
+        are_best.append(results.is_best_so_far(Queue(), Queue().get(trial.id)))
+        report(trial.id)
+        assert len(advance()) == 5 - trial.id
+    assert are_best == [False, True, False, True, False]
+    assert [each["id"] for each in command("trials")["trials"]] == [4, 5, 2, 3, 1]
+    assert "train-sweep-4.files" in CliRunner().invoke(app, ["trials"]).output
+
+
+@pytest.mark.parametrize(
+    ("texts", "message"),
+    [
+        ([], "wrote no file */m.json"),
+        (['{"val": {"loss": [3, 2], "ok": true}, "f1": "0.5"}'], "val.loss.0, val.loss.-1, f1."),
+        (["{}", "{}"], "2 files"),
+        (["{}\n{}"], "line 2"),
+        (['{"val.loss": 1, "val": {"loss": 2}}'], "several values"),
+    ],
+)
+def test_a_sweep_ends_when_its_score_file_gives_no_score(texts, message):
+    first, _ = sweep_script("1,2", score_file="*/m.json")
+    for number, text in enumerate(texts):
+        write_score(first, text, f"{number}/m.json")
+    report(1)
+    assert not advance()
+    assert message in Queue().get(2).reason
+
+
+@pytest.mark.parametrize("options", [{"is_command": True}, {"score_file": "../m.json"}])
+def test_a_command_needs_a_score_file_and_that_file_must_be_in_the_project(options):
+    with pytest.raises(JobError, match="--score-file"):
+        sweep_script(**options)
 
 
 @pytest.mark.long

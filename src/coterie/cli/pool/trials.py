@@ -17,7 +17,8 @@ def trials(
 ) -> None:
     """Rank the trials of a sweep.
 
-    A trial's score is that of its best weights. Only trials that have finished get a rank.
+    A trial's score is that of its best weights, the last value that its framework reported, or the
+    value in its score file. Only trials that have finished get a rank.
 
         coterie trials digits-sweep
     """

@@ -151,13 +151,16 @@ class Sweeps:
         best = metric_of(trials[0])
         chosen = [each for each in trials if not each.submission.is_unchosen]
         tried = [Tried(e.submission.settings, e.state, self._read(e, best)) for e in chosen]
-        done = [each for each in chosen if each.state == "done"]
-        has_logs = done and all((e.submission.run_path / EVENTS_FILE).exists() for e in done)
-        if has_logs and not any(each.scores.history for each in tried):
-            raise JobError(
-                f"{done[0].name} has finished without reporting `{best.metric}`, so the trials "
-                "cannot be ranked. Report that metric, or name another with --set best=NAME."
-            )
+        problems = [
+            f"{entry.name} has no score. {each.scores.problem}"
+            for entry, each in zip(chosen, tried, strict=True)
+            if entry.state == "done" and each.scores.problem
+        ]
+        if problems and not any(each.scores.history for each in tried):
+            # The next trial may already run, because a job frees its device before it ends.
+            for entry in (each for each in trials if not (each.ended_s or each.is_cancelled)):
+                job_process.cancel(self.queue, entry, problems[0])
+            return
         if not trials[0].submission.search:
             return
         require_package("optuna", "the pool")
@@ -194,6 +197,8 @@ class Sweeps:
             size_bytes = (trial.submission.run_path / EVENTS_FILE).stat().st_size
         known = self._scores.get(trial.id)
         is_needed = trial.submission.search or trial.state == "done"
+        if trial.submission.score_file:  # It is complete only when the trial has ended.
+            size_bytes = int(trial.state == "done")
         if is_needed and size_bytes and (known is None or known[0] != size_bytes):
             known = self._scores[trial.id] = size_bytes, read_scores(trial, best)
         return known[1] if known else Scores()

@@ -22,6 +22,7 @@ SHORT_KEYS = {
     **{name: f"until.{name}" for name in ("epochs", "steps")},
     **{name: f"task.grpo.{name}" for name in ("group-size", "temperature", "kl-penalty")},
 }
+BOOLEANS = ("true", "false")
 Settings = Mapping[str, str]  # The values are text, as on a command line.
 
 
@@ -140,6 +141,8 @@ class Space(BaseModel):
         values = base.model_dump(by_alias=True)
         if base.script is not None:
             values["script"]["args"] = _script_args(base.script.args, settings)
+            if settings.get("seed", "").isdecimal():  # The job's seed shuffles shared batches.
+                values["seed"] = int(settings["seed"])
             return parse_job(values)
         axes = sorted(self.axes, key=lambda axis: axis.key)  # A section precedes its keys.
         overrides = [f"{axis.key}={settings[axis.name]}" for axis in axes]
@@ -156,17 +159,25 @@ class Space(BaseModel):
 def _script_args(args: Sequence[str], settings: Settings) -> list[str]:
     """Put each value in place of its `{name}`, or else append it as an option.
 
+    A flag that the arguments have without a value stays for `true`, and is removed for `false`.
+
     >>> _script_args(["optim.lr={lr}"], {"lr": "0.1", "width": "8"})
     ['optim.lr=0.1', '--width=8']
     """
     result = [*args]
     for name, value in settings.items():
         mark = f"{{{name}}}"
+        is_flag = False
         for each, following in zip(args, [*args[1:], ""], strict=False):
             option, equals, given = each.partition("=")
-            if option == f"--{name}" and mark not in (given if equals else following):
+            if option != f"--{name}" or mark in (given if equals else following):
+                continue
+            has_value = equals or following.lower() in (*BOOLEANS, "yes", "no", "0", "1")
+            if not (is_flag := value.lower() in BOOLEANS and not has_value):
                 raise JobError(f"The sweep sets --{name}. Remove it, or write --{name}={mark}.")
-        if any(each.rpartition("=")[2] == mark for each in args):
+        if is_flag and value.lower() == "false":
+            result = [each for each in result if each != f"--{name}"]
+        if is_flag or any(each.rpartition("=")[2] == mark for each in args):
             result = [each.replace(mark, value) for each in result]
         elif any(mark in each for each in args):  # It may name only the output of equal trials.
             raise JobError(

@@ -27,10 +27,13 @@ def submit_sweep(
     """Return the submissions of all trials. Nothing is written unless all checks pass."""
     if space.num_searched:
         require_package("optuna", "a search with --trials")
+    _check_score_file(job, request)
     best = ranking_metric(job)
     check_comparable(job, space, best)
     job = job.model_copy(update={"best": best})
-    if not job.exact:
+    if request.is_command:
+        request = replace(request, max_devices=request.max_devices or request.min_devices or 1)
+    elif not job.exact:
         request = _on_one_device(job, request)
     all_settings = space.checked_settings()
     base = _pinned(job, space, request)
@@ -60,9 +63,24 @@ def submit_sweep(
     return submissions
 
 
+def _check_score_file(job: Job, request: Request) -> None:
+    path = Path(request.score_file)
+    if request.is_command and not request.score_file:
+        raise JobError(
+            "A command reports no metrics to its sweep. Name a JSON file that it writes and a key "
+            "in it, as in: coterie submit --score-file metrics.json --best val.loss:min"
+        )
+    if request.score_file and job.script is None:
+        raise JobError("This job reports its own metrics. Remove --score-file.")
+    if path.anchor or ".." in path.parts:
+        raise JobError("Give --score-file a relative path within the working folder.")
+
+
 def _on_one_device(job: Job, request: Request) -> Request:
     stages = getattr(job.task, "stages", None)
-    counts = (job.agents.num_requested, stages, request.min_devices, request.max_devices)
+    # A script's agents may be its ranks. For other jobs, their number is only an upper limit.
+    num_ranks = job.agents.num_requested if job.script else None
+    counts = (num_ranks, stages, request.min_devices, request.max_devices)
     if any((count or 1) > 1 for count in counts):
         raise JobError(
             "Trials on several devices could get different strategies, and would not be "
