@@ -1,4 +1,4 @@
-"""A queued job gives the files of its direct run: at home, on an empty machine, and after a fault."""
+"""A queued job gives the files of its direct run on any machine, and after a fault."""
 
 import json
 import os

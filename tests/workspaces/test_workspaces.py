@@ -241,7 +241,8 @@ def test_content_is_sent_once_although_a_job_edits_it_and_the_cache_has_a_limit(
     for expected, limit_bytes in ((3, 100), (0, 0), (3, 0)):
         monkeypatch.setattr(remote, "MAX_CACHE_BYTES", limit_bytes)
         job = Started(submit(inputs=["."]))
-        assert read(folder := job.enter()) == files
+        folder = job.enter()
+        assert read(folder) == files
         write(folder, {"a": "edit"})
         assert sum(service == messages.BLOCKS for service, _ in job.traffic) == expected
 
