@@ -289,3 +289,12 @@ def test_a_wide_job_of_low_priority_ends_while_urgent_jobs_keep_arriving():
     trace = sorted([*stream, wide], key=lambda arrival: arrival.at_s)
     completion_s = simulate(trace, Pool(Costs()), Costs(), tick_s=60)
     assert 2 * PATIENCE_S < completion_s[trace.index(wide)] < 20_000
+
+
+def test_a_command_gets_the_devices_of_one_machine():
+    speeds = {"a0": 9e9, "b0": 2e9, "b1": 1e9}
+    devices = [Device(name, 1 << 30, flops, machine=name[0]) for name, flops in speeds.items()]
+    needs = {"min_devices": 2, "max_devices": 2, "is_on_one_machine": True}
+    command = Demand(1, "spawn", is_script=True, is_rigid=True, **needs)
+    assert decide([command], devices).devices == {1: ("b0", "b1")}
+    assert "on one machine" in decide([command], devices[:2]).reasons[1]

@@ -256,3 +256,11 @@ def test_another_machine_adds_no_code_and_writes_nowhere_else():
     assert read(Path()) == {".git/config": "own", "out/train.py": "pass"}
     assert (Path("train.py").read_text(), Path("../other/a").read_text()) == ("pass", "own")
     assert read(job.home.kept)["numpy/__init__.py"] == "theirs"
+
+
+def test_a_file_that_two_machines_have_written_keeps_both_versions():
+    job = Started(submit())
+    write(job.enter(), {"scores.db": "laptop"})
+    write(job.folder, {"scores.db": "desk"})
+    assert "Several machines" in job.end()
+    assert read(job.home.kept) == {"scores.db": "laptop", ".other-machines/scores.db": "desk"}

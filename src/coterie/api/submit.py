@@ -29,6 +29,7 @@ Priority = Literal["low", "normal", "high"]
 class JobOptions(TypedDict, total=False):
     """The further keyword arguments of `submit`."""
 
+    trials: int | None
     inputs: Sequence[str | Path]
     env: Mapping[str, str]
     secrets: Sequence[str]
@@ -138,7 +139,6 @@ def submit(
     min_devices: int | None = ...,
     max_devices: int | None = ...,
     sweep: Mapping[str, str | Iterable[Any]],
-    trials: int | None = ...,
     **more: Unpack[JobOptions],
 ) -> QueuedSweep: ...
 def submit(
@@ -148,7 +148,6 @@ def submit(
     min_devices: int | None = None,
     max_devices: int | None = None,
     sweep: Mapping[str, str | Iterable[Any]] | None = None,
-    trials: int | None = None,
     **more: Unpack[JobOptions],
 ) -> QueuedJob | QueuedSweep:
     """Check a job and add it to the pool's queue, as `coterie submit` does.
@@ -162,9 +161,11 @@ def submit(
         max_devices: The most devices that the job gets.
         sweep: The values of each setting to vary, such as `{"batch": [16, 32]}`. A string is read
             as by `--sweep`, so `{"lr": "1e-5..1e-2"}` is a range.
-        trials: The number of trials of a search. Without it, a sweep tries all combinations.
         **more: `inputs`, `env`, `secrets`, `name`, `resumable`, `best` and `score_file`, which
             are the options of `coterie submit`. `env` maps names to values.
+
+    Keyword Args:
+        trials: The number of trials of a search. Without it, a sweep tries all combinations.
 
     Returns:
         The queued job, or the queued sweep.
@@ -174,7 +175,7 @@ def submit(
     """
     options = {"priority": priority, "min-devices": min_devices, "max-devices": max_devices}
     flags = [f"--{name}={value}" for name, value in options.items() if value is not None]
-    flags += [*_sweep_flags(sweep, trials), *_job_flags(more)]
+    flags += [*_sweep_flags(sweep, more.pop("trials", None)), *_job_flags(more)]
     for each in arguments:
         if not isinstance(each, str | int | float | os.PathLike):
             raise JobError(

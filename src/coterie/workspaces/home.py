@@ -96,6 +96,11 @@ class HomeWorkspace:
         if not path_of(self.plan.snapshot).is_dir():
             raise JobError(f"{path_of(self.plan.snapshot)} is gone. Submit the job again.")
         try:
+            if (
+                self.kept.exists() and not self._state_path.exists()
+            ):  # An earlier job had this name.
+                (earlier := reserve_folder(self.kept.parent, self.kept.name)).rmdir()
+                self.kept.rename(earlier)
             if self.changes():
                 self.keep(reserve_folder(self.kept, ".interrupted"))
             self.state = State(obstacle=self.state.obstacle)

@@ -16,7 +16,7 @@ from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.intake import Intake
 from coterie.workspaces.messages import Application, Offer, Status
 from coterie.workspaces.offer import WorkspaceOffer
-from coterie.workspaces.tree import stamp_at
+from coterie.workspaces.tree import Tree, scan, stamp_at
 
 POLL_S = 0.05
 SILENCE_S = 10.0  # after which another machine may take over
@@ -31,6 +31,7 @@ class Visitor:
     is_own: bool
     lacks_files: bool
     status: Status
+    known: Tree  # the workspace at home, as far as this machine has seen it
     heard_s: float = field(default_factory=time.monotonic)
     writes_since_s: float = 0.0
     unsent: dict[str, str] = field(default_factory=dict)  # with their stamps at home
@@ -126,7 +127,11 @@ class WorkspaceHost:
             if not admission.refusal:
                 status = Status(visit=machine.visit)
                 self.visitors[machine.visit] = Visitor(
-                    agent, is_own, bool(admission.missing), status
+                    agent,
+                    is_own,
+                    bool(admission.missing),
+                    status,
+                    {} if is_own else scan(self.home.path),
                 )
                 if plan.is_script and not is_own:
                     self.home.state.writer = agent
@@ -151,7 +156,8 @@ class WorkspaceHost:
         with self.lock:
             if offer.visit not in self.visitors or self.home.plan.kind == "built-in":
                 raise FetchError("The job has started again on another machine.")
-            return " ".join(self._intake.take(offer.entries)).encode()
+            known = self.visitors[offer.visit].known
+            return " ".join(self._intake.take(offer.entries, known)).encode()
 
 
 def _has_sent_all(visitor: Visitor) -> bool:

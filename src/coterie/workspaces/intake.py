@@ -18,6 +18,7 @@ SET_ASIDE = (
     "Some of its files are only in {}, because another machine may neither add code to the "
     "project nor write outside it."
 )
+TWO_VERSIONS = "Several machines have written the same files. The earlier versions are in {}."
 
 
 class Intake:
@@ -31,8 +32,11 @@ class Intake:
         (self.folder / block_hash(block)).write_bytes(block)
         return b""
 
-    def take(self, entries: dict[str, Entry]) -> list[str]:
-        """Apply all changes if their content is here, and otherwise return the missing blocks."""
+    def take(self, entries: dict[str, Entry], known: tree.Tree) -> list[str]:
+        """Apply all changes if their content is here, and otherwise return the missing blocks.
+
+        `known` is the workspace as the sender has seen it, and is updated.
+        """
         self.folder.mkdir(exist_ok=True)
         present = {name: self._present(name) for name in entries}
         wanted = {
@@ -45,10 +49,23 @@ class Intake:
             check_free_space(self.folder, num_bytes, "the job's files", "Free some space.")
             return [*missing]
         for name, entry in entries.items():
+            item = tree.item_at(self._home.path / name)
+            is_changed = present[name] not in (set(), {*enumerate(entry.info.blocks)})
+            if is_changed and item != known.get(name) and entry.kind == "file":
+                self._keep_other_version(name)
             self._apply(name, entry, self._assemble(name, entry, present[name]))
+            if item := tree.item_at(self._home.path / name):
+                known[name] = item
         for block in wanted:
             (self.folder / block).unlink()
         return []
+
+    def _keep_other_version(self, name: str) -> None:
+        home = self._home
+        folder = home.kept / ".other-machines"
+        tree.copy(home.path / name, home.kept_path(name, folder))
+        if (note := TWO_VERSIONS.format(folder)) not in home.state.notes:
+            home.state.notes.append(note)
 
     def _is_inside(self, name: str) -> bool:
         folder = (self._home.path / name).parent
