@@ -20,12 +20,17 @@ class VisitingProcess:
     """Behaves like a `LentProcess`. The devices of one machine share a visit."""
 
     def __init__(
-        self, visit: Visit, arguments: Sequence[str], start: Callable[..., LentProcess]
+        self,
+        visit: Visit,
+        arguments: Sequence[str],
+        max_threads: int,
+        start: Callable[..., LentProcess],
     ) -> None:
         self.began_s = time.monotonic()
         self.is_leaving = False
         self._visit = visit
         self._arguments = arguments
+        self._max_threads = max_threads
         self._start = start
         self._process: LentProcess | None = None
         self._exit_code: int | None = None
@@ -85,6 +90,10 @@ class VisitingProcess:
             options |= {"log": folder / OUTPUT_FILE, "server": None}
             return self._start(arguments, interpreter=interpreter, **options)
         arguments = [*self._arguments]
+        # The number of threads changes the rounding. The machine's owner may have limited it.
+        wanted = setup.variables.get("OMP_NUM_THREADS", "")
+        if wanted.isdecimal() and 0 < int(wanted) < self._max_threads:
+            arguments.append(f"--threads={wanted}")
         if setup.root:
             arguments.append(f"--root={setup.root}")
         if SECRETS_VARIABLE in setup.variables:

@@ -41,6 +41,7 @@ from coterie.transport.pairing.assignments import (
 )
 from coterie.transport.pairing.exchange import Grant, Request
 from coterie.transport.pairing.store import PairingStore, StoredPairing
+from coterie.workspaces.inside import EXIT_CANNOT_RUN
 from coterie.workspaces.plan import workspaces_folder
 from coterie.workspaces.visit import Machine, Visit
 
@@ -343,7 +344,9 @@ class StayingMachine:
         for device in devices:
             self._retries[run_id, device] = (delay_s, time.monotonic() + delay_s)
             self._exits[owner.id, device] = report
-        if exit_code:
+        if exit_code == EXIT_CANNOT_RUN:
+            self._tell(f"This machine cannot run the job. {report.error}")
+        elif exit_code:
             problem = report.error or f"The agent has ended with exit code {exit_code}."
             problem = problem.removesuffix(".")
             self._tell(f"{problem}. If the run continues, it is tried again in {delay_s:.0f} s.")
@@ -438,7 +441,7 @@ class StayingMachine:
             if assignment.workspace is None:
                 return launch(arguments)
             visit = self._visit(asker, assignment.run_id, assignment.workspace, name)
-            return VisitingProcess(visit, arguments, launch)
+            return VisitingProcess(visit, arguments, self._num_threads(owner), launch)
 
         self._start(asker, assignment.run_id, devices, title, start)
 
