@@ -403,6 +403,11 @@ class Job(JobSection):
         """Whether each rank of the job's script is a process of its own."""
         return self.has_ranks and self.script_mode != "shared-batches"
 
+    @property
+    def is_queued_script(self) -> bool:
+        """Whether a pool runs the job's script."""
+        return self.script is not None and self.agents.in_pool
+
     def with_launcher(self, launcher: Launcher) -> Job:
         """Return the job with a script that expects this launcher."""
         assert self.script is not None

@@ -9,6 +9,7 @@ slow.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator
 
 from coterie.coordinator.decisions.measurements import should_probe_links
@@ -414,6 +415,7 @@ def wait_for_agents(run: Run) -> Steps:
         lambda: has_ended() or (has_enough() and not membership.server.is_missing),
         f"{run.num_agents} agents to build the task",
         lambda: _late_agents(membership),
+        expected_s=math.inf if run.job.is_queued_script else 0.0,  # It may train by itself.
         timeout_s=run.job.agents.patience_s,
     )
     if not has_ended() and (membership.server.is_missing or not has_enough()):

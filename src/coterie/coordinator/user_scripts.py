@@ -256,6 +256,7 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
         if not continues and not progress.script_end_reason:
             report_output(run, name, message.output)
             progress.script_end_reason = f"the script of {name} ended"
+            progress.main_agent = name  # The run waits for the files of its exit handlers.
             run.final_failure = message.reason and f"{name}: {message.reason}"
         return
     warning = f"{name}: {message.reason}"
@@ -274,7 +275,7 @@ def report_output(run: Run, name: str, text: str) -> None:
     _, traceback = split_traceback(f"\n{text}")
     if traceback:
         run.failure_traceback = run.failure_traceback or traceback
-    else:
+    if not traceback or run.job.agents.in_pool:  # A pool may end the job without that error.
         log_script_output(run, name, text)
 
 

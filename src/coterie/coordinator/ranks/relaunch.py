@@ -12,6 +12,8 @@ from coterie.coordinator.state.run_state import Run
 from coterie.runs.log import events
 from coterie.transport.control.rank_messages import Relaunch
 
+MAX_EARLY_LINES = 10_000  # A queued script may print for days without sharing a step.
+
 
 def has_trained(run: Run | SeparateRun | RanksRun) -> bool:
     """Return whether the script has taken a step, after which its mode must stay."""
@@ -49,5 +51,6 @@ class EarlyOutput:
         if self._expected[line]:
             self._expected[line] -= 1
             return False
-        self._shown[line] += 1
+        if len(self._shown) < MAX_EARLY_LINES:
+            self._shown[line] += 1
         return True

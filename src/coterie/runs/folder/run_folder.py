@@ -157,8 +157,9 @@ def open_run_folder(
         try:
             yield run_folder
         except RunRefused as refusal:
-            # Keep the folder if the error message refers to a log in it.
-            if resumed_folder is None and str(run_folder) not in str(refusal):
+            # Keep the folder if `coterie logs` or the error message needs a log in it.
+            is_needed = job.is_queued_script or str(run_folder) in str(refusal)
+            if resumed_folder is None and not is_needed:
                 stack.callback(_remove_new_folder, run_folder)
             elif previous_job is not None:
                 write_job_file(run_folder, previous_job)

@@ -65,6 +65,11 @@ def watching_for_ranks(script: AdaptedScript) -> Iterator[None]:
         raise
     except RealRanksNeeded as error:
         script.use_real_ranks(str(error))
+    except (Exception, SystemExit) as error:
+        may_need_rank = script.has_asked_for_rank and not script.has_framework
+        if may_need_rank and script.may_run_alone and getattr(error, "code", True):
+            script.relaunch("torchrun", "The script has failed without a rank.")
+        raise
     finally:
         os.environ.__class__ = _Environ
 
@@ -89,7 +94,7 @@ def _on_missing_variable(script: AdaptedScript, key: str) -> None:
     if str(frame and frame.f_globals.get("__name__")).partition(".")[0] in CURIOUS_LIBRARIES:
         return
     script.has_asked_for_rank = True
-    if not has_imported_framework():  # If it has, waiting usually saves two starts.
+    if not (has_imported_framework() or script.may_run_alone):  # Waiting usually saves a start.
         script.relaunch("maybe-torchrun", f"The script reads {key} at {script_place()}.")
 
 
@@ -120,6 +125,6 @@ def _init_process_group(
 
 
 def _spawn(script: AdaptedScript, original: Callable[..., Any], *args: Any, **options: Any) -> Any:
-    if not (script.has_framework or has_imported_framework()):
+    if not (script.has_framework or has_imported_framework() or script.continue_alone()):
         refuse("launcher", "spawn")
     return original(*args, **options)

@@ -62,9 +62,23 @@ class AdaptedScript:
         """Whether the script has the variables of torchrun, although its batches are shared."""
         return self.context.job.has_ranks
 
+    @property
+    def may_run_alone(self) -> bool:
+        """Whether a pool runs the script in one process, so that it need not share its training."""
+        job = self.context.job
+        is_single = job.num_ranks == job.agents.num_requested == 1 and not self.has_ranks
+        return job.agents.in_pool and job.script_mode == "auto" and is_single
+
+    def continue_alone(self) -> bool:
+        """Let the script continue without adapters if it may, and return whether it does."""
+        if self.may_run_alone and self.me.things is None:
+            self.has_joined = self.me.trains_by_itself = True
+            self.me.end_set_up()
+        return self.me.trains_by_itself
+
     def relaunch(self, launcher: Launcher, reason: str, is_alone: bool = False) -> None:
         """Start the script again on all agents, or return if it has already taken a step."""
-        if not (self.me.has_begun() and self.me.loop.num_step_calls):
+        if not (self.me.trains_by_itself or (self.me.has_begun() and self.me.loop.num_step_calls)):
             self.context.relaunch(
                 Relaunch(earlier=self.launcher, launcher=launcher, reason=reason, is_alone=is_alone)
             )

@@ -111,7 +111,7 @@ def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractConte
         scopes += [frame.f_globals for frame in script_frames()]
         files = (s.get("__file__") for s in scopes if _package(s) not in _LIBRARIES)
         script.has_joined = any(calls_join(Path(file)) for file in files if isinstance(file, str))
-        if not script.has_joined:
+        if not (script.has_joined or script.continue_alone()):
             if script.has_asked_for_rank and not script.has_ranks:
                 script.relaunch("torchrun", "The script trains alone because it has found no rank.")
             job = script.context.job

@@ -140,6 +140,7 @@ class GroupAgent(ScriptAgent):
     restores_loop = True  # whether a returning script is led to the step that the group has reached
 
     max_steps = 0  # after which the script ends, if an adapter knows that
+    trains_by_itself = False  # whether a queued script has begun a training that is not shared
 
     def __init__(self, context: ScriptContext) -> None:
         super().__init__()
@@ -230,9 +231,10 @@ class GroupAgent(ScriptAgent):
                 yield
             finally:
                 self._final_status, self._has_ended_first = self.status, not self.should_stop
-                self._end_set_up()
+                self.end_set_up()
 
-    def _end_set_up(self) -> None:
+    def end_set_up(self) -> None:
+        """Stop protecting the run's earlier files from the script's set-up."""
         restore, self._restore_files = self._restore_files, list
         for text in restore():
             self.warn(text)
@@ -571,7 +573,7 @@ class GroupAgent(ScriptAgent):
 
     def start_worker(self) -> LoopRequest:
         """Start the worker at the first epoch, and return its first request."""
-        self._end_set_up()
+        self.end_set_up()
         loop = self._loop
         context = self._context
         assert loop is not None

@@ -96,11 +96,11 @@ def _handle_exit(
     return _end_without_training(context, reason)
 
 
-def _end_without_training(context: ScriptContext, failure: str) -> str:
+def _end_without_training(context: ScriptContext, failure: str, traceback_text: str = "") -> str:
     """End the run. In a pool, such a script is a job like any other, whose files are its result."""
     if context.job.agents.in_pool and (watcher := current_watcher()):
         watcher.claim_files()
-    context.send(ScriptEndedEarly(reason=failure, is_exit=True))
+    context.send(ScriptEndedEarly(reason=failure, output=traceback_text, is_exit=True))
     context.send(Goodbye())
     return failure or ENDED_LINE
 
@@ -108,6 +108,8 @@ def _end_without_training(context: ScriptContext, failure: str) -> str:
 def _report_failure(
     context: ScriptContext, agent: GroupAgent, reason: str, traceback_text: str
 ) -> str:
+    if agent.trains_by_itself and not agent.has_begun():
+        return _end_without_training(context, reason, traceback_text)
     if not agent.has_begun():
         if advice := shipped_code_advice(context.job):
             reason = f"{reason.removesuffix('.')}. {advice}"

@@ -51,6 +51,7 @@ def _continue_alone(script: AdaptedScript, row: str, detail: str) -> None:
     if fit.steps is not None and not script.me.is_alone:
         script.me.warn(ALONE_WARNING.format(place=script_place()))
     fit.is_alone = True
+    script.continue_alone()
 
 
 def _fit(script: AdaptedScript, run: Original, model: Any, /, *args: Any, **options: Any) -> Any:
