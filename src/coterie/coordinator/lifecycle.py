@@ -377,6 +377,9 @@ def finish(run: Run) -> Steps:
         until_s = run.now_s + GOODBYE_TIMEOUT_S
         yield Wait(lambda: not members or run.now_s > until_s, "agents to leave", lambda: members)
         return
+    if run.is_suspending and not run.progress.script_end_reason:
+        run.send_to_all(messages.Dismissal())
+        return
     stop_scripts(run)
     for name in [name for name, member in members.items() if member.ready is None]:
         del members[name]  # it has just connected, and has nothing to save
@@ -388,6 +391,10 @@ def finish(run: Run) -> Steps:
 
     yield Wait(lambda: not alive(), "scripts to end", alive)
     complete_output(run)
+    has_ended = run.progress.script_end_reason or run.has_final_weights(run.progress.main_agent)
+    run.has_script_finished = bool(has_ended)
+    if run.job.is_queued_script and not (has_ended or run.stop_reason):
+        fall_back_to_checkpoint(run, "The script's main process was lost after the last step")
 
 
 AUTO_RESUME_WAIT_S = 20.0  # an automatic resume stops waiting for agents after this much silence
@@ -507,7 +514,7 @@ def save_for_leaving_agents(run: Run) -> Steps:
     if not run.is_interrupted and run.progress.ledger.next_round - 1 > results.last_saved_round:
         request_checkpoint(run)
         yield wait_until_saved()
-    if run.is_interrupted:
+    if run.is_interrupted or (run.job.is_queued_script and run.reached_limit()):
         return
     for name in run.membership.leaving_names:
         run.dismiss(name)

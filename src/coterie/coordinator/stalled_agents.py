@@ -95,7 +95,8 @@ class StalledAgents:
         run.is_abandoned = run.is_ending = True
         if run.send_sigterm():
             return
-        run.send_to_all(messages.Stop(reason=run.stop_reason, at_once=True))
+        stop = messages.Stop(reason=run.stop_reason, at_once=True)
+        run.send_to_all(messages.Dismissal() if run.is_suspending else stop)
         if run.stop_reason == INTERRUPTED:
             run.is_done = True
         else:

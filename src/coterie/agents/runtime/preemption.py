@@ -10,6 +10,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from typing import NoReturn
 
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import EXIT_TERMINATED
@@ -21,12 +22,24 @@ REPEAT_S = 1.0  # a broken connection may lose a request
 MAX_SILENCE_S = 10.0  # without a connection; after that, the state is unlikely to be saved
 
 _was_terminated = threading.Event()
+_exiting = threading.Lock()
 before_leaving: list[Callable[[], None]] = []  # Exit handlers do not run after SIGTERM.
 
 
 def was_terminated() -> bool:
     """Return whether this agent has received SIGTERM."""
     return _was_terminated.is_set()
+
+
+def exit_without_unwinding(exit_code: int) -> NoReturn:
+    """End the process without running a script's `finally` blocks and exit handlers."""
+    with _exiting:
+        try:
+            script_sigterm.deliver_and_wait()
+            for finish in before_leaving:
+                finish()
+        finally:
+            os._exit(exit_code)
 
 
 def leave_on_sigterm(client: ControlClient) -> None:
@@ -36,12 +49,7 @@ def leave_on_sigterm(client: ControlClient) -> None:
 
     def leave() -> None:
         wait_for_dismissal(client)
-        try:
-            script_sigterm.deliver_and_wait()
-            for finish in before_leaving:
-                finish()
-        finally:
-            os._exit(EXIT_TERMINATED)
+        exit_without_unwinding(EXIT_TERMINATED)
 
     def on_signal(number: int, frame: object) -> None:
         if not was_terminated():

@@ -6,6 +6,7 @@ the script's variables, so that the resumed script would stop at once.
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections.abc import Callable
@@ -28,6 +29,17 @@ class ScriptSigterm:
         self.has_handler = False
         self.was_delivered = self._is_due = self._is_running = False
         self._has_returned = threading.Event()
+
+    def ignore_handlers(self) -> None:
+        """Keep a queued script from handling SIGTERM, since it would take a pause for its end."""
+        install = signal.signal
+        pid = os.getpid()
+
+        def install_others(signalnum: int, handler: Any) -> Any:
+            is_ignored = signalnum == signal.SIGTERM and os.getpid() == pid
+            return signal.getsignal(signalnum) if is_ignored else install(signalnum, handler)
+
+        signal.signal = install_others
 
     def hold_back(self) -> None:
         """Put the agent's handler in front of one that the script has installed meanwhile."""

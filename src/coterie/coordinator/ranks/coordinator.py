@@ -32,7 +32,13 @@ from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.rank_messages import HANDLER_S, RankOrder, RanksSaved, RankStatus
+from coterie.transport.control.rank_messages import (
+    HANDLER_S,
+    SUSPENDED,
+    RankOrder,
+    RanksSaved,
+    RankStatus,
+)
 
 REPEAT_S = 2.0  # between equal orders
 SETTLE_S = 1.0  # The cause of a failure may be reported this much later than its consequences.
@@ -178,7 +184,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                     run.add_file(attempt, message)
             case RanksSaved() if attempt and (name, message.attempt) == (run.home, attempt.number):
                 run.add_snapshot(attempt, message)
-                if not run.progress.has_handler:
+                if not self._ends_on_request:
                     self._leave_by_s = dict.fromkeys(self._leave_by_s, run.now_s)
             case messages.ScriptOutput():
                 for event in output_events(name, message):
@@ -193,7 +199,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 is_needed = attempt and attempt.first_step_s is not None and name in attempt.ranks
                 can_save = bool(is_needed) and not run.progress.why_not_restorable
                 run.is_save_requested |= can_save
-                if attempt and is_needed and run.progress.has_handler:
+                if attempt and is_needed and self._ends_on_request:
                     attempt.leaving_agents.add(name)
                     can_save = True
                 self._leave_by_s[name] = run.now_s + LEAVE_S * can_save
@@ -229,6 +235,11 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
     @property
     def _should_stop(self) -> bool:
         return bool(self.run.stop_reason or self.run.reached_limit())
+
+    @property
+    def _ends_on_request(self) -> bool:
+        """Whether the ranks end by themselves after an order to terminate."""
+        return self.run.progress.has_handler or self.run.job.is_queued_script
 
     def _advance(self) -> None:
         run = self.run
@@ -290,7 +301,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         run.is_save_requested = False
         is_running = len(attempt.exits) < run.job.num_ranks
         self._follow_termination(attempt, is_running)
-        if attempt.stop_reason and 0 in attempt.exits and not attempt.exits[0].code:
+        is_stopped = attempt.stop_reason and (attempt.stop_reason != SUSPENDED or run.stop_reason)
+        if is_stopped and 0 in attempt.exits and not attempt.exits[0].code:
             self._end(run.reached_limit() or attempt.stop_reason)
         elif run.stop_reason and is_running and self._stalled.give_up(attempt):
             self._end("")
@@ -304,7 +316,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             if min(heard_s, default=run.now_s) >= failed_s + SETTLE_S and not is_settling:
                 self._handle_failure(attempt)
         elif not is_running:
-            run.has_begun = True
+            run.has_begun = run.has_script_finished = True
             if attempt.first_step_s is None and (run.is_resumed or run.num_attempts > 1):
                 run.notes.append(NO_STEP_NOTE)
             self._end(SCRIPT_ENDED)
@@ -317,12 +329,17 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             self._stalled.report(attempt)
 
     def _should_terminate(self, attempt: Attempt) -> bool:
-        has_handler = attempt.first_step_s is not None and self.run.progress.has_handler
-        return has_handler and bool(self.run.stop_reason or attempt.leaving_agents)
+        can_end = attempt.first_step_s is not None and self._ends_on_request
+        return can_end and bool(self.run.stop_reason or attempt.leaving_agents)
 
     def _follow_termination(self, attempt: Attempt, is_running: bool) -> None:
         run = self.run
-        if self._should_terminate(attempt):
+        if run.job.is_queued_script:
+            if attempt.stop_reason != SUSPENDED:
+                return
+            if not (is_running or run.stop_reason or attempt.leaving_agents):
+                attempt.leaving_agents.add(run.home)  # Its request has not arrived.
+        elif self._should_terminate(attempt):
             run.say_once(events.ScriptMode(text=HANDLER_NOTE))
         if attempt.leaving_agents and not (is_running or run.stop_reason):
             # The script has ended because of SIGTERM, whatever its exit code says.

@@ -50,7 +50,13 @@ class BaseRun:
         self.last_saving_s = 0.0  # when an agent last sent or wrote a part of its state
         self.has_sent_sigterm = False  # to the handlers of scripts; no checkpoint may follow
         self.is_abandoned = False  # it has ended without waiting for stuck agents
+        self.has_script_finished = False  # It has reached its last line, perhaps despite a stop.
         self.is_done = False
+
+    @property
+    def is_suspending(self) -> bool:
+        """Whether a pool has stopped the run, whose script must not take that for its end."""
+        return self.job.is_queued_script and self.stop_reason == INTERRUPTED
 
     @property
     def is_parked(self) -> bool:

@@ -72,6 +72,7 @@ from coterie.scripts.agent_folder import AgentFolder
 from coterie.scripts.ranks.agent import RankAgent, RankHosting
 from coterie.scripts.ranks.contract import RunAccess
 from coterie.scripts.relaunch import JoinCommand, Relauncher, exit_for_relaunch
+from coterie.scripts.suspension import prepare_suspension
 from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.main_module import become_script
 from coterie.scripts.user_loop.script import run_script
@@ -361,6 +362,8 @@ def _run_script(context: ScriptContext, relauncher: Relauncher) -> str:
     script = context.job.script
     assert script is not None
     become_script(Path(context.job.root, script.path), script.args)  # also for its exit handlers
+    if context.job.is_queued_script:
+        prepare_suspension(relauncher.client.dismissed)
     try:
         return _print_reason(run_script(replace(context, relaunch=relauncher.request)))
     except (CoterieError, OSError) as error:

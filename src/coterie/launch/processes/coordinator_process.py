@@ -232,7 +232,8 @@ class CoordinatorProcess:
         main = run.progress.main_agent if isinstance(run, Run) and not run.failure else ""
         # Agents that were dismissed after SIGTERM send their last files before they exit.
         if self._offer.shares_written_files and (run.is_parked or not run.is_model_lost):
-            self._hub.finish(lambda: "" if self._recorder.is_interrupted else main)
+            is_final = self.job.is_queued_script and run.has_script_finished
+            self._hub.finish(lambda: "" if self._recorder.is_interrupted and not is_final else main)
 
     def _offer_files(self) -> None:
         if self._offer.shares_written_files:
@@ -458,6 +459,8 @@ class CoordinatorProcess:
             return EXIT_PARKED if run.is_parked else EXIT_MODEL_LOST
         if run.is_model_lost and in_pool and run.stop_reason == INTERRUPTED:
             run.failure = ""  # The pool resumes the run from its last checkpoint.
+        if run.is_suspending and run.has_script_finished:
+            run.stop_reason = ""  # Another start would repeat its closing code.
         has_ended = isinstance(run, Run) and run.progress.script_end_reason
         has_begun = run.has_begun or run.is_auto_resumed or self._past_events or has_ended
         is_refused = bool(run.failure) and not has_begun

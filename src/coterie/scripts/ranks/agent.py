@@ -127,6 +127,7 @@ class RankHosting:
             kept_folder=self.kept_folder / order.restart_name if order.restart_name else None,
             earlier_since_s=order.earlier_since_s,
             outdated_files=order.outdated_files,
+            is_queued=job.is_queued_script,
         )
         # Ranks that share a throttled agent also share its fraction of the time.
         rest_ratio = self.rest_ratio and (1 + self.rest_ratio) * len(order.slots) - 1

@@ -56,6 +56,7 @@ class SnapshotSettings:
     earlier_since_s: float = 0.0  # the Unix time from which files may be results of this run
     earlier_files: tuple[str, ...] = ()  # that earlier attempts wrote below the project folder
     outdated_files: tuple[str, ...] = ()  # relative to it; a lost machine has a newer version
+    is_queued: bool = False  # whether a pool runs the script
 
 
 class RankLink(Protocol):

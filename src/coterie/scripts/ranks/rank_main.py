@@ -42,6 +42,7 @@ from coterie.scripts.ranks.link import AgentLink
 from coterie.scripts.ranks.restore.catch_up import SkippingFailed
 from coterie.scripts.ranks.restore.follow import following_training
 from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed
+from coterie.scripts.suspension import prepare_suspension
 from coterie.scripts.user_loop.main_module import become_script, run_main
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
 from coterie.scripts.write_watcher import WriteWatcher
@@ -120,6 +121,8 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
 
     signal.signal(signal.SIGTERM, tell_agent)
     script_sigterm.agent_handler = tell_agent
+    if job.is_queued_script:
+        prepare_suspension()
     protect_forked_children()
     reuse_freed_memory()
     inherit_backup_models()

@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from coterie.agents.runtime.preemption import exit_without_unwinding
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import CheckpointError
 from coterie.machine.open_files import flush_open_files
@@ -50,6 +51,7 @@ from coterie.scripts.ranks.restore.snapshots import (
     weights_of,
 )
 from coterie.training.serialization import check_weights
+from coterie.transport.control.rank_messages import SUSPENDED
 
 MAX_STEPS_LATE = 10  # A loop that takes no batch for this long is stopped without a meeting.
 HANDLER = "handler"  # the outcome of a meeting at which all ranks save, and then receive SIGTERM
@@ -288,7 +290,7 @@ class _Follower:
             self._stop(reason)
 
     def _meet(self, saver: Saver, source: LoaderPass, reason: str) -> str:
-        requested = INTERRUPTED if self._should_stop else HANDLER * self._attendant.is_handler_due
+        requested = self._requested_stop or HANDLER * self._attendant.is_handler_due
         self._attendant.is_saving = True
         try:
             return saver.meet(source, reason or requested)
@@ -303,9 +305,11 @@ class _Follower:
         return 0.0 if self._cause else MEETING_S
 
     @property
-    def _should_stop(self) -> bool:
+    def _requested_stop(self) -> str:
+        if self._settings.is_queued and self._link.is_termination_requested and self._is_first:
+            return SUSPENDED
         is_ending = self._quiet is None and self._attendant.is_script_ending
-        return self._link.is_stop_requested and not is_ending
+        return INTERRUPTED if self._link.is_stop_requested and not is_ending else ""
 
     @property
     def _is_behind(self) -> bool:
@@ -318,8 +322,8 @@ class _Follower:
         return not is_later and self.training.position.num_steps < record.position["num_steps"]
 
     def _stop_if_requested(self) -> None:
-        if self._should_stop:
-            self._stop(INTERRUPTED)
+        if reason := self._requested_stop:
+            self._stop(reason)
 
     def _stop(self, reason: str) -> NoReturn:
         self._is_stopped = True
@@ -330,6 +334,9 @@ class _Follower:
                 self._save_end()
         if self._is_first:
             self._link.report_stop(reason)
+        if reason == SUSPENDED:
+            self.close()
+            exit_without_unwinding(0)
         raise SystemExit(0)
 
     def _save_end(self) -> None:
