@@ -203,6 +203,8 @@ class SharedSteps:
             return False
         self._me.note_progress()  # All missed steps are passed over within one computation.
         self.number = self.number + 1
+        if self._arrived is None or (self._arrived["is_open"] and not self.is_behind):
+            self._me.end_replay()
         self._order = None
         self._num_agreed.clear()
         return True
@@ -340,6 +342,8 @@ class SharedSteps:
         if self.number > state["number"]:
             raise TrainingError(AHEAD_ERROR.format(own=self.number, requested=state["number"]))
         self._arrived = None
+        if not state["is_open"]:
+            self._me.end_replay()
         self.load_rates(state["rates"])
         self.loop.gradient_norm = state["gradient_norm"]
         for each, values in zip(self.stateful, state["stateful"], strict=True):

@@ -44,6 +44,7 @@ from coterie.scripts.user_loop.move_obstacles import (
     state_obstacle,
     summarize,
 )
+from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
@@ -227,11 +228,18 @@ class GroupAgent(ScriptAgent):
         self._restore_files = self._context.watch_files(self._leads_group)
         others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
+            if self._context.job.is_queued_script and (watcher := current_watcher()):
+                self._state.files = ReplayedFiles(watcher, self._leads_group, self.is_resumed)
             try:
                 yield
             finally:
                 self._final_status, self._has_ended_first = self.status, not self.should_stop
                 self.end_set_up()
+                self.end_replay()
+
+    def end_replay(self) -> None:
+        """Note that a resumed script no longer repeats what it did before its checkpoint."""
+        self._state.end_replay()
 
     def end_set_up(self) -> None:
         """Stop protecting the run's earlier files from the script's set-up."""
@@ -618,9 +626,11 @@ class GroupAgent(ScriptAgent):
         """Make the script's state a part of the worker's, and resume both from any checkpoint."""
         if self.restores_loop:
             has_schedulers = bool(self._schedules.parts)
+            files = self._state.files
             self._state = LoopState(
                 self._registered, self.loop, self.warn, has_schedulers, self._context.send
             )
+            self._state.files = files
             self.loop.handoff.while_waiting = self._state.waiting
         worker.script_state = self._state
         if self._context.files:

@@ -21,6 +21,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from coterie.scripts.user_loop.loop import ScriptLoop
+from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.state.changed_numbers import ChangedNumbers, unrestored_warning
 from coterie.scripts.user_loop.state.observed_state import ObservedState, StepCounter
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
@@ -62,6 +63,7 @@ class ScriptState:
         self.loop_starts: dict[int, int] = {}  # the run's epochs before each loop over `me.epochs`
         self.has_missed_steps = False  # that another agent of this run has taken
         self._thread = threading.get_ident()  # of the script
+        self.files: ReplayedFiles | None = None  # of a queued script
 
     def variables(self) -> ScriptVariables:
         """Return the script's variables. Call this in its own thread, or while it waits."""
@@ -87,12 +89,23 @@ class ScriptState:
         return False
 
     def state_dict(self) -> State:
-        return {"registered": self._registered.state_dict(), "agreed": dict(self.num_agreed)}
+        state = {"registered": self._registered.state_dict(), "agreed": dict(self.num_agreed)}
+        return state | ({"files": self.files.state_dict()} if self.files else {})
 
     def load_state_dict(self, state: State) -> None:
-        self.has_missed_steps = True
+        self._note_arrival(state)
         self._registered.load_state_dict(state["registered"])
         self.num_agreed = Counter(state["agreed"])
+
+    def _note_arrival(self, state: State) -> None:
+        self.has_missed_steps = True
+        if self.files is not None:
+            self.files.saved = state.get("files", {})
+
+    def end_replay(self) -> None:
+        """Note that the script has reached the position of its checkpoint."""
+        if self.files is not None:
+            self.files.end_replay()
 
     def catch_up(self, is_final: bool) -> None:
         """Do nothing, because the framework passes over finished steps itself."""
@@ -268,7 +281,7 @@ class LoopState(ScriptState):
 
     def load_state_dict(self, state: State) -> None:
         """Keep a state until the script has reached its position."""
-        self.has_missed_steps = True
+        self._note_arrival(state)
         self._pending = None
         self._epoch_values |= state.get("epoch_values", {})
         self.loop_starts |= state.get("loop_starts", {})
@@ -278,9 +291,11 @@ class LoopState(ScriptState):
         has_counters = bool(state.get("counters"))  # after one step, any integer may be a counter
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
         has_state = has_counters or sets_rate or state["registered"] or state.get("results")
-        if (step := state.get("step")) and (has_state or any(step["agreed"])):
+        if (step := state.get("step")) and (has_state or any(step["agreed"]) or self.files):
             self._pending = state
             self._has_reached_step = False
+        else:
+            self.end_replay()
 
     def catch_up(self, is_final: bool) -> None:
         """Lead the script to the position of the pending state, and load the state there."""
@@ -352,6 +367,9 @@ class LoopState(ScriptState):
         state, self._pending = self._pending, None
         assert state is not None
         results = state["results"]
+        self.end_replay()
+        if self.files is not None and state["position"] == IN_STEP:
+            self._loaded_epoch = -1  # The interrupted script has not saved this epoch's weights.
         if state["position"] == IN_REPEATED_STEP:
             self._observed.rewind_first_step(variables)
             self._check_indices(state, variables)
