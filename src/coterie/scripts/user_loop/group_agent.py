@@ -411,6 +411,8 @@ class GroupAgent(ScriptAgent):
         return self._iterate_rollouts(loop, num)
 
     def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
+        loop.start_worker(self.start_worker)
+        self.end_replay()
         for number in self.epochs(num):
             loop.enter_epoch(self.start_worker)
             while (steps := loop.next_batch()) is not None:

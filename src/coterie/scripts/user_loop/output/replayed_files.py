@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from coterie.runs.folder.written_files import timestamp_ns
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles
 from coterie.scripts.ranks.restore.logs import log_ends, rewind_logs
 from coterie.scripts.ranks.restore.quiet import QuietScript
@@ -35,7 +36,9 @@ class ReplayedFiles:
         """Return which files the script has written, and where its logs end."""
         if self._quiet is not None:
             return self.saved
-        return {"names": self._names(), "log_ends": log_ends()} if self._is_main() else {}
+        if not self._is_main():
+            return {}
+        return {"names": self._names(), "log_ends": log_ends(), "time_ns": timestamp_ns()}
 
     def end_replay(self) -> None:
         """Let the script write again, and set aside what it had added after the checkpoint."""
@@ -47,6 +50,8 @@ class ReplayedFiles:
         saved = self.saved if self._is_main() else {}
         rewind_logs(saved.get("log_ends", {}), folder)
         quiet.close()
-        for name in filter(files.own, {*self._earlier} - {*saved.get("names", self._earlier)}):
-            KeptFiles(folder, files.project).keep(files.project / name)
-            (files.project / name).unlink()
+        for name in {*self._earlier} - {*saved.get("names", self._earlier)}:
+            # An older file may only have been missing on the machine that saved the checkpoint.
+            if (record := files.own(name)) and record.written_ns > saved["time_ns"]:
+                KeptFiles(folder, files.project).keep(files.project / name)
+                (files.project / name).unlink()
