@@ -143,6 +143,9 @@ class FailureWatch:
         agent responds, which may well mean that this machine is the one that is offline.
         """
         run = self._run
+        is_only_script = run.job.is_queued_script and len(run.membership.members) == 1
+        if is_only_script and not (run.has_begun or run.stop_reason or run.is_ending):
+            return False  # It may train by itself, and its native code may block the heartbeats.
         if not self._is_indispensable(name):
             return liveness is Liveness.FAILED or (bool(run.stop_reason) and not run.is_ending)
         if not run.is_remote(name) or run.stop_reason or run.is_ending:

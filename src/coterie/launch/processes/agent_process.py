@@ -24,7 +24,12 @@ from coterie.agents.group.worker import Worker
 from coterie.agents.profiling.quick_start import StepProfiler
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.file_sender import FileSender
-from coterie.agents.runtime.preemption import leave_on_sigterm, only_note_sigterm, was_terminated
+from coterie.agents.runtime.preemption import (
+    before_leaving,
+    leave_on_sigterm,
+    only_note_sigterm,
+    was_terminated,
+)
 from coterie.agents.runtime.raised_error import (
     AgentFailed,
     AgentRefused,
@@ -364,6 +369,7 @@ def _run_script(context: ScriptContext, relauncher: Relauncher) -> str:
     become_script(Path(context.job.root, script.path), script.args)  # also for its exit handlers
     if context.job.is_queued_script:
         prepare_suspension(relauncher.client.dismissed)
+        before_leaving.append(relauncher.client.close)  # It sends the script's last messages.
     try:
         return _print_reason(run_script(replace(context, relaunch=relauncher.request)))
     except (CoterieError, OSError) as error:

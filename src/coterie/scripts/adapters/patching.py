@@ -15,6 +15,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeVar
 
+import torch
+
 from coterie.config.job import Launcher
 from coterie.errors import JobError
 from coterie.machine.private_names import missing_error
@@ -74,6 +76,7 @@ class AdaptedScript:
         if self.may_run_alone and self.me.things is None:
             self.has_joined = self.me.trains_by_itself = True
             self.me.end_set_up()
+            torch.set_flush_denormal(False)  # as under plain Python
         return self.me.trains_by_itself
 
     def relaunch(self, launcher: Launcher, reason: str, is_alone: bool = False) -> None:

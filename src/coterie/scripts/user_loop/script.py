@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NoReturn
 
+from coterie.agents.runtime.preemption import exit_without_unwinding
 from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.config.hidden_secrets import hide_secrets
@@ -42,7 +45,7 @@ def run_script(context: ScriptContext) -> str:
     agent = GroupAgent(context)
     prints = ScriptPrints(agent.send_output)
     try:
-        with prints.forwarded(), agent.running():
+        with prints.forwarded(), agent.running(), _reporting_hard_exit(context, agent):
             _execute_script(context, agent)
         write_all(1, f"{RETURNED_LINE}\n".encode())  # The script may have closed `sys.stdout`.
         if script_sigterm.was_delivered:
@@ -70,6 +73,26 @@ def run_script(context: ScriptContext) -> str:
             reason = reason.removesuffix(".") + remedy
         return _report_failure(context, agent, reason, traceback_text)
     return ENDED_LINE
+
+
+@contextmanager
+def _reporting_hard_exit(context: ScriptContext, agent: GroupAgent) -> Iterator[None]:
+    """Let `os._exit` end the job of a script that trains by itself, instead of losing its agent."""
+    exit_now = os._exit
+    caller = os.getpid(), threading.get_ident()
+
+    def report_and_exit(status: int) -> NoReturn:
+        if agent.trains_by_itself and caller == (os.getpid(), threading.get_ident()):
+            os._exit = exit_now
+            _handle_exit(context, agent, status, "")
+            exit_without_unwinding(0)
+        exit_now(status)
+
+    os._exit = report_and_exit if context.job.is_queued_script else exit_now
+    try:
+        yield
+    finally:
+        os._exit = exit_now
 
 
 def _remedy(error: Exception) -> str:
