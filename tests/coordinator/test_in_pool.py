@@ -53,3 +53,35 @@ def test_a_resume_restarts_the_minutes_only_outside_a_pool(tmp_path, keys, after
         assert earlier_training_s(job, tmp_path) == 40.0
         run.finish("interrupted")
     assert earlier_training_s(job, tmp_path) == after_stop_s
+
+
+@pytest.mark.parametrize("is_training", [True, False])
+def test_a_stopped_script_is_dismissed_instead_of_leaving_its_loop(is_training):
+    h = CoordinatorHarness(1, **IN_POOL, **SCRIPT_JOB)
+    h.num_script_epochs = 100
+    h.connect()
+    if is_training:
+        h.run_until(lambda: h.run.progress.ledger.num_steps > 3)
+    h.stop()
+    h.run_to_end()
+    assert h.messages_of(messages.Dismissal)
+    assert not h.messages_of(messages.Stop)
+    assert not h.run.has_script_finished
+
+
+def test_a_script_that_trains_by_itself_has_no_timeout():
+    h = CoordinatorHarness(1, **IN_POOL, **SCRIPT_JOB)
+    h.silent.add("a")
+    h.send_hello("a")
+    h.wait(600.0, step_s=1.0)
+    h.send("a", messages.ScriptEndedEarly(is_exit=True))
+    assert (h.run.is_done, h.run.failure) == (True, "")
+
+
+def test_the_log_has_the_traceback_of_a_script_that_fails_in_its_set_up():
+    h = CoordinatorHarness(1, **IN_POOL, **SCRIPT_JOB)
+    h.run.own_agents = ()
+    h.send_hello("a")
+    traceback = "Traceback (most recent call last):\nKeyError: 'lr'"
+    h.send("a", messages.JobRefused(reason="It failed.", traceback=traceback))
+    assert h.events_of("said", text="KeyError: 'lr'")

@@ -36,6 +36,35 @@ for epoch in range(40):
     if me.is_first:
         torch.save(model.state_dict(), f"epoch{epoch}.pt")
 """
+LOGGING = """
+import atexit, os, signal, sys, time, torch, coterie
+def append(name, row):
+    with open(name, "a") as file:
+        print(row, file=file)
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+atexit.register(append, "end.txt", "atexit")
+log = open("open.txt", "w")
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+loader = torch.utils.data.DataLoader(torch.ones(8, 2), 4)
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
+else:
+    model, optimizer, loader = coterie.join().prepare(model, optimizer, loader)
+try:
+    for epoch in range(40):
+        for rows in loader:
+            optimizer.zero_grad()
+            model(rows).square().mean().backward()
+            optimizer.step()
+            time.sleep(0.1)
+        append("appended.txt", epoch)
+        print(epoch, file=log)
+    append("end.txt", "closing")
+finally:
+    append("end.txt", "finally")
+"""
 
 
 class Moves:
@@ -78,8 +107,13 @@ class Moves:
 
 @pytest.mark.parametrize(
     ("text", "name", "error"),
-    [(PLAIN, "own", ""), (NO_STEP, "other", ""), (f"{NO_STEP}exit(7)", "other", "with 7")],
-    ids=["plain", "no step", "exit code"],
+    [
+        (PLAIN, "own", ""),
+        (NO_STEP, "other", ""),
+        (f"{NO_STEP}exit(7)", "other", "with 7"),
+        (f"{PLAIN}import os; os._exit(0)", "other", ""),
+    ],
+    ids=["plain", "no step", "exit code", "os._exit"],
 )
 def test_any_script_runs_to_its_end(desk, text, name, error):
     moves = Moves(desk)
@@ -90,6 +124,31 @@ def test_any_script_runs_to_its_end(desk, text, name, error):
     assert (desk.folder / "out.txt").read_text() == "x" * 200
     assert not moves.logged("warning")
     assert {each["can_resume"] for each in moves.logged("progress")} == {False}
+
+
+@pytest.mark.parametrize(
+    ("mode", "stops_run"),
+    [("auto", True), ("auto", False), ("real-ranks", True), ("real-ranks", False)],
+)
+def test_an_interrupted_script_writes_the_files_of_an_uninterrupted_one(desk, mode, stops_run):
+    moves = Moves(desk)
+    (desk.folder / "small.py").write_text(LOGGING)
+    words = f"--script-mode={mode}", "small.py"
+    run = moves.start(*words)
+    agent = moves.join("other")
+    desk.await_event(lambda event: event["kind"] == "progress" and event["steps"] > 2)
+    (run if stops_run else agent).terminate()
+    desk.finish(agent)
+    assert not [*desk.folder.rglob("end.txt")]
+    if stops_run:
+        assert desk.finish(run).code == 130
+        run = moves.start("--continue", *words)
+    moves.join("own")
+    end = desk.finish(run)
+    assert end.code == 0, end.err
+    for name in ("appended.txt", "open.txt"):
+        assert (desk.folder / name).read_text().split() == [*map(str, range(40))]
+    assert (desk.folder / "end.txt").read_text().split() == ["closing", "finally", "atexit"]
 
 
 def test_the_files_of_a_script_that_moves_end_in_one_folder(desk):
