@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs.folder.find_run import OWN_FILES, reserve_folder
-from coterie.runs.folder.written_files import RUN_ENTRIES, key_of
+from coterie.runs.folder.written_files import RECORDS_FOLDER, RUN_ENTRIES, key_of
 from coterie.transport.fetch.files import link_or_copy
 from coterie.workspaces import snapshot, tree
 from coterie.workspaces.plan import Plan, place_in
@@ -103,6 +103,8 @@ class HomeWorkspace:
                 self.kept.rename(earlier)
             if self.changes():
                 self.keep(reserve_folder(self.kept, ".interrupted"))
+                for records in ("written", "exchanged"):
+                    shutil.rmtree(self.run / RECORDS_FOLDER / records, ignore_errors=True)
             self.state = State(obstacle=self.state.obstacle)
             with self.ledger() as ledger:
                 self.save()
