@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
@@ -187,6 +188,8 @@ def test_data_beyond_the_limits_is_linked_and_can_still_be_sent_and_renamed(monk
         ({".env": "1"}, [], ["."], "It might read .env"),
         ({"data/credentials.json": "1"}, [], ["data"], "It might read data/credentials.json"),
         ({"../data/a": "1"}, ["--data=../data"], ["."], "outside the project"),
+        ({"b.py": "Path.home() / 'weights.pt'"}, [], [], "might read other folders"),
+        ({".data/a": "1", ".project-root": "1"}, [], ["."], "It might read .data/a."),
         ({}, ["--out", "../new"], ["."], "outside the project"),
         ({"../data/a": "1", "b.py": "glob('../data/*')"}, [], ["."], "Its files name ../data"),
     ],
@@ -264,3 +267,35 @@ def test_a_file_that_two_machines_have_written_keeps_both_versions():
     write(job.folder, {"scores.db": "desk"})
     assert "Several machines" in job.end()
     assert read(job.home.kept) == {"scores.db": "laptop", ".other-machines/scores.db": "desk"}
+
+
+def test_a_machine_does_not_replace_a_file_that_it_has_never_seen():
+    write(Path(), {"rows.csv": "earlier\n"})
+    job = Started(submit(inputs=["train.py"]))
+    write(job.enter(), {"rows.csv": "appended\n"})
+    job.remote.send("v", is_last=True)
+    status = messages.Status(visit="v", number=1, phase="left", is_writer=True)
+    job.request(messages.STATUS, status.encode())
+    job.host.finish(has_succeeded=True)
+    assert "written rows.csv on a machine that lacked" in job.end()
+    assert read(Path()) == {"rows.csv": "earlier\n"}
+
+
+def test_a_job_sees_its_own_commit_moves_no_branch_and_sends_no_ignored_code():
+    def git(*words, cwd="."):
+        identity = ["-c", "user.name=test", "-c", "user.email=test@example.org"]
+        return subprocess.check_output(["git", *identity, *words], cwd=cwd)
+
+    write(Path(), {".gitignore": "runs\nlocal.py", "local.py": "1", "tool": "#!/bin/sh"})
+    Path("tool").chmod(0o755)
+    for words in (["init"], ["add", "."], ["commit", "-m", "first"]):
+        git(*words)
+    frozen, first = submit(inputs=["train.py"]), git("describe", "--always")
+    write(Path(), {"tool": "#!/bin/bash"})
+    git("commit", "-am", "second")
+    job, second = Started(frozen), git("describe", "--always")
+    assert git("describe", "--always", "--dirty", cwd=job.folder) == first
+    git("commit", "--allow-empty", "-m", "results", cwd=job.folder)
+    assert read(job.enter()) == {"tool": "#!/bin/sh"}
+    assert "keeps another version of .git" in job.end()
+    assert git("describe", "--always", "--dirty") == second

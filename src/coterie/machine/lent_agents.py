@@ -22,6 +22,7 @@ from coterie.machine.signals import send_signal
 
 LOAN_VARIABLE = "COTERIE_LOAN"
 OWN_MACHINE_VARIABLE = "COTERIE_ON_POOL_MACHINE"  # Such an agent reads the data itself.
+UMASK_VARIABLE = "COTERIE_UMASK"  # of the submitter
 OWNER_DEADLINE_S = 5.0  # for an agent to save when the machine's owner wants its device
 CLEAN_UP_S = 1.0  # for the processes that an agent leaves behind
 KILL_TIMEOUT_S = 60.0
@@ -106,6 +107,7 @@ def follow_lender() -> None:
     if LOAN_VARIABLE not in os.environ:
         return
     loan = Loan(**json.loads(os.environ[LOAN_VARIABLE]))
+    follow_umask()
     if hasattr(os, "setsid"):
         with suppress(OSError):  # It already leads a session.
             os.setsid()
@@ -121,6 +123,12 @@ def follow_lender() -> None:
         os.chdir(loan.folder)
     except OSError as error:
         raise JoinError(f"Cannot start an agent in {loan.folder}: {error.strerror}.") from None
+
+
+def follow_umask() -> None:
+    """Create files with the permissions that a direct run would give them."""
+    if UMASK_VARIABLE in os.environ:
+        os.umask(int(os.environ[UMASK_VARIABLE]))
 
 
 def forget(loan: Loan) -> None:

@@ -6,12 +6,13 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from coterie.config.hidden_secrets import SECRETS_VARIABLE
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
 from coterie.machine.identity import config_folder
+from coterie.machine.lent_agents import UMASK_VARIABLE
 from coterie.runs.folder.written_files import key_of
 
 MIN_SECRET_CHARS = 6  # A shorter value also occurs by chance, and could not be hidden in logs.
@@ -25,6 +26,8 @@ class Consent(BaseModel, frozen=True):
     env: list[str] = []
     secrets: list[str] = []
     usual: list[str] = []  # the digests of the variables at the time when it was remembered
+    # It is read early, because checking a job imports libraries that set variables.
+    environment: dict[str, str] = Field(default_factory=os.environ.copy, exclude=True, repr=False)
 
     def with_remembered(self) -> Consent:
         """Add what was remembered for the working folder."""
@@ -34,11 +37,12 @@ class Consent(BaseModel, frozen=True):
             return self
         except (OSError, ValidationError):
             raise JobError(f"Cannot read {_remembered_path()}. Delete it.") from None
-        return Consent(**{key: [*values, *getattr(self, key)] for key, values in earlier})
+        lists = earlier.model_dump().items()
+        return self.model_copy(update={key: [*each, *getattr(self, key)] for key, each in lists})
 
     def remember(self) -> None:
         """Store it outside the project, so that a cloned repository cannot give consent."""
-        stored = self.model_copy(update={"usual": [*digests(os.environ).values()]})
+        stored = self.model_copy(update={"usual": [*digests(self.environment).values()]})
         _write_private(_remembered_path(), stored.model_dump_json())
 
     def variables(self) -> dict[str, str]:
@@ -50,17 +54,26 @@ class Consent(BaseModel, frozen=True):
         values = {}
         for name, has_value, value in (each.partition("=") for each in (*self.env, *self.secrets)):
             if not (name and (has_value or name in os.environ)):
-                raise JobError("--env or --secret names a variable that is not set. Set it first.")
+                shown = name if name.isupper() else "A variable"  # It may be a secret's value.
+                raise JobError(
+                    f"{shown} is not set, but --env or --secret names it, perhaps through an "
+                    "earlier --remember. Set it, or pass --remember without it."
+                )
             values[name] = value if has_value else os.environ[name]
         for name in (each for each in self.secrets if len(values[each]) < MIN_SECRET_CHARS):
             raise JobError(f"{name} is too short to be hidden in logs. Pass it with --env.")
         return values | ({SECRETS_VARIABLE: ",".join(self.secrets)} if self.secrets else {})
 
+    def at_home(self) -> dict[str, str]:
+        """Return all variables that the job has on this machine."""
+        os.umask(umask := os.umask(0o077))
+        return {**self.environment, **self.variables(), UMASK_VARIABLE: str(umask)}
+
     def unusual_variables(self) -> set[str]:
         """Name the variables that were set neither for the pool nor when consent was remembered."""
         path = private_folder() / POOL_VARIABLES
         usual = {*self.usual, *(path.read_text("ascii").split() if path.exists() else ())}
-        return {name for name, digest in digests(os.environ).items() if digest not in usual}
+        return {name for name, digest in digests(self.environment).items() if digest not in usual}
 
 
 def private_folder() -> Path:

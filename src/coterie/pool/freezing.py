@@ -23,7 +23,7 @@ from coterie.errors import JobError
 from coterie.pool.consent import Consent, private_folder
 from coterie.pool.queue import Queue
 from coterie.runs.folder.find_run import reserve_folder
-from coterie.workspaces import outside, roles
+from coterie.workspaces import outside, repository, roles
 from coterie.workspaces.packages import find_packages
 from coterie.workspaces.plan import Kind, Plan, workspaces_folder
 from coterie.workspaces.snapshot import frozen_names, write_snapshot
@@ -56,7 +56,7 @@ def freeze_environment(
     """Fix the interpreter, variables and packages of a job that needs no workspace."""
     packages = find_packages(sys.executable, Path.cwd(), files, modules)
     plan = _new_plan("built-in", consent).model_copy(update={"packages": packages})
-    return Frozen(plan, {**os.environ, **consent.variables()}, root)
+    return Frozen(plan, consent.at_home(), root)
 
 
 def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bool) -> Frozen:
@@ -92,11 +92,13 @@ def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bo
     snapshot = reserve_folder(snapshot.parent, snapshot.name).resolve()
     plan = plan.model_copy(update={"snapshot": name_of(snapshot), "top": name_of(top)})
     try:
-        write_snapshot(plan, files, re.split(r'[/\\"]', task))
+        write_snapshot(
+            plan, [*files, *repository.state_files(plan.roots[0])], re.split(r'[/\\"]', task)
+        )
     except OSError as error:
         shutil.rmtree(snapshot, ignore_errors=True)
         raise JobError(f"Cannot copy the job's code to {snapshot}: {error}") from None
-    variables = {**os.environ, **consent.variables()}
+    variables = consent.at_home()
     if "keras" in plan.packages.required and "KERAS_BACKEND" not in variables:
         with suppress(OSError, ValueError, KeyError):  # Other machines have their own keras.json.
             path = Path(os.environ.get("KERAS_HOME", "~/.keras"), "keras.json").expanduser()
@@ -131,9 +133,12 @@ def _with_files(
     folder = plan.folder
     if not folder:
         raise JobError("A job cannot start in the root folder. Submit it from its project's.")
-    repository = next((p for p in (Path.cwd(), *Path.cwd().parents) if (p / ".git").exists()), None)
-    if plan.is_script and repository and not is_within(home, [name_of(repository)]):
-        folder = name_of(repository) or folder
+    if (
+        plan.is_script
+        and (around := repository.find_repository())
+        and not is_within(home, [around])
+    ):
+        folder = around
     # A home folder also holds other projects, whose code is not this job's.
     is_project = plan.is_script and not is_within(home, [folder])
     limits = SCRIPT_LIMITS if is_project else TASK_LIMITS
@@ -147,13 +152,17 @@ def _with_files(
     code = [*named, *others, *map(name_of, packages.search_path)]
     values = {"root": root, "roots": _outermost([*roots, *others]), "packages": packages}
     values["code"] = [*code, folder, root] if is_project else code
+    unnamed = (n for n in files if roles.CODE.search(n) and not is_within(n, code))
+    values["ignored"] = repository.ignored_files(folder, unnamed)
     return plan.model_copy(update=values | limits), project
 
 
 def _with_needs(plan: Plan, files: Iterable[str], words: Sequence[str], consent: Consent) -> Plan:
     """Add what the job might read outside its workspace. That can only keep it at home."""
     text = outside.text_of(files)
-    unsent = {n for n in os.environ if not roles.MACHINE_VARIABLE.fullmatch(n)} - {*plan.passed}
+    unsent = {n for n in consent.environment if not roles.MACHINE_VARIABLE.fullmatch(n)} - {
+        *plan.passed
+    }
     if plan.inputs or not plan.is_script:
         unusual = consent.unusual_variables() if plan.is_script else set()
         unsent = {n for n in unsent if n in unusual or n in text or n in " ".join(words)}
@@ -161,6 +170,11 @@ def _with_needs(plan: Plan, files: Iterable[str], words: Sequence[str], consent:
     if plan.is_script:
         arguments = [*words[plan.kind == "command" :], *consent.variables().values()]
         values |= outside.needed_paths(plan, arguments, text)
+    if re.search(rf"{re.escape(project := str(path_of(plan.roots[0])))}(?![\w.-])", text):
+        values["warning"] = (
+            f"Its files name {project}, which is the project and not the job's copy of it. Use "
+            "relative paths."
+        )
     return plan.model_copy(update=values)
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from coterie.config.hidden_secrets import hide_values_in
 from coterie.errors import EXIT_FAILED
 from coterie.machine.child_process import EXIT_INTERRUPTED
+from coterie.machine.lent_agents import follow_umask
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.queued_command import QueuedCommand
 from coterie.pool.sweeps.results import is_best_so_far
@@ -52,6 +53,7 @@ def run_hosted(
     """Call `run`, or wait for the job's command, while machines can enter its workspace."""
     home = home_of(entry)
     plan = home.plan
+    follow_umask()
     command = QueuedCommand(entry)
     if plan.roots and not (home.state.initial and home.path.is_dir()):
         home.create()
@@ -87,7 +89,7 @@ def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Re
         return exit_code, text
     if exit_code:
         for each in host.last_writers():
-            if not each.is_own and (each.lacks_files or LACKS_SOMETHING.search(text)):
+            if not each.is_own and (each.missing or LACKS_SOMETHING.search(text)):
                 state.obstacle = f"It has failed on {each.name}, which may lack something. {text}"
                 home.save()
                 return EXIT_INTERRUPTED, ""

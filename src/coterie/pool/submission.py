@@ -28,7 +28,7 @@ from coterie.pool.queue import Submission
 from coterie.pool.run_claim import release_claim, reserve_run
 from coterie.runs.folder.backup_job import portable_job
 from coterie.runs.folder.find_run import EVENTS_FILE
-from coterie.runs.log.event_log import count_events
+from coterie.runs.log.event_log import WARNING_PREFIX, count_events
 from coterie.runs.log.event_text import printable
 from coterie.transport.fetch.shared_folder import name_files
 from coterie.workspaces.roles import CODE, is_code
@@ -168,8 +168,11 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
     if plan.snapshot:
         snapshot = plan.relative(plan.snapshot)
         lines.insert(0, f"Its code and configuration are frozen in {snapshot}.")
-    if plan.is_script and (others := plan.shown(withheld.keys() - needed)):
+    git = {f"{each}/.git" for each in plan.roots} & frozen.project.keys() - sent.keys()
+    if plan.is_script and (others := plan.shown(withheld.keys() - needed | git)):
         lines.append(f"They do not get {others}.")
+    if plan.warning:
+        lines.append(f"{WARNING_PREFIX}{plan.warning}")
     if plan.obstacle:
         lines.append(f"It stays on this machine. {plan.obstacle}")
     elif needed:

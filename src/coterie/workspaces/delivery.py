@@ -15,6 +15,10 @@ from coterie.workspaces.tree import Item, path_of, stamp_at
 REPLACED = ".replaced"
 MAX_MERGED_BYTES = 64 << 20
 NOT_DELIVERED = "The project keeps another version of {names}. This job's is in {kept}."
+UNSEEN = (
+    "It has written {names} on a machine that lacked the project's version, so its own is only in "
+    "{kept}. To let a job change a file, name it with --input."
+)
 SHARED = "Another job has also written {names}. Each job's own version is in its .files folder."
 CHANGED = "{names} was too large to be copied, and was changed in the project while the job ran."
 
@@ -30,7 +34,7 @@ def show_new_files(home: HomeWorkspace) -> None:
         for name, item in changes.items():
             is_own = name in ledger and ledger[name].job == home.plan.id
             is_new = name not in home.state.initial and not stamp_at(path_of(name))
-            if item and (is_own or is_new) and not home.is_of_run(name):
+            if item and (is_own or is_new) and not home.is_protected(name):
                 with suppress(OSError):  # The job has just renamed it.
                     _place(home, name, item, ledger)
 
@@ -70,8 +74,10 @@ def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: dict[str, 
     before = home.state.project.get(name)
     is_unchanged = bool(now and before and now.stamp == before.stamp)
     is_own = name in ledger and ledger[name].job == home.plan.id
-    if home.is_of_run(name):
+    if home.is_protected(name):
         return NOT_DELIVERED
+    if name in home.state.unseen:  # The job may have meant to extend it.
+        return UNSEEN
     if now and now.kind == "folder":
         if item != now and is_unchanged:
             tree.remove(path)

@@ -40,6 +40,7 @@ class State(BaseModel):
     notes: list[str] = []
     obstacle: str = ""  # why other machines no longer get the job
     unsent: dict[str, str] = {}  # the stamps of files of which another machine has a newer version
+    unseen: list[str] = []  # the files that a machine wrote without having their earlier content
     writer: str = ""  # the other machine, if any, whose last files have yet to arrive
 
 
@@ -65,9 +66,16 @@ class HomeWorkspace:
         """Return what the job has written or deleted."""
         if not (self.state.initial and self.path.is_dir()):
             return {}
-        return tree.changes(self.state.initial, tree.scan(self.path))
+        found = tree.changes(self.state.initial, tree.scan(self.path))
+        found.pop(f"{self.plan.roots[0]}/.git/index", None)  # Even `git status` rewrites it.
+        return found
 
-    def is_of_run(self, name: str) -> bool:
+    def is_protected(self, name: str) -> bool:
+        """Check for the files in the project that no job may change."""
+        git = f"{self.plan.roots[0]}/.git"
+        return self._is_of_run(name) or (name.startswith(f"{git}/") and git in self.state.project)
+
+    def _is_of_run(self, name: str) -> bool:
         """Check for the run's own files, since a script may write into the run's folder."""
         if not name.startswith(f"{self._run_name}/"):
             return False
@@ -105,7 +113,9 @@ class HomeWorkspace:
                 self.keep(reserve_folder(self.kept, ".interrupted"))
                 for records in ("written", "exchanged"):
                     shutil.rmtree(self.run / RECORDS_FOLDER / records, ignore_errors=True)
-            self.state = State(obstacle=self.state.obstacle)
+            self.state = State(
+                obstacle=self.state.obstacle, notes=[*filter(None, [self.plan.warning])]
+            )
             with self.ledger() as ledger:
                 self.save()
                 for name in sorted(ledger, reverse=True):
@@ -137,7 +147,7 @@ class HomeWorkspace:
         folders = {next(parents_of(name)) for name in frozen}
         added = {*snapshot.frozen_names(project, plan.folder)} - outputs
         hidden = of_trials | {name for name in added if next(parents_of(name)) in folders}
-        hidden |= {self._run_name, *filter(self.is_of_run, project)}
+        hidden |= {self._run_name, *filter(self._is_of_run, project)}
         project = {name: item for name, item in project.items() if name not in hidden}
         newer = [n for n, i in project.items() if i.mtime_ns > plan.frozen_ns and n not in outputs]
         if plan.is_script and (shown := plan.shown({*newer} - {*frozen})):

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from coterie.runs.folder.written_files import key_of
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.workspaces import messages
@@ -29,7 +30,7 @@ class Visitor:
 
     name: str
     is_own: bool
-    lacks_files: bool
+    missing: set[str]  # the keys of the project's files that it has not received
     status: Status
     known: Tree  # the workspace at home, as far as this machine has seen it
     heard_s: float = field(default_factory=time.monotonic)
@@ -97,6 +98,8 @@ class WorkspaceHost:
         with self.lock:
             for each in self.visitors.values():
                 state.unsent |= each.unsent
+                if each.writes_since_s and each.missing and plan.is_script:
+                    state.unseen += [n for n in self.home.changes() if key_of(n) in each.missing]
             if writers or not is_final:  # Otherwise, an earlier process has seen the end.
                 state.writer = next((w.name for w in writers if not _has_sent_all(w)), "")
             self.home.save()
@@ -129,7 +132,7 @@ class WorkspaceHost:
                 self.visitors[machine.visit] = Visitor(
                     agent,
                     is_own,
-                    bool(admission.missing),
+                    {*admission.missing},
                     status,
                     {} if is_own else scan(self.home.path),
                 )

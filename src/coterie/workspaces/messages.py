@@ -72,7 +72,7 @@ class Entry(Message, frozen=True):
             path.parent.mkdir(parents=True, exist_ok=True)
             put(content, path)
             if self.is_executable:
-                path.chmod(0o755)
+                path.chmod((mode := path.stat().st_mode) | (mode & 0o444) >> 2)
             os.utime(path, ns=(self.mtime_ns, self.mtime_ns))
 
 

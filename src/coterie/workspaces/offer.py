@@ -121,6 +121,7 @@ class WorkspaceOffer:
             name
             for name, item in self._home.changes().items()
             if item and item.stamp not in stamps and name not in withheld
+            if not self._home.is_protected(name)
             if is_within(name, self._plan.roots) and not roles.PRIVATE.search(name)
             if item.kind != "link" or tree.link_target(self._home.path, name)
         ]

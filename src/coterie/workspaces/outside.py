@@ -16,6 +16,9 @@ from coterie.workspaces.plan import Plan
 from coterie.workspaces.tree import is_within, name_of, path_of
 
 PATH = re.compile(r"""(?<=["'\s=])(?:~|\$HOME|\.\.|[A-Za-z]:)?[/\\]+[\w.][\w./\\-]*""")
+LEAVES_PROJECT = re.compile(
+    r"""["' ]\.\.["'/\s]|\.home\(\)|\.parents\b|\.parent\.parent|\b(expanduser|pardir|HOME|git)\b"""
+)
 OF_SYSTEM = re.compile(r"/(s?bin|dev|etc|lib\w*|proc|sys|usr)(/.*)?|/(var/)?tmp/?|~/\..*")
 
 
@@ -48,6 +51,9 @@ def needed_paths(plan: Plan, words: Sequence[str], text: str) -> dict[str, objec
     absolute = [each for each in paths if not each.startswith("..")]
     if unmet := above if plan.inputs else above + absolute:
         return {"obstacle": f"Its files name {unmet[0]}. Use a relative path, and add --input."}
+    if not plan.inputs and (hint := LEAVES_PROJECT.search(" ".join([*words, text]))):
+        remedy = "To let it move, declare what it reads with --input."
+        return {"obstacle": f"With `{hint[0]}`, it might read other folders. {remedy}"}
     return {"needed_paths": absolute}
 
 

@@ -50,10 +50,12 @@ class Plan(BaseModel, frozen=True):
     top: str = ""  # the folder that it mirrors
     frozen_ns: int = 0
     code: list[str] = []  # the files and folders whose code may be sent
+    ignored: set[str] = set()  # the code among them that Git ignores, which may be private
     inputs: list[str] = []
     passed: list[str] = []  # the variables that may be sent
     needed_variables: list[str] = []  # that another machine must have with the same values
     needed_paths: list[str] = []  # outside the workspace, as the job's files spell them
+    warning: str = ""
     obstacle: str = ""  # why no other machine can run it
 
     @property
@@ -81,7 +83,7 @@ class Plan(BaseModel, frozen=True):
             is_of_tool = item.kind == "tool" or (item.num_bytes and roles.OF_TOOL.search(name))
             if self._may_send(name, item):
                 division.sent[name] = item
-            elif item.kind != "folder" and not is_of_tool:
+            elif item.kind != "folder" and not (is_of_tool or "/.git/" in name):
                 division.withheld[name] = item
                 if self.is_script and (not self.inputs or is_within(name, self.inputs)):
                     division.needed.append(name)
@@ -89,23 +91,31 @@ class Plan(BaseModel, frozen=True):
             private = {each for name in division.withheld for each in parents_of(name)}
             for name, item in tree.items():
                 is_at_top = name.rpartition("/")[0] == self.folder
-                if item.kind == "folder" and (is_at_top or name not in private):
+                is_visible = "/." not in name.removeprefix(self.folder)
+                if item.kind == "folder" and is_visible and (is_at_top or name not in private):
                     division.sent[name] = item
         return division
 
     def _may_send(self, name: str, item: Item) -> bool:
         if name in self.inputs or name in self.code:
             return True
+        if "/.git/" in name:
+            return f"{name.partition('/.git/')[0]}/.git" in self.inputs
         if item.kind == "tool" or roles.PRIVATE.search(name):
             return False
         if item.kind == "file" and not item.num_bytes and name.rpartition("/")[2][0] == ".":
             return self.is_script  # Such a file marks a project's root, or keeps a folder.
-        if roles.is_code(name, item) and any(
-            is_within(name, [each]) and "/." not in name[len(each) :] for each in self.code
+        if (
+            roles.is_code(name, item)
+            and name not in self.ignored
+            and any(is_within(name, [each]) and "/." not in name[len(each) :] for each in self.code)
         ):
             return True
         inputs = [each for each in self.inputs if is_within(name, [each])]
-        is_hidden = any(name.startswith(f"{each}/.") for each in (self.folder, *self.roots))
+        is_hidden = any(
+            name.startswith(f"{each}/.") and (item.kind != "file" or "/" in name[len(each) + 1 :])
+            for each in (self.folder, *self.roots)
+        )
         if is_hidden or (item.kind == "link" and not self.inner_target(name)):
             return any(not is_within(self.folder, [each]) for each in inputs)
         return bool(inputs)

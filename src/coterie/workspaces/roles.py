@@ -7,22 +7,23 @@ them counts as something that the job might read.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
-from coterie.workspaces.tree import Item
+from coterie.workspaces.tree import Item, path_of
 
 MAX_CONFIGURATION_BYTES = 1 << 20
 CODE = re.compile(
-    r"(\.(py[diwx]?|so|(ba|z)?sh|bat|cmd|ps1|c|cc|cpp|cuh?|h|hpp|r|jl|lua|pl|slurm|sbatch)"
+    r"(\.(py[diwx]?|so|(ba|z)?sh|bat|cmd|ps1|c|cc|cpp|cuh?|h|hpp|r|jl|lua|pl|slurm|sbatch|js|rb)"
     r"|/makefile|/pyproject\.toml|\.egg-info/[^/]+)$",
     re.IGNORECASE,
 )
 CONFIGURATION = re.compile(
-    r"(\.(ya?ml|toml|json[5c]?|jsonnet|ini|cfg|conf(ig)?|gin|args|properties|env)"
+    r"(\.(ya?ml|toml|json[5c]?|jsonnet|ini|cfg|conf(ig)?|gin|args|properties|env|ipynb|sql|j2|jinja2?)"
     r"|/\.env\.\w+|/requirements[^/]*\.txt)$",
     re.IGNORECASE,
 )
 PRIVATE = re.compile(
-    r"/(\.env(?!\.(example|sample|template))[^/]*|\.(netrc|pypirc|npmrc|git-credentials)"
+    r"/(\.env(?!\.(example|sample|template))[^/]*|\.(netrc|pypirc|npmrc|git-credentials|pgpass|\w*_history)"
     r"|\.(ssh|aws|gnupg)/.*|id_(rsa|dsa|ecdsa|ed25519)|kaggle\.json|[^/]*\.(env|pem|key|p12|pfx)"
     r"|([^/]*[._-])?(credentials?|secrets?|token|api_?keys?|service[_-]account)(\.\w+)?)$",
     re.IGNORECASE,
@@ -41,7 +42,7 @@ MACHINE_VARIABLE = re.compile(
     r"|VIRTUAL|PIP|UV|HOMEBREW|SYSTEMD|SSL|NVIDIA|NCCL|GLOO|COTERIE|PROCESSOR|BASH_FUNC)_.*"
     r"|PYTHON(UNBUFFERED|DONTWRITEBYTECODE|PYCACHEPREFIX)|\w*_(VISIBLE_DEVICES|NUM_THREADS|PROXY)"
     r"|(CUDA|HF|TORCH|JAVA)_HOME|\w*APPDATA|\w*PROGRAM(FILES|DATA|W6432).*|SYSTEM(ROOT|DRIVE)"
-    r"|COMPUTERNAME|COMSPEC|WINDIR|OS|LOGONSERVER|SESSIONNAME|NUMBER_OF_PROCESSORS",
+    r"|COMPUTERNAME|COMSPEC|WINDIR|OS|LOGONSERVER|SESSIONNAME|NUMBER_OF_PROCESSORS|THP_.*",
     re.IGNORECASE,
 )
 # These hold nothing private, and change what libraries compute or write.
@@ -53,6 +54,9 @@ LIBRARY_VARIABLES = (
 
 def is_code(name: str, item: Item) -> bool:
     """Return whether an entry is a file of source code."""
+    if item.is_executable and "." not in name.rpartition("/")[2]:
+        with suppress(OSError), path_of(name).open("rb") as file:
+            return file.read(2) == b"#!"
     return item.kind == "file" and bool(CODE.search(name))
 
 

@@ -42,6 +42,7 @@ def write_snapshot(plan: Plan, frozen: Collection[str], linked_runs: Collection[
     for name in frozen:
         with suppress(FileNotFoundError, PermissionError):
             tree.copy(path_of(name), _place(plan, name))
+    frozen = {name for name in frozen if not _is_private(plan, name)}
     runs = next(parents_of(plan.snapshot))
     folders = {
         each for name in (*frozen, f"{plan.root}/_", f"{runs}/_") for each in parents_of(name)
@@ -51,7 +52,7 @@ def write_snapshot(plan: Plan, frozen: Collection[str], linked_runs: Collection[
         for entry in {*os.listdir(path_of(folder))}.difference(tree.SKIPPED, [JOB_MARK]):
             name = f"{folder}/{entry}"
             is_run = folder == runs != plan.root and entry not in linked_runs
-            is_copied = name in folders or (name in frozen and not _is_private(plan, name))
+            is_copied = name in folders or name in frozen
             if not (is_run or is_copied or name == plan.snapshot):
                 tree.link(path_of(name), place_in(snapshot, plan.top, name))
 
@@ -73,7 +74,7 @@ def private_snapshot(plan: Plan) -> Path:
 
 
 def _is_private(plan: Plan, name: str) -> bool:
-    return bool(roles.PRIVATE.search(name)) and name not in plan.code
+    return bool(roles.PRIVATE.search(name) or "/.git/" in name) and name not in plan.code
 
 
 def _place(plan: Plan, name: str) -> Path:

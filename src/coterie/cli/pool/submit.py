@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, fields
 from functools import wraps
 from pathlib import Path
@@ -250,6 +251,9 @@ def _request(
     variables = consent.variables()
     for name in (each for each in consent.secrets if variables[each] in " ".join(words)):
         raise JobError(f"The queue stores arguments. Let the job read the variable {name} instead.")
+    with suppress(OSError):
+        if is_command and os.fstat(0).st_size:
+            offered.append("A job has no standard input. Redirect it within `sh -c` instead.")
     return Request(
         *(words, runs, options.min_devices, options.max_devices),
         score_file=options.score_file,
