@@ -298,3 +298,5 @@ def test_a_command_gets_the_devices_of_one_machine():
     command = Demand(1, "spawn", is_script=True, is_rigid=True, **needs)
     assert decide([command], devices).devices == {1: ("b0", "b1")}
     assert "on one machine" in decide([command], devices[:2]).reasons[1]
+    ranks = Demand(1, "ranks", is_script=True, is_rigid=True, **needs | {"min_devices": 1})
+    assert decide([ranks], devices).devices == {1: ("a0",)}

@@ -111,6 +111,17 @@ def test_settings_are_those_of_the_submission_and_data_is_that_of_the_start():
     assert Path("runs/train.code/.env").is_symlink()
 
 
+def test_code_behind_a_link_or_a_relative_path_is_frozen():
+    files = dict.fromkeys(["../linked/a.py", "../named/b.py", "../named/rows.csv"], "old")
+    write(Path(), files | {"train.py": "sys.path.append('../named')"})
+    Path("lib").symlink_to("../linked")
+    frozen = submit()
+    write(Path(), dict.fromkeys(files, "new"))
+    folder = Started(frozen).folder
+    names = ["lib/a.py", "../named/b.py", "../named/rows.csv"]
+    assert [(folder / name).read_text() for name in names] == ["old", "old", "new"]
+
+
 def test_a_job_reads_what_an_earlier_job_has_written():
     write(Path(), {"vocab.json": "old"})
     first, second = Started(submit()), submit()
@@ -142,13 +153,15 @@ def test_what_the_user_has_edited_meanwhile_is_neither_replaced_nor_deleted():
 
 
 def test_trials_do_not_see_each_other_and_the_project_gets_the_best():
+    write(Path(), {"rows.csv": "direct"})
     sweep = submit()
     for name, is_best in (("first", True), ("best", True), ("worst", False)):
         trial = Started(sweep)
         (trial.folder / "out").mkdir()
-        write(trial.folder, {"out/last.pt": name})
+        assert read(trial.folder) == {"rows.csv": "direct"}
+        write(trial.folder, {"out/last.pt": name, "rows.csv": name})
         trial.end(True, is_best)
-    assert read(Path()) == {"out/last.pt": "best"}
+    assert read(Path()) == {"out/last.pt": "best", "rows.csv": "best"}
 
 
 def test_a_new_attempt_has_no_file_of_the_interrupted_one_which_is_kept():

@@ -32,7 +32,7 @@ def patched(
     finally:
         is_active = False  # The script may have imported or wrapped the replacement.
         for each in (owner, *other_owners):
-            if getattr(each, name) is wrapper:
+            if getattr(each, name, None) is wrapper:  # The interpreter may be shutting down.
                 setattr(each, name, original)
 
 

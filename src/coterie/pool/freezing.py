@@ -84,6 +84,11 @@ def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bo
         local = {*named} - {name_of(root / name) for each in jobs for name in read_sources(each)}
         plan = plan.model_copy(update={"code": [each for each in plan.code if each not in local]})
     plan = _with_needs(plan, files if job.script else files & {*plan.code}, words, consent)
+    if job.script:
+        beside = outside.code_beside(plan, project, files)
+        plan = plan.model_copy(update={"roots": _outermost([*plan.roots, *beside])})
+        files |= {*beside}
+        project |= beside
     task = "".join(each.task.model_dump_json() for each in jobs if each.task)
     # Paths such as ../data must lead to the same files from the snapshot.
     above = [os.path.normpath(root / up) for up in re.findall(r"(?:\.\.(?:/|\\\\))+", task)]

@@ -238,7 +238,7 @@ class PoolLoop:
                 is_server=submission.is_server,
                 is_script=submission.is_script,
                 is_rigid=submission.has_ranks or submission.is_command,
-                is_on_one_machine=submission.is_command,
+                is_on_one_machine=submission.is_on_one_machine,
                 is_resumable=submission.is_resumable,
                 min_devices=submission.min_devices,
                 max_devices=submission.max_devices,

@@ -75,6 +75,7 @@ class Submission(BaseModel):
     score_file: str = ""  # the JSON file, relative to the working folder, with a trial's score
     is_command: bool = False  # whether the arguments of its job's script are a whole command line
     is_resumable: bool = False  # whether that command continues from the files that it has written
+    is_on_one_machine: bool = False  # because its processes may read each other's files
     workspace: str = ""  # its plan as JSON, which the jobs of release 0.16 lack
     after: int = 0  # the job that trains the model of this server
 

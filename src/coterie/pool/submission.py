@@ -123,7 +123,11 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
     values |= {"score_file": request.score_file, "is_script": job.script is not None}
     if request.is_command:
         least = request.device_range(1, None)["min_devices"]
-        values |= {"is_command": True, "is_resumable": request.is_resumable}
+        values |= {
+            "is_command": True,
+            "is_on_one_machine": True,
+            "is_resumable": request.is_resumable,
+        }
         return job, Submission.model_validate(values | {"min_devices": least, "max_devices": least})
     _check_keys(job)
     _check_data(job)
@@ -143,6 +147,8 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
     values |= {
         "is_language_model": isinstance(job.task, LanguageModelSpec),
         "has_ranks": (checked.ranks or 1) > 1,
+        "is_on_one_machine": (checked.ranks or 1) > 1
+        and not any((num_agents, request.min_devices, request.max_devices)),
         "memory_bytes": least_whole_bytes(checked) if is_whole_model else 0,
     }
     pinned = job.model_copy(update={"task": checked.task, "ranks": checked.ranks})
@@ -171,6 +177,8 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
     git = {f"{each}/.git" for each in plan.roots} & frozen.project.keys() - sent.keys()
     if plan.is_script and (others := plan.shown(withheld.keys() - needed | git)):
         lines.append(f"They do not get {others}.")
+    if (job.ranks or 1) > 1:
+        lines.append("If you give its ranks several machines, they cannot read each other's files.")
     if plan.warning:
         lines.append(f"{WARNING_PREFIX}{plan.warning}")
     if plan.obstacle:

@@ -8,8 +8,11 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.transport.fetch.files import link_or_copy
 from coterie.workspaces import tree
 from coterie.workspaces.home import Delivered, HomeWorkspace
+from coterie.workspaces.plan import OUTSIDE
+from coterie.workspaces.snapshot import private_snapshot
 from coterie.workspaces.tree import Item, path_of, stamp_at
 
 REPLACED = ".replaced"
@@ -42,7 +45,7 @@ def show_new_files(home: HomeWorkspace) -> None:
 def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool) -> list[str]:
     """Apply all changes of a job that has ended, and return what the user should know.
 
-    A trial replaces only the files of the other trials, and only if it is the best so far.
+    A trial deletes nothing, and replaces files only if it is the best so far.
     """
     show_new_files(home)
     notes = defaultdict[str, list[str]](list)
@@ -56,16 +59,27 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool) -> list[str]:
             if item and item.kind == "link" and not is_trial and _follow_rename(home, name):
                 del changes[name]
         for name, item in changes.items():
-            earlier = ledger.get(name)
             if is_trial and stamp_at(path_of(name)) not in ("", Item("folder").stamp):
-                if not earlier or earlier.snapshot != home.plan.snapshot:
-                    notes[NOT_DELIVERED].append(name)
-                elif item and is_best:
-                    _place(home, name, item, ledger)
-            elif note := _apply(home, name, item, ledger):
+                note = _apply_best(home, name, item, ledger) if item and is_best else ""
+            else:
+                note = _apply(home, name, item, ledger)
+            if note:
                 notes[note].append(name)
     kept = os.path.join(home.kept.parent.name, home.kept.name)
     return [text.format(names=home.plan.shown(names), kept=kept) for text, names in notes.items()]
+
+
+def _apply_best(home: HomeWorkspace, name: str, item: Item, ledger: dict[str, Delivered]) -> str:
+    if (
+        name in ledger
+        and ledger[name].snapshot == home.plan.snapshot
+        and name not in home.state.unseen
+    ):
+        _place(home, name, item, ledger)
+        return ""
+    if path_of(name).is_file() and name in home.state.project:  # Later trials start with it too.
+        link_or_copy(path_of(name), private_snapshot(home.plan) / OUTSIDE / name)
+    return _apply(home, name, item, ledger)
 
 
 def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: dict[str, Delivered]) -> str:
@@ -89,7 +103,9 @@ def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: dict[str, 
         if item and before and not is_unchanged and _append(home.path / name, path, before):
             ledger[name] = Delivered(stamp_at(path), item.stamp, home.plan.id, home.plan.snapshot)
             return ""
-        shutil.move(path, home.kept_path(name, home.kept / REPLACED))
+        # On a full disk, the project keeps its version.
+        set_aside = link_or_copy if item and item.kind == now.kind == "file" else shutil.move
+        set_aside(path, home.kept_path(name, home.kept / REPLACED))
     if item:
         _place(home, name, item, ledger)
     return SHARED if now and not (is_own or is_unchanged) else ""

@@ -1,6 +1,6 @@
 """Finds the paths outside its workspace that a job's arguments and files name.
 
-What is found can only keep a job on the user's machine, where these paths have their meaning.
+What is found can only freeze more code, or keep a job on the user's machine.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from pathlib import Path
 
 from coterie.workspaces import roles
 from coterie.workspaces.plan import Plan
-from coterie.workspaces.tree import is_within, name_of, path_of
+from coterie.workspaces.tree import Tree, is_within, name_of, path_of, scan_project
 
+MAX_FILES_BESIDE = 1000
 PATH = re.compile(r"""(?<=["'\s=])(?:~|\$HOME|\.\.|[A-Za-z]:)?[/\\]+[\w.][\w./\\-]*""")
 LEAVES_PROJECT = re.compile(
     r"""["' ]\.\.["'/\s]|\.home\(\)|\.parents\b|\.parent\.parent|\b(expanduser|pardir|HOME|git)\b"""
@@ -39,6 +40,18 @@ def text_of(files: Iterable[str]) -> str:
     return "\n".join(texts)
 
 
+def code_beside(plan: Plan, project: Tree, files: Iterable[str]) -> Tree:
+    """Return the code in folders that the project links to, or names as in `../common`."""
+    folders = {name_of(each) for each in PATH.findall(text_of(files)) if each.startswith("..")}
+    folders = {n for n in folders if not (is_within(n, plan.roots) or is_within(plan.folder, [n]))}
+    folders |= {
+        n for n, item in project.items() if item.kind == "link" and not plan.inner_target(n)
+    }
+    entries = (p for n in folders if any(path_of(n).glob("*.py")) for p in path_of(n).glob("[!.]*"))
+    found = scan_project(map(name_of, entries), MAX_FILES_BESIDE)
+    return {name: item for name, item in found.items() if roles.is_code(name, item)}
+
+
 def needed_paths(plan: Plan, words: Sequence[str], text: str) -> dict[str, object]:
     """Return a plan's `obstacle`, or the `needed_paths` of a job whose inputs are declared."""
     if names := [each for each in named_paths(words) if not is_within(each, plan.roots)]:
@@ -50,7 +63,7 @@ def needed_paths(plan: Plan, words: Sequence[str], text: str) -> dict[str, objec
     above = [p for p in paths if p.startswith("..") and not is_within(name_of(p), plan.roots)]
     absolute = [each for each in paths if not each.startswith("..")]
     if unmet := above if plan.inputs else above + absolute:
-        return {"obstacle": f"Its files name {unmet[0]}. Use a relative path, and add --input."}
+        return {"obstacle": f"Its files name {unmet[0]}. Pass it as an argument, and with --input."}
     if not plan.inputs and (hint := LEAVES_PROJECT.search(" ".join([*words, text]))):
         remedy = "To let it move, declare what it reads with --input."
         return {"obstacle": f"With `{hint[0]}`, it might read other folders. {remedy}"}

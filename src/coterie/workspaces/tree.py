@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote
 
 from coterie.config.project_files import ENVIRONMENT_MARKS, PACKAGE_FOLDERS
 from coterie.machine import windows
-from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, MACHINES_FILE
+from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE
 from coterie.runs.folder.written_files import JOINED_FOLDER
 
 SKIPPED = ("__pycache__", JOINED_FOLDER)
@@ -137,9 +137,10 @@ def scan_project(roots: Iterable[str], max_files: int, own_run: str = "") -> Tre
 
 def _is_of_tool(name: str, entries: set[str]) -> bool:
     last = name.rpartition("/")[2]
-    is_run = CLAIM_FILE in entries or (
-        EVENTS_FILE in entries and {"job.yaml", MACHINES_FILE} & entries
-    )
+    is_run = CLAIM_FILE in entries
+    if EVENTS_FILE in entries:
+        with suppress(OSError), (path_of(name) / EVENTS_FILE).open("rb") as log:
+            is_run |= log.read(20).startswith(b'{"seq": 0, "time_s"')
     is_named = TOOL_FOLDERS.fullmatch(last) or SNAPSHOT_NAME.fullmatch(last)
     return bool(is_run or is_named or last in PACKAGE_FOLDERS or entries & TOOL_MARKS)
 

@@ -247,6 +247,8 @@ def _request(
         raise JobError("A server has no --best, and takes --name after `serve`. Correct that.")
     if options.score_file and not options.sweep:
         raise JobError("--score-file ranks the trials of a sweep. Add --sweep, or remove it.")
+    if not Path(options.score_file).resolve().is_relative_to(Path.cwd()):
+        raise JobError("All trials would share that score file. Write it within this folder.")
     consent = consent if options.remember else consent.with_remembered()
     variables = consent.variables()
     for name in (each for each in consent.secrets if variables[each] in " ".join(words)):

@@ -313,6 +313,8 @@ class _Division:
         rate = job.rate(after)
         if rate < job.rate(names) * (1 + MIN_SPEEDUP) or not job.is_enough(after):
             return 0.0
+        if job.job.is_on_one_machine and len({self.devices[each].machine for each in after}) > 1:
+            return 0.0
         join_s = job.join_s(name)
         left_s = job.left_s - join_s * job.rate(self.before[job])
         horizon_s = min(MAX_HORIZON_S, join_s + max(0.0, left_s) / rate)
