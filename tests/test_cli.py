@@ -250,8 +250,10 @@ def test_commands_and_their_options_are_frozen() -> None:
         "pool": ["--listen", "--yield-above", "--engine", "--ray-address", "--dashboard", "--json"],
         "submit": [
             *("words", "--priority", "--min-devices", "--min-replicas", "--max-devices"),
-            *("--max-replicas", "--sweep", "--trials", "--json"),
+            *("--max-replicas", "--sweep", "--trials", "--best", "--score-file", "--input"),
+            *("--env", "--secret", "--remember", "--name", "--resumable", "--json"),
         ],
+        "privacy": ["data", "--runs", "--json"],
         "queue": ["--all", "--json"],
         "trials": ["name", "--json"],
         "wait": ["names", "--json"],

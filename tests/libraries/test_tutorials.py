@@ -7,10 +7,12 @@ models in the first host's Hugging Face cache stand in for those of the Hub.
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import shutil
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -168,6 +170,7 @@ def test_readme(reader, language_model):
     (block,) = (each for each in blocks(reader.page, "sh") if each.startswith("coterie pool"))
     reader.remaining = block.splitlines()
     shutil.copytree(EXAMPLES, "examples")
+    reader.first.env["PATH"] = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
     pool = reader.start("coterie pool")
     reader.join(pool).await_output("Paired")
     reader.run("python")

@@ -67,6 +67,11 @@ OPTION_SECTIONS = {
         "This machine": "all-gpus memory threads yield-above pause-when root allow only",
         "Federated learning": "data yes edge",
     },
+    "submit": {
+        EVERYDAY: "priority name min-devices max-devices resumable",
+        "Other machines": "input env secret remember",
+        "Sweeps": "sweep trials best score-file",
+    },
     "init": {
         EVERYDAY: "kind task set schema",
         "Tables and images": _DATA,

@@ -46,6 +46,7 @@ LOWEST_VERSIONS: Mapping[str, str] = {
     "rich": "13",
     "safetensors": "0.8",
     "psutil": "6.0",
+    "packaging": "23",
     "scipy": "1.11.1",
     "cryptography": "44",
     "filelock": "3.16",
