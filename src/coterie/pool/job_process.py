@@ -195,7 +195,7 @@ def run(
             elif exit_code:
                 _end(queue, entry, "failed", text)
             else:
-                _end(queue, entry, "done", text or _describe_set_aside(entry))
+                _end(queue, entry, "done", f"{text} {_describe_set_aside(entry)}".strip())
 
 
 def _work(
