@@ -18,7 +18,7 @@ import operator
 import weakref
 from argparse import Namespace
 from collections import deque
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from types import CellType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
@@ -85,7 +85,10 @@ class Capture:
     ['["scalar", "builtins.int", 1]']
     """
 
-    def __init__(self, roots: Mapping[str, Any], start: State | None = None) -> None:
+    def __init__(
+        self, roots: Mapping[str, Any], start: State | None = None, is_ignored: Any = None
+    ) -> None:
+        self._is_ignored: Callable[[object], bool] = is_ignored or (lambda value: False)
         self.state = State()
         self.start = start
         self.values: dict[str, Any] = {}  # by path
@@ -143,7 +146,7 @@ class Capture:
         if issubclass(cls, _PRINTABLE_TYPES):
             return "opaque", repr(value)
         is_stateless = issubclass(cls, _STATELESS_TYPES) or is_foreign_wrapper(value)
-        if is_stateless and not issubclass(cls, GENERATOR_TYPES):
+        if self._is_ignored(value) or (is_stateless and not issubclass(cls, GENERATOR_TYPES)):
             return "ignored", None
         if cls is not tuple and self._paths.setdefault(identity(value), path) != path:
             return "alias", self._paths[identity(value)]

@@ -52,14 +52,14 @@ class ScriptState:
                     Variable(scopes[scope][0], name, scopes[scope][1]).assign(value)
         self._start.tensors.clear()
         self._changed = set(saved.nodes)
-        return sorted({_readable(path) for path in assignment.lost}), assignment.replaced
+        return sorted({readable(path) for path in assignment.lost}), assignment.replaced
 
     def stray_numbers(self, saved: State) -> list[str]:
         """Name the plain values that have changed since the start, but not in the saved run."""
         nodes = Capture(self._roots(), self._start).changes().nodes
         start = self._start.nodes
         paths = (nodes.keys() & start.keys()) - saved.nodes.keys()
-        return sorted({_readable(each) for each in paths if start[each].startswith('["scalar"')})
+        return sorted({readable(each) for each in paths if start[each].startswith('["scalar"')})
 
     def reset_numbers(self) -> None:
         """Give the script's numbers their first values, so that skipped epochs never stop early."""
@@ -107,6 +107,7 @@ def _is_one_value(value: Any) -> bool:
     return hasattr(type(value), "ndim") and value.ndim == 0
 
 
-def _readable(path: str) -> str:
+def readable(path: str) -> str:
+    """Name a value as the script does."""
     scope, *keys = path.split(SEPARATOR)
     return ".".join(keys[:3]).replace(".[", "[") or scope
