@@ -2,6 +2,7 @@
 
 import pytest
 
+from coterie.coordinator.user_scripts import restore_division
 from coterie.runs.log import events
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.trained_time import earlier_training_s
@@ -85,3 +86,14 @@ def test_the_log_has_the_traceback_of_a_script_that_fails_in_its_set_up():
     traceback = "Traceback (most recent call last):\nKeyError: 'lr'"
     h.send("a", messages.JobRefused(reason="It failed.", traceback=traceback))
     assert h.events_of("said", text="KeyError: 'lr'")
+
+
+def test_a_repeated_set_up_learns_its_role_and_the_first_folders():
+    key = messages.SharedValue.SET_UP
+    first, second = (CoordinatorHarness(1, **IN_POOL, **SCRIPT_JOB) for _ in range(2))
+    first.send_hello("a")
+    first.send("a", messages.SharedValue(key=f"{key} end", value='[{"main:3": ["exp1"]}, []]'))
+    restore_division(second.run, first.events_of("agreed"))
+    second.send_hello("a")
+    second.send("a", messages.SharedValue(key=key, value="[]"))
+    assert '["a", {"main:3": ["exp1"]}, []]' in str(second.messages_of(messages.SharedValue))

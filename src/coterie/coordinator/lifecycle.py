@@ -156,6 +156,8 @@ def form_first_group(run: Run) -> Steps:
     """Form a group of all measured agents, which hold the same parameters."""
     membership = run.membership
     surveyed = newcomers(run) or sorted(membership.members)
+    if run.job.is_queued_script:  # The earliest agent has run the set-up as the main process.
+        surveyed = [name for name in membership.members if name in surveyed]
     yield from choose_transport(run, surveyed)
     membership.up_to_date = membership.members.keys() & surveyed
     yield from form_group(run, surveyed, at_once=False)

@@ -144,11 +144,13 @@ def _restart_scripts(run: Run, division: messages.BatchDivision) -> None:
 
 
 def restore_division(run: Run, past_events: Iterable[Mapping[str, Any]]) -> None:
-    """Adopt the division for which an earlier coordinator has restarted the scripts."""
-    for event in past_events:
-        if event["kind"] == "agreed" and event["key"] == _PARTS_KEY:
+    """Adopt the division and the output folders that were agreed under an earlier coordinator."""
+    for event in (each for each in past_events if each["kind"] == "agreed"):
+        if event["key"] == _PARTS_KEY:
             division = messages.BatchDivision(cuts="never", num_parts=int(event["value"]))
             run.progress.batch_division = run.progress.restored_division = division
+        if run.job.is_queued_script and event["key"].startswith((SharedValue.SET_UP, "logger ")):
+            run.progress.shared_values[event["key"]] = event["value"]
 
 
 def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
@@ -170,6 +172,15 @@ def _share_value(run: Run, name: str, message: SharedValue) -> None:
     if steps := _MEAN_LOSS_KEY.fullmatch(message.key):
         mean = run.progress.step_losses.mean(range(int(steps[1]), int(steps[2])))
         run.outbox.send(name, message.model_copy(update={"value": json.dumps(mean)}))
+    elif message.key.startswith(key := SharedValue.SET_UP):
+        folders, links = json.loads(values.get(key, "[{}, []]"))
+        if any(own := json.loads(message.value)):
+            folders, links = own[0] or folders, sorted({*links, *own[1]})
+            values[key] = json.dumps([folders, links])
+            run.outbox.log(events.Agreed(key=key, value=values[key]))
+        first = min([*run.membership.members, name], key=run.rank_for_main_process)
+        response = json.dumps([_deciding_agent(run) or first, folders, links])
+        run.outbox.send(name, message.model_copy(update={"value": response}))
     elif message.key in values:
         run.outbox.send(name, message.model_copy(update={"value": values[message.key]}))
     elif name == (_deciding_agent(run) or name):

@@ -131,7 +131,8 @@ class CoordinatorProcess:
         self._hub = FolderHub(Path.cwd(), run_folder, self._recorder.log, self._is_folder_idle)
         self._set_coordinator(after_model_loss, self._past_events)
         if isinstance(self.coordinator.run, Run) and self.job.script is not None:
-            restore_division(self.coordinator.run, past_events)
+            log = StoredEvents(run_folder / EVENTS_FILE) if self.job.agents.in_pool else past_events
+            restore_division(self.coordinator.run, log)
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(
             run_folder, endpoint, launcher_pid, fork_server=fork_server

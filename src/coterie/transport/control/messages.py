@@ -596,6 +596,7 @@ class SharedValue(WireMessage):
     The message is repeated until the reply arrives, because the first agent may have left.
     """
 
+    SET_UP: ClassVar[str] = "script set-up"  # asks for the first agent, its folders, and links
     kind: Literal["shared-value"] = "shared-value"
     key: str  # the same on all agents
     value: str  # as JSON
