@@ -1,6 +1,8 @@
 """Runs whose agents a pool assigns, played by `coterie up --agents 0` and `coterie join`."""
 
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -64,6 +66,34 @@ try:
     append("end.txt", "closing")
 finally:
     append("end.txt", "finally")
+"""
+STATEFUL = """
+import json, os, time, torch, coterie
+me = coterie.join()
+torch.manual_seed(0)
+out = f"exp1/{time.time_ns()}"
+if me.is_first:
+    os.makedirs("exp1")
+    os.makedirs(out)
+    log = open(f"{out}/rows.txt", "w")
+model = torch.nn.Linear(2, 1)
+loader = torch.utils.data.DataLoader(torch.randn(68, 2), 4)
+model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01), loader)
+def train(history):
+    total = 0.0
+    for index, rows in enumerate(loader):
+        optimizer.zero_grad()
+        loss = model(rows).square().mean()
+        loss.backward()
+        optimizer.step()
+        total += loss.item() * len(rows)
+        history.append({"index": index, "loss": round(loss.item(), 4)})
+        time.sleep(0.05)
+    return total
+history = []
+for epoch in EPOCHS(5):
+    print(epoch, round(train(history), 3), file=log)
+json.dump(history, open(f"{out}/history.json", "w"))
 """
 
 
@@ -149,6 +179,23 @@ def test_an_interrupted_script_writes_the_files_of_an_uninterrupted_one(desk, mo
     for name in ("appended.txt", "open.txt"):
         assert (desk.folder / name).read_text().split() == [*map(str, range(40))]
     assert (desk.folder / "end.txt").read_text().split() == ["closing", "finally", "atexit"]
+
+
+@pytest.mark.parametrize("epochs", ["range", "me.epochs"])
+def test_an_interrupted_script_keeps_its_variables_and_its_folder(desk, tmp_path_factory, epochs):
+    moves = Moves(desk)
+    run = moves.start_script(STATEFUL.replace("EPOCHS", epochs))
+    moves.leave_after(moves.join("other"), 22)
+    agent = moves.join("own")
+    end = desk.finish(run)
+    assert end.code == 0, end.err
+    desk.finish(agent)
+    direct = tmp_path_factory.mktemp("direct")
+    subprocess.run([sys.executable, desk.folder / "small.py"], cwd=direct, check=True)
+    (folder,) = desk.folder.glob("exp1/*")
+    expected = {path.name: path.read_text() for path in direct.glob("exp1/*/*")}
+    assert {path.name: path.read_text() for path in folder.iterdir()} == expected
+    assert not [each for each in moves.logged("warning") if "resume" in each["text"]]
 
 
 def test_the_files_of_a_script_that_moves_end_in_one_folder(desk):

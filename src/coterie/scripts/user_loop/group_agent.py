@@ -48,8 +48,9 @@ from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
+from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
-from coterie.scripts.user_loop.state.script_state import LoopState, ScriptState
+from coterie.scripts.user_loop.state.script_state import LOST_WARNING, LoopState, ScriptState
 from coterie.scripts.user_loop.steps.multi_optimizer import OtherOptimizers
 from coterie.scripts.user_loop.steps.schedules import (
     SchedulerProxy,
@@ -86,6 +87,7 @@ from coterie.transport.control.messages import (
     PrepareMove,
     Scores,
     ScriptOutput,
+    SharedValue,
     StepLoss,
     TrackersWanted,
     WireMessage,
@@ -113,7 +115,6 @@ LOCAL_NORM_WARNING = (
     "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
     "--exact to normalise the whole batch."
 )
-DEFAULT_FIRST_AGENT = "agent-0"  # prints for all before there is a membership
 
 
 @dataclass(frozen=True)
@@ -141,6 +142,7 @@ class GroupAgent(ScriptAgent):
     restores_loop = True  # whether a returning script is led to the step that the group has reached
 
     max_steps = 0  # after which the script ends, if an adapter knows that
+    begins_job = False  # whether this agent runs the first set-up of a queued script
     trains_by_itself = False  # whether a queued script has begun a training that is not shared
 
     def __init__(self, context: ScriptContext) -> None:
@@ -151,7 +153,7 @@ class GroupAgent(ScriptAgent):
         self._loop: ScriptLoop | None = None
         self._worker: Worker | None = None
         self._num_threads = torch.get_num_threads()
-        self._state = ScriptState(self._registered)
+        self._state = ScriptState(self._registered, self.warn)
         self._schedules = SharedSchedules()
         self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
         self._scores = GroupScores(context.job.best, context.execute, context.file_sender)
@@ -164,6 +166,8 @@ class GroupAgent(ScriptAgent):
         self._num_loops = 0  # over `epochs`
         self._num_epochs = 0  # after which the latest of these loops ends
         self._has_read_role_early = False  # in its set-up
+        self._first_name = "agent-0"  # prints for all before there is a membership
+        self.loop_variables: Callable[[], dict[str, Any]] = dict  # that a framework keeps
         self.describe_loop: Callable[[], LoopStatus] = self._describe_own_loop
         # The script's threads and exit handlers see what its last line saw.
         self._final_status: ScriptStatus | None = None
@@ -229,7 +233,12 @@ class GroupAgent(ScriptAgent):
         others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
             if self._context.job.is_queued_script and (watcher := current_watcher()):
-                self._state.files = ReplayedFiles(watcher, self._leads_group, self.is_resumed)
+                files = ReplayedFiles(watcher, self._leads_group, self.is_resumed)
+                self._state.files = files
+                self._first_name, folders, _ = self.agree_on(SharedValue.SET_UP, list[Any]())
+                self.begins_job = self._may_print() and not self.is_resumed
+                files.first_folders = {} if self.begins_job else folders
+                files.place = lambda: self._state.variables().place()
             try:
                 yield
             finally:
@@ -265,7 +274,7 @@ class GroupAgent(ScriptAgent):
         if self.status is not ScriptStatus.CURRENT:
             return False  # other agents have reported this epoch
         members = self._worker.membership.members if self._worker is not None else ()
-        return self.name == (members or (DEFAULT_FIRST_AGENT,))[0]
+        return self.name == (members or (self._first_name,))[0]
 
     @property
     def should_stop(self) -> bool:
@@ -584,6 +593,10 @@ class GroupAgent(ScriptAgent):
     def start_worker(self) -> LoopRequest:
         """Start the worker at the first epoch, and return its first request."""
         self.end_set_up()
+        if files := self._state.files:
+            files.end_set_up()
+            own: list[Any] = [files.folders if self.begins_job else {}, files.links]
+            files.links = self.agree_on(f"{SharedValue.SET_UP} end", own)[2]
         loop = self._loop
         context = self._context
         assert loop is not None
@@ -634,6 +647,11 @@ class GroupAgent(ScriptAgent):
             )
             self._state.files = files
             self.loop.handoff.while_waiting = self._state.waiting
+        if self._state.files and (self.restores_loop or self._count_round):
+            sources = self._state.variables, self.loop_variables
+            self._state.replayed = ReplayedVariables(self.loop.model, *sources)
+        elif self._state.files and self.is_resumed:
+            self.warn(LOST_WARNING.format(names="environments and unregistered variables"))
         worker.script_state = self._state
         if self._context.files:
             worker.resume(self._context.files)

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
+import errno
+import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from os import symlink  # While a script catches up, `os.symlink` would mark the folder as new.
 from typing import Any
 
 from coterie.runs.folder.written_files import timestamp_ns
+from coterie.scripts.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, KeptFiles
 from coterie.scripts.ranks.restore.logs import log_ends, rewind_logs
 from coterie.scripts.ranks.restore.quiet import QuietScript
@@ -20,13 +26,42 @@ class ReplayedFiles:
         self, watcher: WriteWatcher, is_main: Callable[[], bool], is_resumed: bool
     ) -> None:
         self._files = watcher.files
-        self._is_main = is_main
+        self.is_main = is_main
+        self._name_of = watcher.name_of
+        self.folders: dict[str, list[str]] = {}  # that this set-up has created, by call and parent
+        self.first_folders: dict[str, list[str]] = {}
+        self.place: Callable[[], str] = str  # names the running call of the script
+        self.links: list[str] = []
+        self.end_set_up = intercept(Policy.OBSERVE, {Calls.MAKE_FOLDER: self._mkdir}).close
+        atexit.register(self._remove_links)
         self.saved: dict[str, Any] = {}
         self._earlier = self._names()
         self._quiet = None
         if is_resumed:
             self._quiet = QuietScript(lambda p: not is_unwatched() and bool(watcher.name_of(p)))
             self._quiet.protect_files()
+
+    def _mkdir(self, make: Any, path: Any, *args: Any, **options: Any) -> None:
+        """Link to the folder that the same call has created there in the first set-up."""
+        name = "" if is_unwatched() else self._name_of(os.fsdecode(os.path.realpath(path)))
+        key = name and f"{self.place()} {os.path.dirname(name)}"
+        is_new = not os.path.lexists(path)
+        if len(earlier := self.first_folders.get(key, [])) == 1 and name not in earlier:
+            if not is_new:  # The script may be looking for a free name.
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
+            with unwatched(), suppress(OSError):  # Windows may not allow links.
+                (target := self._files.project / earlier[0]).mkdir(exist_ok=True)
+                symlink(target.name, os.path.abspath(path), target_is_directory=True)
+                self.links.append(name)
+                return
+        make(path, *args, **options)
+        if name and is_new:
+            self.folders.setdefault(key, []).append(name)
+
+    def _remove_links(self) -> None:
+        for path in filter(os.path.islink, map(self._files.project.joinpath, self.links)):
+            if self.is_main():  # The main process may still need them when another agent ends.
+                path.unlink()
 
     def _names(self) -> list[str]:
         with unwatched():
@@ -36,18 +71,18 @@ class ReplayedFiles:
         """Return which files the script has written, and where its logs end."""
         if self._quiet is not None:
             return self.saved
-        if not self._is_main():
+        if not self.is_main():
             return {}
         return {"names": self._names(), "log_ends": log_ends(), "time_ns": timestamp_ns()}
 
-    def end_replay(self) -> None:
-        """Let the script write again, and set aside what it had added after the checkpoint."""
+    def end_replay(self) -> list[str]:
+        """Let the script write again, set aside its newer files, and name those of the replay."""
         if (quiet := self._quiet) is None:
-            return
+            return []
         self._quiet = None
         files = self._files
         folder = files.folder / KEPT_FOLDER / time.strftime("%Y-%m-%d-%H%M%S")
-        saved = self.saved if self._is_main() else {}
+        saved = self.saved if self.is_main() else {}
         rewind_logs(saved.get("log_ends", {}), folder)
         quiet.close()
         for name in {*self._earlier} - {*saved.get("names", self._earlier)}:
@@ -55,3 +90,4 @@ class ReplayedFiles:
             if (record := files.own(name)) and record.written_ns > saved["time_ns"]:
                 KeptFiles(folder, files.project).keep(files.project / name)
                 (files.project / name).unlink()
+        return sorted({*self._names()} - {*self._earlier, *saved["names"]}) if saved else []

@@ -25,6 +25,7 @@ from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.state.changed_numbers import ChangedNumbers, unrestored_warning
 from coterie.scripts.user_loop.state.observed_state import ObservedState, StepCounter
 from coterie.scripts.user_loop.state.registered_state import RegisteredState
+from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables
 from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
 from coterie.scripts.user_loop.steps.open_step import restore_buffers
 from coterie.training.serialization import copy_to_cpu
@@ -50,6 +51,7 @@ UNREGISTERED_WARNING = (
     "The run has saved the state `{name}`, but the script registers nothing under that name, so it "
     "was not restored. Pass it to me.register_state as `{name}=`, before the first epoch."
 )
+LOST_WARNING = "After a failure or a resume, these may differ from an uninterrupted run: {names}."
 RESTART_RATIO = 5  # how much closer a rate must be to the unrestored one to count as restarted
 State = dict[str, Any]
 
@@ -57,13 +59,15 @@ State = dict[str, Any]
 class ScriptState:
     """The state of a script whose framework finds its own position. It is loaded on arrival."""
 
-    def __init__(self, registered: RegisteredState) -> None:
+    def __init__(self, registered: RegisteredState, warn: Callable[[str], None]) -> None:
+        self._warn = warn
         self._registered = registered
         self.num_agreed = Counter[int]()  # calls of `me.agree`, by epoch
         self.loop_starts: dict[int, int] = {}  # the run's epochs before each loop over `me.epochs`
         self.has_missed_steps = False  # that another agent of this run has taken
         self._thread = threading.get_ident()  # of the script
         self.files: ReplayedFiles | None = None  # of a queued script
+        self.replayed: ReplayedVariables | None = None
 
     def variables(self) -> ScriptVariables:
         """Return the script's variables. Call this in its own thread, or while it waits."""
@@ -90,6 +94,7 @@ class ScriptState:
 
     def state_dict(self) -> State:
         state = {"registered": self._registered.state_dict(), "agreed": dict(self.num_agreed)}
+        state |= {"variables": self.replayed.state_dict()} if self.replayed else {}
         return state | ({"files": self.files.state_dict()} if self.files else {})
 
     def load_state_dict(self, state: State) -> None:
@@ -101,11 +106,15 @@ class ScriptState:
         self.has_missed_steps = True
         if self.files is not None:
             self.files.saved = state.get("files", {})
+        if self.replayed is not None:
+            self.replayed.saved = state.get("variables", {})
 
     def end_replay(self) -> None:
         """Note that the script has reached the position of its checkpoint."""
         if self.files is not None:
-            self.files.end_replay()
+            lost = self.replayed.restore(self.files.is_main()) if self.replayed else []
+            if names := ", ".join(lost + self.files.end_replay()[:5]):
+                self._warn(LOST_WARNING.format(names=names))
 
     def catch_up(self, is_final: bool) -> None:
         """Do nothing, because the framework passes over finished steps itself."""
@@ -132,9 +141,8 @@ class LoopState(ScriptState):
         has_schedulers: bool,
         send: Callable[[IndexMiscounted], None],
     ) -> None:
-        super().__init__(registered)
+        super().__init__(registered, warn)
         self._loop = loop
-        self._warn = warn
         self._has_schedulers = has_schedulers
         self._send = send
         self._observed = ObservedState(loop.model, loop.accumulate)
@@ -287,7 +295,8 @@ class LoopState(ScriptState):
         self.loop_starts |= state.get("loop_starts", {})
         self._loaded_epoch = state.get("step", {}).get("epoch", -1)
         self._num_edits = Counter(state.get("edits", ()))
-        self._numbers.load_state_dict(state.get("numbers", {}))
+        is_replayed = state.get("variables") and self.replayed and state["position"] != ENDED
+        self._numbers.load_state_dict({} if is_replayed else state.get("numbers", {}))
         has_counters = bool(state.get("counters"))  # after one step, any integer may be a counter
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
         has_state = has_counters or sets_rate or state["registered"] or state.get("results")
@@ -333,11 +342,12 @@ class LoopState(ScriptState):
     def _num_steps_to_replay(self, state: State) -> int:
         """Return how far a loop index is behind, since only further steps can advance it."""
         variables = ScriptVariables(self._frame)
+        is_exact = self.files and self.files.is_main()
         num = 0
         for key, counter in _counters_of(state).items():
             variable = variables.get(key) if counter.is_loop_index and counter.stride else None
             may_matter = counter.scope != "epoch" or self._sets_rate_in_epochs or self._loop.turns
-            if variable and may_matter and type(variable.value) is int:
+            if variable and (may_matter or is_exact) and type(variable.value) is int:
                 num = max(num, (counter.value - variable.value) // counter.stride)
         return num
 

@@ -76,6 +76,10 @@ class ScriptVariables:
             frame = None
         return None if owner is None else Variable(owner, key[-1], frame)
 
+    def place(self) -> str:
+        """Return where the script's running functions stand."""
+        return " ".join(f"{name}:{at.f_lineno}" for name, (_, at) in self.scopes.items() if at)
+
     def search(self) -> Iterator[tuple[Key, Any]]:
         """Yield every variable's key and value."""
         for scope, (owner, _) in self.scopes.items():
