@@ -17,6 +17,7 @@ from coterie.scripts.adapters.lightning_internals import (
     has_epoch_sums,
     keeping_buffers,
     keeping_metrics,
+    metrics_of,
     share_log_version,
     transfer_batch,
 )
@@ -66,6 +67,7 @@ class LightningFit:
         self._parts: list[Part] = []
         self._arguments: list[tuple[Any, ...]] = []  # of `training_step`, besides the batch
         self._filler_output: Any = None
+        self._loss: list[Any] = [None]  # of the open step
         self._missed_data: Any = None  # stands for all batches of an epoch that were missed
         self._loader: DataLoader[Any] | None = None
         self._step_numbers: Numbers = []  # before the first `training_step` of this step
@@ -81,7 +83,7 @@ class LightningFit:
             for at, logger in enumerate(trainer.loggers):
                 agree = partial(me.agree_on, f"logger {self._num_trainers}.{at}")
                 share_log_version(package, logger, agree)
-            token = uuid.uuid4().hex  # a restarted agent must not set up the folder again
+            token = "job" if me.begins_job else uuid.uuid4().hex  # a returning agent must not match
             self._is_starter |= me.is_first and me.agree_on(_STARTER_KEY, token) == token
         self._num_trainers += 1
         self.update_rank()
@@ -201,6 +203,8 @@ class LightningFit:
         self.has_begun = True
         self.steps.stateful.append(self._progress)
         self.me.describe_loop = self._describe
+        owners = {"module": model, "callbacks": trainer.callbacks, "loss": self._loss}
+        self.me.loop_variables = lambda: owners | metrics_of(trainer)
         announce_batch_size(self.me, "Lightning", batches.batch_size, accumulate)
         self.steps.loop.start_worker(self.me.start_worker)
         if self.is_first:
@@ -262,9 +266,12 @@ class LightningFit:
     def optimizer_step(self, optimizer: Optimizer, closure: Closure) -> Any:
         """Compute the last batch of a step, and take the step with all agents."""
         loss, is_finite = self._compute(optimizer, closure)
+        self._loss[0] = loss
         part = self.part
         while not self.steps.end_step(is_finite):
             is_finite = self._repeat(optimizer)
+        if loss is not None and self._loss[0] is not loss and self._loss[0] is not None:
+            loss.data = self._loss[0]  # Hooks get the checkpoint's loss instead of the filler's.
         self.part = part
         self._follow_run()
         return loss

@@ -70,7 +70,7 @@ def keeping_total(trainer: Any, name: str) -> Iterator[None]:
     """Undo changes to the epoch's total of a logged value. A weight of 0 would let NaN through."""
 
     def entries() -> dict[str, Any]:
-        named = ((key, each) for key, each in _logged(trainer).items() if each.meta.name == name)
+        named = ((k, each) for k, each in metrics_of(trainer).items() if each.meta.name == name)
         return {key: each for key, each in named if each.meta.on_epoch and each.is_tensor}
 
     before = {key: each.value.clone() for key, each in entries().items()}
@@ -96,7 +96,7 @@ def combine_step_metrics(trainer: Any, num_samples: int, collect: Collect) -> No
     """Replace the values that `self.log` has received for this batch with those of all agents."""
     logged = {
         key: each
-        for key, each in _logged(trainer).items()
+        for key, each in metrics_of(trainer).items()
         if each.meta.on_step and isinstance(each._forward_cache, Tensor)
     }
     parts = collect((num_samples, {key: float(e._forward_cache) for key, e in logged.items()}))
@@ -116,7 +116,7 @@ def combine_epoch_metrics(trainer: Any, collect: Collect) -> bool:
     for key, (owner, name, reduce) in totals.items():
         if values := [part[key] for part in parts if key in part]:
             setattr(owner, name, reduce(getattr(owner, name).new_tensor(values), 0))
-    for each in (*(owner for owner, _, _ in totals.values()), *_logged(trainer).values()):
+    for each in (*(owner for owner, _, _ in totals.values()), *metrics_of(trainer).values()):
         require("torchmetrics", each, "_computed")
         each._computed = None
     return bool(totals)
@@ -136,7 +136,7 @@ def clear_epoch_sums(trainer: Any) -> None:
 
 def _totals(trainer: Any) -> Iterator[tuple[str, Any, str, Callable[[Tensor, int], Tensor]]]:
     """Yield the key, owner, attribute and reduction of each running total."""
-    for key, each in _logged(trainer).items():
+    for key, each in metrics_of(trainer).items():
         if each.meta.on_epoch and each.is_tensor:
             extremes: dict[Any, Any] = {torch.max: torch.amax, torch.min: torch.amin}
             yield key, each, "value", extremes.get(each.meta.reduce_fx, torch.sum)
@@ -154,7 +154,8 @@ def _has_only_sums(metric: Any) -> bool:
     return {each is add_up for each in reductions} == {True} and sum(sizes) <= MAX_STATE_VALUES
 
 
-def _logged(trainer: Any) -> dict[str, Any]:
+def metrics_of(trainer: Any) -> dict[str, Any]:
+    """Return the entries that `self.log` has made for this epoch's training batches."""
     library = _library_of(trainer.fit_loop)
     results = require(library, trainer, "fit_loop.epoch_loop._results")
     for name in ENTRY_FIELDS if results else ():

@@ -51,6 +51,8 @@ class FitProgress:
         self._weights = self._weights or copy_to_cpu(self._model.state_dict())
 
     def state_dict(self) -> dict[str, Any]:
+        for logger in self._trainer.loggers:  # An interruption would lose their buffered rows.
+            logger.save()
         metrics = self._trainer.callback_metrics
         return {
             "folder": os.getcwd(),

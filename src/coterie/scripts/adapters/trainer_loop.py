@@ -68,6 +68,7 @@ class LoggedLosses:
     # The weighted loss and the weight of each step since the last log.
     own: dict[int, tuple[float, float]] = field(default_factory=dict)
     own_fraction: float = 0.0  # the sum of this agent's fractions of these steps
+    whole: dict[int, float] = field(default_factory=dict)  # of steps that one agent took alone
 
     def add(self, step: int, loss: float, weight: float) -> None:
         """Add this agent's loss of a step."""
@@ -88,7 +89,9 @@ class LoggedLosses:
         mean = sum(sums[at] / weights[at] for at in sums) / max(1, len(sums))
         is_whole = math.isclose(sum(own[0] for own in collected), steps.number - self.logged_step)
         if not (is_whole or steps.is_behind or steps.loop.is_over):  # An agent has left.
-            if (recorded := me.recorded_loss(self.logged_step, steps.number)) is None:
+            if len(self.whole) == steps.number - self.logged_step > 0:
+                mean = sum(self.whole.values()) / len(self.whole)
+            elif (recorded := me.recorded_loss(self.logged_step, steps.number)) is None:
                 me.warn(PARTIAL_LOSS_WARNING.format(step=steps.number))
             else:
                 mean = recorded
@@ -96,6 +99,7 @@ class LoggedLosses:
         self.num_steps += steps.number - self.logged_step
         self.logged_step = steps.number
         self.own = {}
+        self.whole = {}
         self.own_fraction = 0.0
         return mean
 
@@ -197,6 +201,8 @@ class TrainerLoop(AcceleratedTraining):
         if (share := self.steps.share) is not None:
             weight = share.fraction if gradient.weight is None else gradient.weight
             self.me.record_loss(self.steps.number, float(gradient.loss), weight, share.fraction)
+            if share.fraction == 1 and math.isfinite(gradient.loss):
+                self._losses.whole[self.steps.number] = float(gradient.loss)
         return self.submit()
 
     def _begin_epoch(self) -> None:
@@ -218,6 +224,7 @@ class TrainerLoop(AcceleratedTraining):
         self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._losses]
         self._losses.logged_step = step
         self.me.describe_loop = self._describe
+        self.me.loop_variables = lambda: vars(trainer)
 
     def _describe(self) -> LoopStatus:
         trainer = self.trainer
