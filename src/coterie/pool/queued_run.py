@@ -57,7 +57,10 @@ def _run_folder(entry: Entry) -> Path:
 
 
 def _verdict(job: Job, folder: Path) -> str:
-    """Return the conclusion with which a fine-tuning ends on a screen, or "" for other jobs."""
+    """Return the conclusion with which a fine-tuning ends, or what a resumed script has lost."""
+    if job.script is not None:
+        texts = (e["text"] for e in StoredEvents(folder / EVENTS_FILE) if e["kind"] == "warning")
+        return " ".join(dict.fromkeys(text for text in texts if "a failure or a resume" in text))
     lines: list[str] = []
     if isinstance(job.task, LanguageModelSpec):
         show_logged_comparison(job, lambda _, more: lines.extend(more), folder)
