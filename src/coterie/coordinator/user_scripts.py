@@ -173,13 +173,12 @@ def _share_value(run: Run, name: str, message: SharedValue) -> None:
         mean = run.progress.step_losses.mean(range(int(steps[1]), int(steps[2])))
         run.outbox.send(name, message.model_copy(update={"value": json.dumps(mean)}))
     elif message.key.startswith(key := SharedValue.SET_UP):
-        folders, links = json.loads(values.get(key, "[{}, []]"))
+        known = json.loads(values.get(key, "[{}, []]"))
         if any(own := json.loads(message.value)):
-            folders, links = own[0] or folders, sorted({*links, *own[1]})
-            values[key] = json.dumps([folders, links])
+            values[key] = json.dumps(known := [own[0] or known[0], sorted({*known[1], *own[1]})])
             run.outbox.log(events.Agreed(key=key, value=values[key]))
         first = min([*run.membership.members, name], key=run.rank_for_main_process)
-        response = json.dumps([_deciding_agent(run) or first, folders, links])
+        response = json.dumps([_deciding_agent(run) or first, *known])
         run.outbox.send(name, message.model_copy(update={"value": response}))
     elif message.key in values:
         run.outbox.send(name, message.model_copy(update={"value": values[message.key]}))

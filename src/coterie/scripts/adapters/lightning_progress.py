@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextvars import copy_context
 from typing import Any
 
 from torch import Tensor, nn
@@ -22,6 +23,7 @@ class FitProgress:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        self._context = copy_context()  # Lightning is not patched in the worker's own context.
         self._model = trainer.lightning_module
         self._owners = [self._model, *filter(has_own_state, trainer.callbacks)]
         self._numbers: Numbers = []  # as they were when the step began
@@ -52,7 +54,7 @@ class FitProgress:
 
     def state_dict(self) -> dict[str, Any]:
         for logger in self._trainer.loggers:  # An interruption would lose their buffered rows.
-            logger.save()
+            self._context.run(logger.save)
         metrics = self._trainer.callback_metrics
         return {
             "folder": os.getcwd(),
