@@ -32,6 +32,7 @@ LATE_VARIABLES = (
     "TORCHINDUCTOR_CACHE_DIR",
     # A job has the variables of the terminal in which it was submitted.
     *("_", "PWD", "OLDPWD", "SHLVL", "SSH_", "TMUX", "WINDOWID", "XDG_SESSION", "GNOME_TERMINAL"),
+    *("OMP_WAIT_POLICY", "THP_MEM_ALLOC_ENABLE"),  # Coterie sets these, and only for speed.
 )
 
 

@@ -16,7 +16,7 @@ from coterie.launch.start.choose_trainer import launch
 from coterie.pool.queue import Entry
 from coterie.pool.run_claim import renew_claim
 from coterie.pool.submission import in_pool
-from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.find_run import EVENTS_FILE, reserve_folder
 from coterie.runs.folder.overview import delete_run
 from coterie.runs.folder.run_folder import (
     finished_summary,
@@ -24,7 +24,9 @@ from coterie.runs.folder.run_folder import (
     prepare_folder,
     write_job_file,
 )
+from coterie.runs.folder.run_lock import check_unused
 from coterie.runs.log.event_log import StoredEvents, count_events
+from coterie.workspaces.tree import JOB_MARK
 
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
 
@@ -77,7 +79,13 @@ def _prepare(entry: Entry) -> Path | None:
             each["kind"] in ("said", "best") or (each["kind"] == "progress" and each.get("steps"))
             for each in StoredEvents(folder / EVENTS_FILE)
         )
-        (prepare_folder if has_results else delete_run)(folder)
+        if has_results and entry.submission.is_script and entry.submission.workspace:
+            check_unused(folder)  # Its log stays with the files of the interrupted attempt.
+            (aside := reserve_folder(entry.submission.files_path, ".interrupted-run")).rmdir()
+            (aside.parent / JOB_MARK).touch()
+            folder.rename(aside)
+        else:
+            (prepare_folder if has_results else delete_run)(folder)
     renew_claim(entry.submission)
     return None
 

@@ -76,10 +76,10 @@ class Dialer:
             events += [] if self._is_refused else map(self._record, self._check())
         return [event for event in events if event is not Handshake.PENDING]
 
-    def send(self, frames: Sequence[Any]) -> None:
+    def send(self, frames: Sequence[Any], copies: bool = False) -> None:
         """Queue a message without blocking. It is discarded if the key was refused."""
         with suppress(zmq.Again):
-            self.socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
+            self.socket.send_multipart(frames, zmq.NOBLOCK, copy=copies)
 
     def close(self, delivers: bool = True) -> None:
         """Disconnect, by default after sending what is queued."""

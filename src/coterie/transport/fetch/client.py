@@ -89,7 +89,8 @@ class FetchClient(Endpoint):
     def _send(self, request: _Request) -> None:
         if self._is_connected and not request.is_sent:
             request.is_sent = True
-            self._dialer.send(to_frames(request.header, request.body))
+            # In an exit handler, pyzmq may no longer be able to send without a copy.
+            self._dialer.send(to_frames(request.header, request.body), copies=True)
 
     def _update_connection(self) -> None:
         for result in self._dialer.update():
