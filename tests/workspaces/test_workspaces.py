@@ -89,11 +89,11 @@ class Started:
         self.remote.fill(admission, own, True)
         return path / terms.folder
 
-    def end(self, is_trial=False, is_best=False):
+    def end(self, is_trial=False, is_best=False, is_done=True):
         if hasattr(self, "remote"):
             self.remote.send("v", is_last=True)
         self.home.keep(self.home.kept)
-        notes = [*self.home.state.notes, *deliver(self.home, is_trial, is_best)]
+        notes = [*self.home.state.notes, *deliver(self.home, is_trial, is_best, is_done)]
         self.home.remove()
         return " ".join(notes)
 
@@ -150,6 +150,14 @@ def test_what_the_user_has_edited_meanwhile_is_neither_replaced_nor_deleted():
     (job.folder / "plan.txt").unlink()
     assert "keeps another version of notes.txt" in job.end()
     assert read(Path()) == edits
+
+
+def test_a_job_that_fails_because_its_workspace_is_deleted_leaves_the_project_whole():
+    write(Path(), files := {"data/a": "1"})
+    job = Started(submit())
+    shutil.rmtree(job.folder)
+    job.end(is_done=False)
+    assert read(Path()) == files
 
 
 def test_trials_do_not_see_each_other_and_the_project_gets_the_best():

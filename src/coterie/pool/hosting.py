@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import chdir, closing, contextmanager, suppress
 from pathlib import Path
 
-from coterie.config.hidden_secrets import hide_values_in
+from coterie.config.hidden_secrets import hide_values, hide_values_in
 from coterie.errors import EXIT_FAILED
 from coterie.machine.child_process import EXIT_INTERRUPTED
 from coterie.machine.lent_agents import follow_umask
@@ -53,6 +53,8 @@ def run_hosted(
     """Call `run`, or wait for the job's command, while machines can enter its workspace."""
     home = home_of(entry)
     plan = home.plan
+    if home.state.result:
+        return home.state.result
     follow_umask()
     command = QueuedCommand(entry)
     if plan.roots and not (home.state.initial and home.path.is_dir()):
@@ -79,7 +81,11 @@ def run_hosted(
             _record_machines(host)
             for log in (*home.run.glob("*.log"), *queue.job_folder(entry.id).glob("*.log")):
                 hide_values_in(log)
-    return _checked(host, exit_code, text, problem)
+    exit_code, text = _checked(host, exit_code, hide_values(text), problem)
+    if plan.roots and exit_code != EXIT_INTERRUPTED:
+        home.state.result = (exit_code, text)
+        home.save()
+    return exit_code, text
 
 
 def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Result:
@@ -165,7 +171,7 @@ def deliver_files(queue: Queue, entry: Entry, is_done: bool) -> list[str]:
     home.keep(home.kept)
     is_trial = bool(entry.submission.sweep)
     is_best = is_trial and is_done and is_best_so_far(queue, entry)
-    return [*home.state.notes, *deliver(home, is_trial, is_best)]
+    return [*home.state.notes, *deliver(home, is_trial, is_best, is_done)]
 
 
 def clean_up(queue: Queue, entry: Entry, keeps_workspace: bool) -> None:

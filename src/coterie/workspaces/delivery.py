@@ -42,17 +42,18 @@ def show_new_files(home: HomeWorkspace) -> None:
                     _place(home, name, item, ledger)
 
 
-def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool) -> list[str]:
+def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -> list[str]:
     """Apply all changes of a job that has ended, and return what the user should know.
 
-    A trial deletes nothing, and replaces files only if it is the best so far.
+    A trial deletes nothing, and replaces files only if it is the best so far. A job that
+    is not done deletes nothing either.
     """
     show_new_files(home)
     notes = defaultdict[str, list[str]](list)
     for name, before in home.state.project.items():
         if _is_linked_file(home, name) and stamp_at(path_of(name)) != before.stamp:
             notes[CHANGED].append(name)
-    changes = home.changes()
+    changes = {name: item for name, item in home.changes().items() if item or is_done}
     with home.ledger() as ledger:
         # A renamed link stands for a large file, which must move before its name is reused.
         for name, item in [*changes.items()]:

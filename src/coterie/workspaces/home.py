@@ -41,6 +41,7 @@ class State(BaseModel):
     obstacle: str = ""  # why other machines no longer get the job
     unsent: dict[str, str] = {}  # the stamps of files of which another machine has a newer version
     unseen: list[str] = []  # the files that a machine wrote without having their earlier content
+    result: tuple[int, str] | None = None  # the exit code and reason, once only delivery is left
     writer: str = ""  # the other machine, if any, whose last files have yet to arrive
 
 

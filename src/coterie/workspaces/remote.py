@@ -25,7 +25,7 @@ from coterie.workspaces import messages, tree
 from coterie.workspaces.messages import Admission, Entry, Offer, Terms, entry_of
 
 MAX_CACHE_BYTES = 20 * 10**9
-MAX_COPIED_BYTES = 1 << 30  # of one of the machine's own files
+MAX_COPIED_BYTES = 8 * 10**9  # of one of the machine's own files
 KEPT_S = 7 * 86_400  # for a workspace whose files could not be sent
 MAX_OPEN_BLOCKS = 16
 NO_SPACE = "Free some space, or set COTERIE_WORKSPACES to a folder on another disk."
@@ -80,6 +80,8 @@ class RemoteWorkspace:
     def send(self, visit: str, is_last: bool, has_succeeded: bool = False) -> None:
         """Send the changes. While the job runs, a file waits until it has stopped changing."""
         changes = tree.changes(self._sent, tree.scan(self.path))
+        if self._folder in changes:
+            raise JobError("Its workspace was deleted while it ran. Submit it again.")
         for folder in (self.path / self._folder / JOINED_FOLDER).glob("*"):
             for name in self._sent_by_agent(folder, has_succeeded):
                 changes.pop(name, None)
