@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -56,12 +57,14 @@ def test_strangers_neither_read_nor_write(endpoint: str) -> None:
     known = JoinKey.parse(bytes.fromhex(key).decode())
     for other in (JoinKey.for_same_server(known), CoordinatorKeys.make().join_key):
         stranger = AddressStore(f"{address}#{other.text().encode().hex()}")
+        stranger._socket.poll(50)  # After a refusal, a blocking send would never return.
         with pytest.raises(dist.DistNetworkError, match="another key"):
             stranger.set("ann", b"elsewhere")
     with zmq.Context() as context, context.socket(zmq.DEALER) as plain:
         plain.linger = 0
         plain.connect(f"tcp://{address}")
-        plain.send_multipart([b"1", b"set", b"ann", b"elsewhere"])
+        with suppress(zmq.Again):  # It has been refused already.
+            plain.send_multipart([b"1", b"set", b"ann", b"elsewhere"], zmq.NOBLOCK)
         assert not plain.poll(50)
     assert AddressStore(endpoint).get("ann") == b"here"
 

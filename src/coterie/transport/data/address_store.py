@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import threading
 import time
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -183,7 +184,8 @@ class AddressStore(Store):
         with self._lock:
             self._num_requests += 1
             number = str(self._num_requests).encode()
-            self._socket.send_multipart([number, operation, *frames])
+            with suppress(zmq.Again):  # The key was refused, which the monitor reports below.
+                self._socket.send_multipart([number, operation, *frames], zmq.NOBLOCK)
             while (remaining_s := deadline_s - time.monotonic()) > 0:
                 ready = dict(self._poller.poll(int(1000 * min(remaining_s, 60.0)) + 1))
                 if self._handshakes.socket in ready and self._handshakes.read() in LOST_STATES:
