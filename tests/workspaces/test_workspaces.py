@@ -211,12 +211,16 @@ def test_data_beyond_the_limits_is_linked_and_can_still_be_sent_and_renamed(monk
         ({"../data/a": "1"}, ["--data=../data"], ["."], "outside the project"),
         ({"b.py": "Path.home() / 'weights.pt'"}, [], [], "might read other folders"),
         ({".data/a": "1", ".project-root": "1"}, [], ["."], "It might read .data/a."),
+        ({"runs/first/.queued": "1"}, ["runs/first/best.pt"], ["."], "might read runs/first"),
+        ({}, ["--data=/dev/shm/rows"], ["."], "outside the project"),
         ({}, ["--out", "../new"], ["."], "outside the project"),
         ({"../data/a": "1", "b.py": "glob('../data/*')"}, [], ["."], "Its files name ../data"),
     ],
 )
 def test_a_job_stays_at_home_without_what_it_might_read(files, words, inputs, reason):
     write(Path(), files)
+    if "/dev/shm" in str(words) and not os.path.isdir("/dev/shm"):
+        pytest.skip("This system has no /dev/shm.")
     assert reason in Started(submit(*words, inputs=inputs)).enter()
 
 
@@ -320,3 +324,18 @@ def test_a_job_sees_its_own_commit_moves_no_branch_and_sends_no_ignored_code():
     assert read(job.enter()) == {"tool": "#!/bin/sh"}
     assert "keeps another version of .git" in job.end()
     assert git("describe", "--always", "--dirty") == second
+
+
+def test_a_large_folder_on_the_import_path_is_not_sent_as_code(monkeypatch):
+    write(Path(), {f"lib/{number}.csv": "CANARY" for number in range(3)})
+    monkeypatch.setattr(freezing, "SCRIPT_LIMITS", {"max_files": 2, "max_bytes": 100})
+    packages = Packages(search_path=[os.path.abspath("lib")])
+    monkeypatch.setattr(freezing, "find_packages", lambda *_: packages)
+    assert read(Started(submit(inputs=["train.py"])).enter()) == {}
+
+
+def test_a_secret_that_looks_like_a_path_stays_out_of_the_queue(monkeypatch, tmp_path):
+    monkeypatch.setenv("TOKEN", str(tmp_path / "CANARY"))
+    frozen = submit(inputs=["."], secrets=["TOKEN"])
+    assert "CANARY" not in frozen.plan_for_job()
+    assert "TOKEN is a path" in frozen.plan.obstacle

@@ -41,7 +41,7 @@ class Consent(BaseModel, frozen=True):
         return self.model_copy(update={key: [*each, *getattr(self, key)] for key, each in lists})
 
     def remember(self) -> None:
-        """Store it outside the project, so that a cloned repository cannot give consent."""
+        """Save the options outside the project, so that a cloned repository cannot give consent."""
         stored = self.model_copy(update={"usual": [*digests(self.environment).values()]})
         _write_private(_remembered_path(), stored.model_dump_json())
 
@@ -70,7 +70,10 @@ class Consent(BaseModel, frozen=True):
         return {**self.environment, **self.variables(), UMASK_VARIABLE: str(umask)}
 
     def unusual_variables(self) -> set[str]:
-        """Name the variables that were set neither for the pool nor when consent was remembered."""
+        """Return the environment variables that seem to be set for this submission only.
+
+        Their values differ from the pool's, and from those at the last `--remember`.
+        """
         path = private_folder() / POOL_VARIABLES
         usual = {*self.usual, *(path.read_text("ascii").split() if path.exists() else ())}
         return {name for name, digest in digests(self.environment).items() if digest not in usual}

@@ -1,4 +1,4 @@
-"""Fixes the code, the configuration and the environment of a job when it is submitted."""
+"""Freezes the code, the configuration and the environment of a job when it is submitted."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -53,7 +53,7 @@ class Frozen:
 def freeze_environment(
     consent: Consent, modules: Sequence[str], root: str = "", files: Sequence[Path] = ()
 ) -> Frozen:
-    """Fix the interpreter, variables and packages of a job that needs no workspace."""
+    """Record the Python interpreter, variables and packages of a job without a workspace."""
     packages = find_packages(sys.executable, Path.cwd(), files, modules)
     plan = _new_plan("built-in", consent).model_copy(update={"packages": packages})
     return Frozen(plan, consent.at_home(), root)
@@ -83,9 +83,14 @@ def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bo
     if not job.script:  # Rewards and tools run on this machine.
         local = {*named} - {name_of(root / name) for each in jobs for name in read_sources(each)}
         plan = plan.model_copy(update={"code": [each for each in plan.code if each not in local]})
-    plan = _with_needs(plan, files if job.script else files & {*plan.code}, words, consent)
+    text = outside.text_of(files if job.script else files & {*plan.code})
+    plan = _with_needs(plan, text, words, consent)
     if job.script:
-        beside = outside.code_beside(plan, project, files)
+        run = name_of(snapshot.with_suffix(""))
+        if runs := plan.shown(outside.named_runs(plan, project, run, " ".join([*words, text]))):
+            obstacle = f"It might read {runs}. To send a run's files, name them with --input."
+            plan = plan.model_copy(update={"obstacle": plan.obstacle or obstacle})
+        beside = outside.code_beside(plan, project, text)
         plan = plan.model_copy(update={"roots": _outermost([*plan.roots, *beside])})
         files |= {*beside}
         project |= beside
@@ -162,9 +167,8 @@ def _with_files(
     return plan.model_copy(update=values | limits), project
 
 
-def _with_needs(plan: Plan, files: Iterable[str], words: Sequence[str], consent: Consent) -> Plan:
+def _with_needs(plan: Plan, text: str, words: Sequence[str], consent: Consent) -> Plan:
     """Add what the job might read outside its workspace. That can only keep it at home."""
-    text = outside.text_of(files)
     unsent = {n for n in consent.environment if not roles.MACHINE_VARIABLE.fullmatch(n)} - {
         *plan.passed
     }
@@ -175,6 +179,9 @@ def _with_needs(plan: Plan, files: Iterable[str], words: Sequence[str], consent:
     if plan.is_script:
         arguments = [*words[plan.kind == "command" :], *consent.variables().values()]
         values |= outside.needed_paths(plan, arguments, text)
+        for name in consent.secrets:  # The reason above would show its value in the queue.
+            if "obstacle" in outside.needed_paths(plan, [consent.variables()[name]], ""):
+                values["obstacle"] = f"{name} is a path on this machine. Name it with --input."
     if re.search(rf"{re.escape(project := str(path_of(plan.roots[0])))}(?![\w.-])", text):
         values["warning"] = (
             f"Its files name {project}, which is the project and not the job's copy of it. Use "

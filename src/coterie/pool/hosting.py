@@ -1,4 +1,4 @@
-"""Surrounds one start of a queued job with its workspace, and delivers its files at the end."""
+"""Serves the workspace of a queued job while it runs, and delivers its files at the end."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def run_hosted(
 
 
 def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Result:
-    """Refuse a success without all files, and repeat at home what another machine has spoilt."""
+    """Fail a job whose outputs are incomplete, and requeue one that may have lacked an input."""
     home, state = host.home, host.home.state
     if exit_code == EXIT_INTERRUPTED or not home.plan.is_script:
         return exit_code, text

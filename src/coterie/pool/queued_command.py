@@ -21,7 +21,7 @@ LOG = "agent-0"
 
 
 class QueuedCommand:
-    """Its `words` are empty if the job is no command."""
+    """Collects a command's output and exit code. For other jobs, `words` is empty."""
 
     def __init__(self, entry: Entry) -> None:
         submission = entry.submission

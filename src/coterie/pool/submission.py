@@ -50,7 +50,7 @@ class Request:
     on_frozen: Callable[[Job, Frozen], object] = lambda job, frozen: None
 
     def freeze(self, jobs: Sequence[Job], name: str) -> Frozen:
-        """Fix the files and the environment of a job, or of the trials of a sweep."""
+        """Freeze the files and the environment of a job, or of the trials of a sweep."""
         if self.consent.inputs and jobs[0].share_data is False:
             raise JobError("--input sends files, which --no-share-data forbids. Remove one.")
         frozen = freeze(jobs, self.runs / f"{name}.code", self.consent, self.is_command)

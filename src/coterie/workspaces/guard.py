@@ -1,4 +1,4 @@
-"""Notices when the code of a job file looks for a file that has stayed on the user's machine."""
+"""Stops an agent on another machine if the user's code accesses a file that was not sent."""
 
 from __future__ import annotations
 

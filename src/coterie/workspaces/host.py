@@ -26,7 +26,7 @@ RETURN_S = 600.0  # for which a job waits for the machine that has its results
 
 @dataclass
 class Visitor:
-    """A machine that has entered the workspace."""
+    """A machine that has been admitted to run the job."""
 
     name: str
     is_own: bool
@@ -75,7 +75,7 @@ class WorkspaceHost:
         return [each for each in writers if each.heard_s >= max(takeover_s, newest_s - SILENCE_S)]
 
     def dismiss(self) -> None:
-        """Have all machines end the job's processes, if need be by killing them."""
+        """Tell all machines to stop the job's processes, and to kill those that do not exit."""
         self.is_closed = True
         for each in [*self.visitors.values()]:
             each.is_dismissed = True

@@ -22,7 +22,7 @@ TWO_VERSIONS = "Several machines have written the same files. The earlier versio
 
 
 class Intake:
-    """Asks only for the blocks that the present version of a file lacks."""
+    """Receives a job's outputs, and requests only the blocks that have changed."""
 
     def __init__(self, home: HomeWorkspace) -> None:
         self._home = home

@@ -90,7 +90,7 @@ class Terms(Message, frozen=True):
 
 
 class Application(Message, frozen=True):
-    """A machine's request to work for the job, with the digests of what it has."""
+    """A machine's request to work for the job, with hashes of its files and variables."""
 
     visit: str
     own_token: str = ""  # which only the pool's machine knows
@@ -139,7 +139,7 @@ class Offer(Message, frozen=True):
 
 
 def entry_of(workspace: Path, name: str) -> Entry:
-    """Describe a name in a workspace. A link that leads outside counts as what it leads to."""
+    """Describe a file, folder or link for sending. Links out of the workspace are followed."""
     path = workspace / name
     if path.is_symlink() and (target := tree.link_target(workspace, name)):
         return Entry(kind="link", target=target)

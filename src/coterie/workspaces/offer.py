@@ -27,7 +27,7 @@ NO_CODE = "Let that machine join with --accept-code."
 
 
 class WorkspaceOffer:
-    """Only the blocks of files that it has listed for a machine can be requested."""
+    """Lists the files that a machine may download, and serves only their content."""
 
     def __init__(
         self, home: HomeWorkspace, variables: Mapping[str, str], words: Sequence[str]

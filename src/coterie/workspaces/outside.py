@@ -20,7 +20,7 @@ PATH = re.compile(r"""(?<=["'\s=])(?:~|\$HOME|\.\.|[A-Za-z]:)?[/\\]+[\w.][\w./\\
 LEAVES_PROJECT = re.compile(
     r"""["' ]\.\.["'/\s]|\.home\(\)|\.parents\b|\.parent\.parent|\b(expanduser|pardir|HOME|git)\b"""
 )
-OF_SYSTEM = re.compile(r"/(s?bin|dev|etc|lib\w*|proc|sys|usr)(/.*)?|/(var/)?tmp/?|~/\..*")
+OF_SYSTEM = re.compile(r"/(s?bin|dev(?!/shm)|etc|lib\w*|proc|sys|usr)(/.*)?|/(var/)?tmp/?|~/\..*")
 
 
 def named_paths(words: Iterable[str]) -> list[str]:
@@ -40,9 +40,9 @@ def text_of(files: Iterable[str]) -> str:
     return "\n".join(texts)
 
 
-def code_beside(plan: Plan, project: Tree, files: Iterable[str]) -> Tree:
+def code_beside(plan: Plan, project: Tree, text: str) -> Tree:
     """Return the code in folders that the project links to, or names as in `../common`."""
-    folders = {name_of(each) for each in PATH.findall(text_of(files)) if each.startswith("..")}
+    folders = {name_of(each) for each in PATH.findall(text) if each.startswith("..")}
     folders = {n for n in folders if not (is_within(n, plan.roots) or is_within(plan.folder, [n]))}
     folders |= {
         n for n, item in project.items() if item.kind == "link" and not plan.inner_target(n)
@@ -50,6 +50,18 @@ def code_beside(plan: Plan, project: Tree, files: Iterable[str]) -> Tree:
     entries = (p for n in folders if any(path_of(n).glob("*.py")) for p in path_of(n).glob("[!.]*"))
     found = scan_project(map(name_of, entries), MAX_FILES_BESIDE)
     return {name: item for name, item in found.items() if roles.is_code(name, item)}
+
+
+def named_runs(plan: Plan, project: Tree, run: str, text: str) -> list[str]:
+    """Return the folders of other runs that a text mentions, unless `--input` names them."""
+    runs = f"{run.rpartition('/')[0]}/"
+    return [
+        name
+        for name, item in project.items()
+        if item.kind == "tool" and name.startswith(runs) and name != run
+        if re.search(rf"{re.escape(plan.relative(name))}(?![\w.-])", text.replace("\\", "/"))
+        if not any(is_within(each, [name]) for each in plan.inputs)
+    ]
 
 
 def needed_paths(plan: Plan, words: Sequence[str], text: str) -> dict[str, object]:

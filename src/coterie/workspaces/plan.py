@@ -1,4 +1,4 @@
-"""What a submission has fixed about a job's workspace, and which of its files may be sent."""
+"""What a submission has recorded about a job's workspace, and which of its files may be sent."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Division(NamedTuple):
 
 
 class Plan(BaseModel, frozen=True):
-    """Its folders and files are given by their names, as `tree.name_of` returns them."""
+    """Describes a job's workspace. Paths are in the form that `tree.name_of` returns."""
 
     id: str = ""
     kind: Kind
@@ -73,7 +73,7 @@ class Plan(BaseModel, frozen=True):
         return name_files(each[0] if len(each) == 1 else f"{n}/" for n, each in groups.items())
 
     def relative(self, name: str) -> str:
-        """Return the path of a name from the working folder."""
+        """Return a file's path relative to the job's working folder."""
         return posixpath.relpath(f"/{name}", f"/{self.folder}")
 
     def divide(self, tree: Tree) -> Division:
@@ -97,7 +97,9 @@ class Plan(BaseModel, frozen=True):
         return division
 
     def _may_send(self, name: str, item: Item) -> bool:
-        if name in self.inputs or name in self.code:
+        # A linked or large folder is sent whole, and one on the import path may also hold data.
+        is_single = item.kind in ("file", "folder") or roles.CODE.search(name)
+        if name in self.inputs or (name in self.code and is_single):
             return True
         if "/.git/" in name:
             return f"{name.partition('/.git/')[0]}/.git" in self.inputs

@@ -44,7 +44,7 @@ def own_copies(folder: Path, name: str, terms: Terms, keys: set[str]) -> Iterato
 
 
 class RemoteWorkspace:
-    """Copies files out of the cache, because a job may change them."""
+    """A job's folder on another machine. It holds copies, so the job cannot alter the cache."""
 
     def __init__(self, path: Path, folder: str, request: Request) -> None:
         self.path = path
@@ -55,7 +55,7 @@ class RemoteWorkspace:
         self.unsent: list[str] = []
 
     def fill(self, admission: Admission, own: Mapping[str, Path], accepts_code: bool) -> None:
-        """Create the workspace from this machine's identical files, its cache and the job's."""
+        """Create the workspace, downloading only the files that this machine does not have."""
         (self.path / self._folder).mkdir(parents=True)
         cache = self.path.with_name("cache")
         cache.mkdir(exist_ok=True)
