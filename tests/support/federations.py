@@ -1,16 +1,29 @@
 """A small federation in memory and in simulated time."""
 
 import copy
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
 
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import parse_job
+from coterie.federation.connection import FederationConnection
+from coterie.federation.guest_run import GuestRun
+from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
 from coterie.federation.simulated import SimulatedLink, simulated_data
+from coterie.federation.terms import describe_terms
+from coterie.launch.federate import launch_federation
+from coterie.runs.folder.requests import send_request
 from coterie.tasks.supervised import Supervised
+from coterie.transport.control.keys import JoinKey
 
 LR = 0.25
 
@@ -85,3 +98,37 @@ class SmallFederation:
     def values_after(self, num_rounds):
         assert all(self.play(num_rounds))
         return self.state.values_N
+
+
+def real_federation(job, files, resume=None):
+    """Run a job on loopback in the working directory, with a thread for each guest's data file.
+
+    Return the owner's result, and each guest's folder and screen.
+    """
+    guests, futures, building = {}, [], threading.Lock()
+
+    def take_part(name, event):
+        key = JoinKey.read(Path(event["folder"], f"{name}.guest.key"))
+        own = guests[name] = SimpleNamespace(folder=Path("guests", name), screen=[])
+        try:
+            with closing(FederationConnection(event["endpoint"], key, len)) as connection:
+                terms = connection.ask_terms()[1]
+                data = OwnData(GuestDataFile(**files[name]), terms, terms.job_at(job.root))
+                own.screen += describe_terms(terms, data.job, name)
+                with building:
+                    run = GuestRun(name, data, ["tests"], own.folder, own.screen.append)
+                run.take_part(connection)
+        except Exception:
+            send_request(Path(event["folder"]), "stop")
+            raise
+
+    def show(event):
+        if event["kind"] == "run":
+            futures.extend(pool.submit(take_part, name, event) for name in files)
+
+    with ThreadPoolExecutor(len(files)) as pool:
+        result = launch_federation(job, False, Path("runs"), resume, show)
+    for future in futures:
+        future.result()
+    assert result.exit_code == 0, result.summary
+    return result, guests

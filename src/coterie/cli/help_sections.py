@@ -56,6 +56,7 @@ OPTION_SECTIONS = {
         "Data": "validation encoding columns keep ignore system-prompt template-option",
         "Rewards and teachers": "reward tool teacher teacher-bits group-size max-new-tokens "
         "temperature kl-penalty skip-cut-off",
+        "Federated learning": "guests rounds",
         "Calls of rewards and tools": "reward-weight call-timeout call-threads",
         **_TRAINING,
     },

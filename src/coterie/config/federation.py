@@ -15,6 +15,7 @@ from coterie.errors import JobError
 MAX_GUESTS = 10_000
 FEDERATED_BUDGETS = ("rounds", "minutes")  # limits in `until` that are not metrics
 BUFFERED_STALENESS = 50
+NO_DATA = "this.process:NoData"  # in place of the datasets of an owner that has none
 
 AtLeastOne = Annotated[int, Field(strict=True, ge=1)]
 Ratio = Annotated[float, Field(strict=True, ge=1, allow_inf_nan=False)]
@@ -33,7 +34,8 @@ class SimulatedGuests(JobSection):
     """The concentration of a Dirichlet split of each class. The lower it is, the more the guests'
     data differ. By default the split is even."""
     holdout: Annotated[float, Field(strict=True, ge=0, lt=1)] = 0.0
-    """The fraction of each guest's samples that is held out for evaluation."""
+    """The fraction of each guest's samples that is held out for evaluation. With `scored_by:
+    guests`, the default is 0.2."""
     speeds: dict[str, Positive] = Field(default_factory=dict)
     """The relative speed of guests, by name. The default of 1 stands for 100 local steps per
     simulated second."""
@@ -98,6 +100,9 @@ class Federation(JobSection):
     evaluate_every: AtLeastOne | None = None
     """The number of rounds between evaluations on the guests' held-out data. By default only the
     final model is evaluated there."""
+    scored_by: Literal["owner", "guests"] = "owner"
+    """Whose held-out data gives the run's metrics and selects its best weights. If the task names
+    no data, the default is `guests`."""
     share_scores: Flag | None = None
     """Whether guests report their loss and metrics. By default they do, unless the job has
     `privacy`."""
@@ -209,9 +214,21 @@ def check_label(federation: Federation, label: str) -> None:
         )
 
 
+def stand_in_data(task: Mapping[str, Any], dataset: object) -> dict[str, Any]:
+    """Return the keys that make a task valid without data. `dataset` is never called."""
+    reads_files = task.get("kind") in ("table", "language_model")
+    return {"train": ""} if reads_files else {"train": dataset, "test": dataset}
+
+
 def with_owner_data(job: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Let `task.test` stand in for a missing `task.train`, which an owner need not have."""
-    task = job.get("task")
-    if job.get("federation") is None or not isinstance(task, Mapping) or "test" not in task:
+    """Complete the task of an owner that has only test data, or no data at all."""
+    task, federation = job.get("task"), job.get("federation")
+    if federation is None or not isinstance(task, Mapping) or "train" in task:
         return job
-    return {**job, "task": {"train": task["test"], **task}}
+    if task.get("test"):
+        return {**job, "task": {"train": task["test"], **task}}
+    if not isinstance(task.get("validation"), str | list):
+        if not isinstance(federation, Mapping) or federation.get("scored_by") == "owner":
+            return job  # Validation reports the missing key.
+        federation = {"scored_by": "guests", **federation}
+    return {**job, "task": {**task, **stand_in_data(task, NO_DATA)}, "federation": federation}

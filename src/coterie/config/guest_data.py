@@ -16,6 +16,7 @@ from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError
 
 TABLES = (".csv", ".tsv", ".txt", ".parquet")
+DEFAULT_HOLDOUT = 0.2
 _CALL = re.compile(r"[\w.]+:[A-Za-z_][\w.]*")
 
 
@@ -24,14 +25,21 @@ class GuestDataFile(JobSection):
 
     train: str | CallableRef
     """The training data: a CSV or Parquet file, a folder of such parts, a folder with one
-    subfolder of images for each class, or a `module:function` that returns a dataset."""
+    subfolder of images for each class, or a `module:function` that returns a dataset. For a
+    language model, it is any file that `coterie finetune` reads."""
     test: str | CallableRef | None = None
     """The data to evaluate on, in any form that `train` accepts. By default a part of `train` is
     held out."""
-    holdout: Annotated[float, Field(strict=True, ge=0, lt=1)] = 0.2
-    """The fraction of `train` that is held out if there is no `test`."""
+    holdout: Annotated[float, Field(strict=True, ge=0, lt=1)] = DEFAULT_HOLDOUT
+    """The fraction of `train` that is held out if there is no `test`. By default, a language model
+    holds out at most 200 records."""
     columns: dict[str, str] = Field(default_factory=dict)
-    """A mapping from the federation's column names to yours, for the columns whose names differ."""
+    """A mapping from the federation's column names to yours, for the columns whose names differ.
+    For a language model, it names the parts of a record, such as `{prompt: ticket}`."""
+    keep: list[str] = Field(default_factory=list)
+    """For a language model, the conditions that a response must meet, such as `rating>=4`."""
+    ignore: list[str] = Field(default_factory=list)
+    """For a language model, the fields that have no meaning for training."""
     values: dict[str, dict[str, Name | None]] = Field(default_factory=dict)
     """For each of the federation's columns, a mapping from your values to the federation's, such as
     `{diagnosis: {M: malignant}}`. `null` marks a value as missing. Unless the task is of the kind
@@ -63,18 +71,13 @@ class GuestDataFile(JobSection):
         if isinstance(given, CallableRef):
             return given
         path = Path(self.root) / Path(given).expanduser()
-        if path.is_dir() or (path.is_file() and path.suffix.lower() in TABLES):
+        if path.is_dir() or path.is_file():
             return path
         if _CALL.fullmatch(given):
             return CallableRef(call=given)
-        problem = (
-            f"Save {path.name} as CSV."
-            if path.exists()
-            else f"{path} does not exist. Check the path."
-        )
         raise JobError(
-            f"Guest data must be a CSV or Parquet file, a folder of images, or "
-            f"module:function. {problem}"
+            f"Guest data must be a file, a folder, or module:function. {path} does not exist. "
+            "Check the path."
         )
 
 

@@ -79,8 +79,9 @@ class LanguageModelSpec(JobSection):
     """The SHA-256 of `adapter`, which a run fills in."""
     chat_template: Name | dict[str, str] | None = None
     """The text of a chat template that replaces the model's own."""
-    train: Name | Names
-    """The conversations or texts: a file, a list or pattern of files, or a dataset on the Hub."""
+    train: str | Names
+    """The conversations or texts: a file, a list or pattern of files, or a dataset on the Hub.
+    A federation needs them only for `--simulate`."""
     validation: Annotated[float, Field(strict=True, ge=0, lt=1)] | Name | Names | None = None
     """The fraction of `train` that is held out, or a file of validation examples. By default 5% of
     the records are held out, but at most 200. With 0, the test loss is measured on training

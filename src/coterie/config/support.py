@@ -451,9 +451,55 @@ _FEDERATIONS = _group(
     Restriction(
         "task.kind",
         "this kind of task",
-        "Guests train supervised tasks, tables and autoencoders only.",
+        "Guests train supervised tasks, tables, autoencoders and language models only.",
         "Change `task.kind`, or remove `federation`.",
-        applies=lambda job: _task_kind(job) not in ("supervised", "table", "autoencoder"),
+        applies=lambda job: (
+            _task_kind(job) not in ("supervised", "table", "autoencoder", "language_model")
+        ),
+    ),
+    Restriction(
+        "task.lora",
+        "full fine-tuning of a language model",
+        "Guests would send all of its weights in each round.",
+        "Train a LoRA adapter.",
+        applies=lambda job: getattr(job.task, "lora", True) is None,
+    ),
+    *(
+        _setting(f"task.{key}", "Guests train on the responses in their own files.")
+        for key in ("dpo", "grpo", "distillation")
+    ),
+    _setting(
+        "task.chat_template",
+        "A template is code, which guests are never sent.",
+        "Save it in the model's folder instead.",
+    ),
+    Restriction(
+        "task.bits",
+        "`task.bits` or `task.stages` for a language model",
+        "Each guest loads the whole base model as it is stored.",
+        applies=lambda job: (
+            _task_kind(job) == "language_model"
+            and (_value(job, "task.bits") or _value(job, "task.stages"))
+        ),
+    ),
+    Restriction(
+        "scored_by",
+        "`federation.personal` with `scored_by: guests`",
+        "No guest would evaluate the model that the owner keeps.",
+        "Give the owner `task.train` and `task.test`, or remove `personal`.",
+        applies=lambda job: all(_value(job, f"federation.{k}") for k in ("personal", "scored_by")),
+    ),
+    Restriction(
+        "until",
+        "`best`, or limits other than rounds and minutes, if nobody scores the rounds",
+        "Guests do not score them with `privacy` or `share_scores: false`.",
+        "Remove the setting, or give the owner test data.",
+        applies=lambda job: (
+            job.federation
+            and job.federation.scored_by == "guests"
+            and (job.privacy or job.federation.share_scores is False)
+            and (job.best or job.until.keys() - {"rounds", "minutes"})
+        ),
     ),
     Restriction(
         "closure",

@@ -76,6 +76,8 @@ class EdgeRun(GuestRun):
 
     def _answer(self, request: FederationMessage) -> FederationMessage:
         answer = super()._answer(request)
+        if isinstance(request, messages.Evaluate):
+            return answer
         guest = self._guest
         self._is_unsaved |= request is self._newest
         if isinstance(request, FinalModel):

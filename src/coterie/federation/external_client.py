@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from coterie.config.data_names import listed
 from coterie.config.fields import CallableRef
 from coterie.config.job import Job, parse_job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.privacy import MAX_SECURE_GUESTS
 from coterie.config.support import unsupported
@@ -140,6 +141,8 @@ def _client_job(path: Path) -> Job:
     # Enough guests that secure aggregation is refused below, for the right reason.
     job = parse_job(with_overrides(values, [f"federation.guests={MAX_SECURE_GUESTS}"]), str(path))
     assert job.federation is not None
+    if job.federation.scored_by == "guests" or isinstance(job.task, LanguageModelSpec):
+        raise JobError(f"{path}: A Flower client needs a supervised task with its own data.")
     if job.privacy is not None and job.privacy.hides_updates:
         raise JobError(f"{path}: {unsupported('flower/privacy')}")
     if job.federation.personal or job.federation.algorithm not in ("fedavg", "fedprox"):

@@ -27,7 +27,7 @@ def fingerprints(model: nn.Module, trained: Collection[str]) -> dict[str, Finger
     """Summarise each parameter and buffer of a model whose name is not in `trained`."""
     generators = {id(state) for state in KerasParts(model).generator_states}
     return {
-        name: _fingerprint(values)
+        name: fingerprint(values)
         for name, values in (*model.named_parameters(), *model.named_buffers())
         if name not in trained and id(values) not in generators
     }
@@ -49,7 +49,8 @@ def differing(expected: Mapping[str, Sequence[float]], found: Mapping[str, Finge
     return printable(join_some(names, ", ")) if names else ""
 
 
-def _fingerprint(values: Tensor) -> Fingerprint:
+def fingerprint(values: Tensor) -> Fingerprint:
+    """Summarise one tensor."""
     values = values.detach().to_dense()
     flat = (torch.view_as_real(values) if values.is_complex() else values).flatten()
     squares = 0.0

@@ -10,11 +10,14 @@ from typing import Any
 
 from torch import Tensor
 
+from coterie.federation.chats import FederatedChats
 from coterie.federation.compression import Compression
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import (
+    Evaluate,
     FederationMessage,
     FinalModel,
+    ModelMessage,
     Receipt,
     Refusal,
     Train,
@@ -22,7 +25,7 @@ from coterie.federation.messages import (
 )
 from coterie.federation.shared_values import from_bytes
 from coterie.federation.terms import shares_scores
-from coterie.tasks.base import IndexedTask
+from coterie.tasks.base import NamedTask
 from coterie.types import BYTES_PER_VALUE
 
 MAX_FIGURE = 1e29
@@ -31,7 +34,7 @@ MAX_FIGURE = 1e29
 class Guest:
     """A guest with its data, and the state that it keeps between rounds."""
 
-    def __init__(self, name: str, task: IndexedTask, has_test: bool, trainer: LocalTrainer) -> None:
+    def __init__(self, name: str, task: NamedTask, has_test: bool, trainer: LocalTrainer) -> None:
         self.name = name
         self.task = task
         self.trainer = trainer
@@ -46,11 +49,14 @@ class Guest:
         """Respond to a request, or raise Refusal if the terms do not allow it."""
         if isinstance(request, Train):
             return self._learn(request)
-        if not isinstance(request, FinalModel):
+        job = self.trainer.job
+        is_asked = self.trainer.settings.scored_by == "guests" and shares_scores(job)
+        if not (isinstance(request, FinalModel) or (is_asked and isinstance(request, Evaluate))):
             raise Refusal("kind", "a request that the terms allow", type(request).__name__)
-        return Receipt(ticket=request.ticket, scores=self._score(request))
+        weight = self._test_size() if is_asked and self._has_test else 0
+        return Receipt(ticket=request.ticket, scores=self._score(request), weight=weight)
 
-    def load_model(self, request: Train | FinalModel) -> None:
+    def load_model(self, request: ModelMessage) -> None:
         """Load the shared values of a request and this guest's personal values into the model."""
         self._recall(request)
         self.trainer.values.load(self._vectors(request)[0])
@@ -98,7 +104,7 @@ class Guest:
         update_N, self.loss = trainer.train(values_N, self._gradients(request), correction_P)
         new: dict[str, Any] = {}
         if personal := trainer.values.read_personal():
-            new["personal"] = personal
+            new |= {"personal": personal, "best": (request.best_round, self._at_best(request))}
         if correction_P is not None:
             num_steps = trainer.settings.num_steps(self.task.num_train, trainer.job.batch)
             new |= {"correction": correction_P, "drift": update_N[: len(correction_P)] / num_steps}
@@ -109,7 +115,7 @@ class Guest:
     def _gradients(self, request: Train) -> Iterable[object]:
         return self.trainer.gradients(self.task, self.name, request.round)
 
-    def _score(self, request: Train | FinalModel) -> dict[str, float]:
+    def _score(self, request: ModelMessage) -> dict[str, float]:
         """Evaluate on the held-out data, and return the metrics that may be sent."""
         if not self._has_test:
             return {}
@@ -118,22 +124,37 @@ class Guest:
         finite = {name: value for name, value in self.scores.items() if abs(value) < MAX_FIGURE}
         return finite if shares_scores(self.trainer.job) else {}
 
-    def _kept(self, request: Train | FinalModel) -> dict[str, Any]:
+    def _kept(self, request: ModelMessage) -> dict[str, Any]:
         """Return the memory of the last round that counted, or else of the nearest round."""
         nearest = min(self.memory, key=lambda number: abs(number - request.counted[0]), default=0)
         return self.memory.get(nearest, {})
 
-    def _recall(self, request: Train | FinalModel) -> dict[str, Any]:
+    def _recall(self, request: ModelMessage) -> dict[str, Any]:
         """Load this guest's personal values, and return its memory."""
         kept = self._kept(request)
-        self.trainer.values.load_personal(kept.get("personal", self.trainer.first_personal))
+        newest = kept.get("personal", self.trainer.first_personal)
+        is_final = isinstance(request, FinalModel)
+        self.trainer.values.load_personal(self._at_best(request) if is_final else newest)
         return kept
 
-    def _vectors(self, request: Train | FinalModel) -> tuple[Tensor, Tensor | None]:
+    def _at_best(self, request: ModelMessage) -> Any:
+        """Return the personal values that this guest had after the best round."""
+        kept = self._kept(request)
+        number, personal = kept.get("best", (0, None))
+        if number and number == request.best_round:
+            return personal
+        return kept.get("personal", self.trainer.first_personal)
+
+    def _test_size(self) -> int:
+        if isinstance(self.task, FederatedChats):
+            return self.task.num_test_labels
+        return len(self.task.args["test"])
+
+    def _vectors(self, request: ModelMessage) -> tuple[Tensor, Tensor | None]:
         """Return the shared values of a request, and SCAFFOLD's control variate."""
         layout = self.trainer.values.layout
         payload = request.payload
-        if isinstance(request, FinalModel):  # it is never compressed
+        if not isinstance(request, Train):  # it is never compressed
             return Compression(layout).decode(payload, 0), None
         if self.trainer.settings.algorithm != "scaffold":
             return self.trainer.downloads.decode(payload, request.round), None

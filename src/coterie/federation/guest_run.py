@@ -6,19 +6,21 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+from coterie.config.federation import stand_in_data
 from coterie.config.fields import CallableRef
 from coterie.config.job import dump_job
 from coterie.config.named_code import THIS_PROCESS
-from coterie.config.table_spec import TableSpec
 from coterie.errors import CheckpointError, JobError
 from coterie.federation.connection import FederationConnection
 from coterie.federation.frozen_weights import differing
 from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
+from coterie.federation.noise_forecast import record_noise_warning
 from coterie.federation.own_data import OwnData
 from coterie.federation.privacy_account import PrivacyAccount
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
+from coterie.federation.terms import sent_scores
 from coterie.machine.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
@@ -26,12 +28,13 @@ from coterie.runs.folder.run_folder import write_job_file
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
+from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import format_number
 from coterie.runs.log.shown_metrics import shown_metrics
 from coterie.runs.recorder import RunRecorder
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.building.allowed_calls import check_calls
-from coterie.tasks.building.kinds import from_spec_on
+from coterie.tasks.datasets.data_signature import describe_data
 from coterie.training.random_state import repeatable
 from coterie.training.serialization import pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE, state_file
@@ -66,7 +69,7 @@ class GuestRun:
         check_calls(job, terms.code, allowed)
         train, test = samples = data.load()
         self._has_test = test is not None
-        self._task = from_spec_on(job.name, job.task, job.root, train, test or train)
+        self._task = data.task_on(train, test or train)
         self._trainer = LocalTrainer(job, self._task)
         layout = self._trainer.values.layout
         if (layout.digest, layout.size) != (terms.layout, terms.num_values):
@@ -84,6 +87,9 @@ class GuestRun:
         with forgetting_records(self._trainer, self._task):
             data.check(self._task, self._trainer.model, samples)
         say(f"Your data fit: {len(train):,} training samples, {len(test or ()):,} held out.")
+        self.warning = record_noise_warning(job, layout.size, len(train))
+        if self.warning:
+            say(f"{WARNING_PREFIX}{self.warning}")
         self._newest: Train | FinalModel | None = None
         self._num_saves = 0
 
@@ -136,18 +142,22 @@ class GuestRun:
         source = file.source(file.test or file.train)
         if not isinstance(source, CallableRef):
             source = CallableRef(call=f"{THIS_PROCESS}:Dataset")
-        own = {} if isinstance(job.task, TableSpec) else {"train": source, "test": source}
-        task = job.task.model_copy(update=own)
+        task = job.task.model_copy(update=stand_in_data({"kind": job.task.kind}, source))
         write_job_file(self._folder, dump_job(job.model_copy(update={"task": task})))
         self._run.start(events.Run(batch=job.batch))
-        self._run.log(events.ModelSignature(**self._data.terms.signature.model_dump()))
+        signature = self._data.terms.signature
+        if not signature.inputs:  # The owner has no data.
+            signature = signature.model_copy(update={"inputs": describe_data(self._task).inputs})
+        self._run.log(events.ModelSignature(**signature.model_dump()))
 
     def _make_guest(self) -> Guest:
         ledger = self._folder / LEDGER_FILE
         guest = make_guest(self._name, self._task, self._has_test, self._trainer, ledger)
         if isinstance(guest, PrivateGuest) and guest.records is not None:
             file = guest.records.ledger_file
-            self._account = PrivacyAccount.of(self._data.file, file.ledger.budget)
+            self._account = PrivacyAccount.of(
+                self._data.file, file.ledger.budget, bool(sent_scores(self._data.job))
+            )
             self._account.attach(file, self._folder, self._data.terms.budget_id, self._name)
             self._say(f"So far: {self._account.describe()}")
         return guest
@@ -186,6 +196,8 @@ class GuestRun:
             self._say(f"round {request.round}: {self._describe(answer)}")
             if guest.memory:  # save it before the response can count
                 self._save()
+        elif self._account is not None:
+            self._say(f"In the end: {self._account.describe()}")
         return answer
 
     def _describe(self, answer: FederationMessage) -> str:

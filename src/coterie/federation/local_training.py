@@ -22,6 +22,7 @@ from coterie.config.installed import require_package
 from coterie.config.job import Job
 from coterie.config.support import unsupported
 from coterie.errors import JobError
+from coterie.federation.chats import FederatedChats
 from coterie.federation.compression import Compression
 from coterie.federation.frozen_weights import fingerprints
 from coterie.federation.messages import GroupRates
@@ -62,9 +63,11 @@ class LocalTrainer:
             check_private_model(self.model)
         self.values = SharedValues(self.model, self.settings.personal)
         self.first_personal = self.values.read_personal()
-        self.frozen = fingerprints(
-            self.model, {*self.values.layout.whole.names, *self.first_personal}
-        )
+        trained = {*self.values.layout.whole.names, *self.first_personal}
+        if isinstance(task, FederatedChats):  # Machines hold its base in different precisions.
+            self.frozen = task.fingerprints()
+        else:
+            self.frozen = fingerprints(self.model, trained)
         self.uploads = Compression.of_uploads(job, self.values.layout)
         self.downloads = Compression.of_downloads(job, self.values.layout)
         self._trainable = [p for p in self.model.parameters() if p.requires_grad]
@@ -90,6 +93,9 @@ class LocalTrainer:
         self._seed(zlib.crc32(repr((self.job.seed, *seed)).encode()))
         num_steps = self.settings.num_steps(task.num_train, self.job.batch)
         for indices in itertools.islice(_batches(task.num_train, self.job.batch), num_steps):
+            if isinstance(task, FederatedChats):
+                yield task.backward(self.model, task.fetch(indices))
+                continue
             for parameter in self._trainable:
                 parameter.grad = None
             if len(indices) > 1:

@@ -54,20 +54,31 @@ class GroupRates(NamedTuple):
     momentum: NonNegative | None = None  # None unless the scheduler changes it
 
 
-class Train(FederationMessage):
+class ModelMessage(FederationMessage):
+    """A request whose payload starts with the shared values."""
+
+    counted: tuple[Count, Figure] = (0, 1.0)  # last counted round, and its clip factor
+    best_round: Count = 0  # for personal parameters, which have to suit the best weights
+
+
+class Train(ModelMessage):
     """A request to train. The payload holds the shared values, then SCAFFOLD's control variate."""
 
     kind: Literal["train"] = "train"
     round: Count
-    counted: tuple[Count, Figure] = (0, 1.0)  # last counted round, and its clip factor
     rates: tuple[GroupRates, ...] = ()  # empty without a scheduler
 
 
-class FinalModel(FederationMessage):
-    """The end of the run. The payload holds the final shared values."""
+class Evaluate(ModelMessage):
+    """A request for the metrics of some shared values on the guest's held-out data."""
+
+    kind: Literal["evaluate"] = "evaluate"
+
+
+class FinalModel(ModelMessage):
+    """The end of the run. The payload holds the shared values that the owner keeps."""
 
     kind: Literal["final-model"] = "final-model"
-    counted: tuple[Count, Figure] = (0, 1.0)
 
 
 class Notice(FederationMessage):
@@ -114,10 +125,11 @@ class Update(FederationMessage):
 
 
 class Receipt(FederationMessage):
-    """Confirmation that the guest has the final model, or has an update ready to be masked."""
+    """The scores of a model, or confirmation that an update is ready to be masked."""
 
     kind: Literal["receipt"] = "receipt"
     scores: dict[str, Figure] = Field(default_factory=dict)
+    weight: Annotated[int, Field(ge=0, le=MAX_SAMPLES)] = 0  # the held-out samples or tokens
 
 
 class BudgetUsed(FederationMessage):
@@ -137,7 +149,7 @@ FROM_GUEST: TypeAdapter[Any] = TypeAdapter(
     Annotated[AskTerms | Join | Leave | Update | Receipt | BudgetUsed | SecureStep, _BY_KIND]
 )
 TO_GUEST: TypeAdapter[Any] = TypeAdapter(
-    Annotated[Offer | Train | FinalModel | Notice | SecureStep, _BY_KIND]
+    Annotated[Offer | Train | Evaluate | FinalModel | Notice | SecureStep, _BY_KIND]
 )
 
 

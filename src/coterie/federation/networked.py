@@ -90,6 +90,10 @@ class NetworkLink:
             if self._listened_s - self._checked_s >= 1:
                 self._each_second(roster)
 
+    def warnings(self) -> list[str]:
+        """Return no warnings, since only the guests know their data."""
+        return []
+
     def round_fields(self) -> dict[str, Any]:
         """Return no extra fields, since events already carry the real time."""
         return {}

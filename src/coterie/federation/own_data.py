@@ -13,12 +13,16 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from coterie.config.fields import CallableRef
-from coterie.config.guest_data import GuestDataFile
+from coterie.config.guest_data import TABLES, GuestDataFile
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
+from coterie.config.task_specs import TaskSpec
+from coterie.config.validation import validate
 from coterie.data.features.table_encoding import known_values, map_cells, map_values
 from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.files.table_folder import is_image_folder
+from coterie.data.pretrained.base_model import PINNED
 from coterie.data.samples.datasets import (
     ImageFiles,
     class_number,
@@ -31,13 +35,16 @@ from coterie.data.samples.sample_files import warn
 from coterie.data.tables.csv_table import CsvTable
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError, quoted
+from coterie.federation.chats import FederatedChats, read_chat_records
 from coterie.federation.owner import on_data
 from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms
+from coterie.llm.training_data.validation_split import MAX_VALIDATION_RECORDS
 from coterie.machine.torch_modules import eval_mode
 from coterie.runs.log.event_text import join_some
 from coterie.serving.inputs.raw_tables import Transform, transform_of, transform_rows, transformed
 from coterie.tasks.base import NamedTask
+from coterie.tasks.building.kinds import from_spec_on
 from coterie.tasks.building.references import instantiate, resolve_function
 from coterie.tasks.building.table_task import read_dataset
 from coterie.tasks.datasets.data_signature import DATATYPES, describe_data
@@ -48,6 +55,7 @@ MAPPING_REMEDY = (
     "`train` and maps them under `values`, as in `values: {COLUMN: {YOURS: THEIRS}}`. Map a value "
     "to null to make it missing."
 )
+CHAT_REMEDY = "A guest sets `columns`, `keep` and `ignore` in a YAML file that it passes to --data."
 
 
 @dataclass(frozen=True)
@@ -61,12 +69,26 @@ class OwnData:
     def load(self) -> GuestData:
         """Return the training data and the held-out data, or raise JobError."""
         train = self._read(self.file.train)
-        if self.file.test is None:
-            return hold_out(train, self.file.holdout)
-        return train, self._read(self.file.test)
+        if self.file.test is not None:
+            return train, self._read(self.file.test)
+        fraction = self.file.holdout
+        is_default = "holdout" not in self.file.model_fields_set
+        if is_default and isinstance(self.job.task, LanguageModelSpec):
+            fraction = min(fraction, MAX_VALIDATION_RECORDS / len(train))
+        return hold_out(train, fraction)
+
+    def task_on(self, train: MapStyle, test: MapStyle) -> NamedTask:
+        """Build the federation's task on the guest's samples."""
+        job = self.job
+        assert job.task is not None
+        if isinstance(job.task, LanguageModelSpec):
+            return FederatedChats(job.name, job.task, job.root, self.terms.signature, train, test)
+        return from_spec_on(job.name, job.task, job.root, train, test)
 
     def check(self, task: NamedTask, model: nn.Module, data: GuestData) -> None:
         """Raise JobError unless names and shapes agree, and every sample has a finite loss."""
+        if isinstance(task, FederatedChats):  # Tokenizing has checked the records.
+            return
         for part in (on_data(task, samples) for samples in data if samples is not None):
             self._check_signature(part)
             with eval_mode(model):
@@ -76,6 +98,12 @@ class OwnData:
     def _read(self, given: str | CallableRef) -> MapStyle:
         source = self.file.source(given)
         self._check_mappings(source)
+        if isinstance(self.job.task, LanguageModelSpec):
+            return self._read_chats(source, self.job.task)
+        if self.file.keep or self.file.ignore:
+            raise JobError("`keep` and `ignore` apply only to language models. Remove them.")
+        if isinstance(source, Path) and source.is_file() and source.suffix.lower() not in TABLES:
+            raise JobError(f"This federation reads CSV or Parquet. Save {source.name} as CSV.")
         if isinstance(self.job.task, TableSpec):
             return self._read_records(source, self.job.task)
         if isinstance(source, CallableRef):
@@ -83,7 +111,9 @@ class OwnData:
             samples: MapStyle = transformed(dataset, self._named_transform())
             return samples
         if len(self.terms.signature.inputs) != 1:
-            raise _needs_python(source, "a model with a single input")
+            raise _needs_python(source, "a model with a single input, whose shape the owner knows")
+        if self._is_declared and isinstance(self.job.task, TaskSpec) and not self.terms.target:
+            raise _needs_python(source, "`task.use.classes`, or a task of the kind `table`")
         return self._read_images(source) if is_image_folder(source) else self._read_table(source)
 
     @property
@@ -91,6 +121,11 @@ class OwnData:
         assert self.job.federation is not None
         task = self.job.task
         return task.label if isinstance(task, TableSpec) else self.job.federation.label
+
+    @property
+    def _is_declared(self) -> bool:
+        """Whether the terms may rest on the job's declarations alone, without any data."""
+        return self.job.federation is not None and self.job.federation.scored_by == "guests"
 
     def _check_mappings(self, source: Path | CallableRef) -> None:
         """Refuse `values` that would have no effect."""
@@ -116,6 +151,26 @@ class OwnData:
                 f"Map the federation's names, such as {names[-1]}, to yours: THEIR NAME: YOUR NAME."
             )
         return [self.file.columns.get(name, name) for name in names]
+
+    def _read_chats(self, source: Path | CallableRef, spec: LanguageModelSpec) -> MapStyle:
+        file = self.file
+        if not isinstance(source, Path) or file.transform:
+            raise JobError(
+                "This federation fine-tunes a language model. Name a file of conversations, such "
+                "as chats.jsonl, without a `transform`."
+            )
+        if not PINNED.fullmatch(spec.revision or ""):  # It could be a private model of this guest.
+            raise JobError("The federation's terms do not identify its base model. Do not join it.")
+        own = file.model_dump(include={"columns", "keep", "ignore"})
+        own["encoding"] = self._decoded(source, [*file.columns.values()]).encoding or None
+        keys = spec.model_dump() | own
+        spec = validate(LanguageModelSpec, keys, "Your data file", "the data file", "correct it")
+        try:
+            records = read_chat_records(str(source), spec, self.job.root, self.terms.signature)
+        except JobError as error:
+            raise JobError(f"{error} {CHAT_REMEDY}") from None
+        # Otherwise the number of records would tell the owner how many exceed `max_length`.
+        return records if self.job.privacy else [*filter(None, records)]
 
     def _read_records(self, source: Path | CallableRef, spec: TableSpec) -> MapStyle:
         if not isinstance(source, Path) or is_image_folder(source) or self.file.transform:
@@ -229,8 +284,21 @@ class OwnData:
     def _check_signature(self, task: NamedTask) -> None:
         """Refuse classes or columns in another order, which would silently train a wrong model."""
         own = describe_data(task)
+        known = self.terms.signature
+        undeclared = {
+            "classes": own.classes and not known.classes,
+            "columns": own.columns and not known.columns,
+            "transform": own.content and not (known.content or transform_of(self.job)),
+        }
+        for key in undeclared if self._is_declared else ():
+            # Nobody could notice that guests differ. Files are read as the terms declare.
+            if undeclared[key] and isinstance(self.file.source(self.file.train), CallableRef):
+                raise JobError(
+                    f"Your dataset has its own {key}, which the other guests and the users of the "
+                    f"model must share. Ask the federation's owner to declare `task.use.{key}`."
+                )
         for key in ("classes", "columns"):
-            expected, found = getattr(self.terms.signature, key), getattr(own, key)
+            expected, found = getattr(known, key), getattr(own, key)
             if expected and found and expected != found:
                 raise JobError(
                     f"Your dataset has the {key} {join_some(found, ', ')}, but the federation has "

@@ -3,23 +3,36 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
+from torch.utils.data import TensorDataset
 
+from coterie.config.federation import NO_DATA
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
+from coterie.config.table_spec import TableSpec
+from coterie.config.use_spec import UseSpec
 from coterie.config.user_code import digests, read_sources
+from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import TrainingError
 from coterie.federation.aggregation import Aggregation, FederationState
+from coterie.federation.chats import FederatedChats
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
+from coterie.federation.noise_forecast import guest_noise_warning
 from coterie.federation.schedule import MakeScheduler, Schedule
-from coterie.federation.terms import Target, Terms
-from coterie.serving.inputs.raw_tables import transform_of, transformed
+from coterie.federation.terms import Target, Terms, sent_scores
+from coterie.runs.signature import InputTensor, Signature
+from coterie.serving.inputs.raw_tables import federated_task, transform_of, transformed
 from coterie.tasks.base import NamedTask
-from coterie.tasks.building.kinds import validate_task
+from coterie.tasks.building.kinds import from_spec_on, validate_task
 from coterie.tasks.building.references import instantiate
-from coterie.tasks.datasets.data_signature import describe_data
+from coterie.tasks.building.table_task import read_dataset
+from coterie.tasks.datasets.data_signature import INPUT, describe_data
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.training.record_privacy import batch_dependence_warning
 
@@ -32,8 +45,35 @@ def on_data(task: NamedTask, train: MapStyle, test: MapStyle | None = None) -> N
     return other
 
 
+def owner_task(job: Job) -> NamedTask:
+    """Build a job's task. If the owner has no data, one blank sample stands in for them."""
+    spec = job.task
+    assert spec is not None
+    if isinstance(spec, LanguageModelSpec):
+        return FederatedChats.of_owner(job.name, spec, job.root)
+    if _names_data(job):
+        return federated_task(job)
+    if isinstance(spec, TableSpec):
+        row = [""] * len(spec.inputs) + [spec.classes[0] if spec.classes else "0"]
+        table = CsvTable((*spec.column_names, spec.label), [tuple(row)], [1])
+        blank = read_dataset(Path(), spec, read=lambda: table)
+    else:
+        labels = [torch.zeros(1).long()] if _use(job).classes else []
+        blank = TensorDataset(torch.zeros(1, 1), *labels)
+    return from_spec_on(job.name, spec, job.root, blank, blank)
+
+
+def _names_data(job: Job) -> bool:
+    train = getattr(job.task, "train", "")
+    return getattr(train, "call", train) not in ("", NO_DATA)
+
+
+def _use(job: Job) -> UseSpec:
+    return getattr(job.task, "use", None) or UseSpec()
+
+
 class OwnerAgent:
-    """The job's task on the owner's data. No decision relies on a metric from a guest."""
+    """The job's task on the owner's data."""
 
     def __init__(
         self,
@@ -66,22 +106,31 @@ class OwnerAgent:
     @property
     def has_train_data(self) -> bool:
         """Whether the job names training data. If not, the test data stand in for them."""
-        train, test = (getattr(self.job.task, role) for role in ("train", "test"))
-        return bool(train != test or getattr(train, "call", "").startswith(THIS_PROCESS))
+        train, test = (getattr(self.job.task, role, None) for role in ("train", "test"))
+        is_unnamed = getattr(train, "call", "").startswith(THIS_PROCESS)
+        return _names_data(self.job) and (train != test or is_unnamed)
+
+    def signature(self) -> Signature:
+        """Return the model's signature, which only the job can declare if there are no data."""
+        if _names_data(self.job) or isinstance(self.job.task, TableSpec | LanguageModelSpec):
+            return describe_data(self.task)
+        use = _use(self.job)
+        shape = use.shape or ([len(use.columns)] if use.columns and not use.transform else [])
+        declared = InputTensor(name=INPUT, datatype="FP32", shape=tuple(shape))
+        return Signature(inputs=(declared,) if shape else ())
 
     def terms(self) -> Terms:
         """Return the terms that are offered to guests."""
         terms = Terms.of(self.job)
-        use = getattr(self.job.task, "use", None)
-        names = {k: tuple(v) for k in ("columns", "classes") if (v := getattr(use, k, None))}
-        data = self.task.fetch([0]).data
+        names = {k: tuple(v) for k in ("columns", "classes") if (v := getattr(_use(self.job), k))}
+        data: Any = self.task.fetch([0]).data if self.task.kind == "supervised" else None
         target = None
         is_pair = isinstance(data, tuple | list) and len(data) == 2
-        if self.task.kind == "supervised" and is_pair and isinstance(data[1], Tensor):
+        if is_pair and isinstance(data[1], Tensor):
             target = Target(is_integer=not data[1].is_floating_point(), shape=data[1].shape[1:])
         known = {
             "code": digests(read_sources(terms.job_at(self.job.root))),
-            "signature": describe_data(self.task).model_copy(update=names),
+            "signature": self.signature().model_copy(update=names),
             "target": target,
             "layout": self.layout.digest,
             "num_values": self.layout.size,
@@ -90,11 +139,18 @@ class OwnerAgent:
         return terms.model_copy(update=known)
 
     def warnings(self) -> list[str]:
-        """Return warnings about the privacy settings, based on checks of the owner's data."""
-        if self.job.privacy is None or not self.job.privacy.protects_records:
-            return []
-        text = batch_dependence_warning(self.task, self.trainer.model, self.job.batch)
-        return [text] if text else []
+        """Return warnings about the privacy settings, before any budget is spent."""
+        job = self.job
+        texts = [guest_noise_warning(job, self.layout.size)]
+        if self.settings.scored_by == "guests" and not sent_scores(job):
+            texts.append(
+                "Guests send no scores under these terms, so this run is not evaluated. Give the "
+                "owner test data, or use `privacy.unit: record`, which allows noisy scores."
+            )
+        can_compare = _names_data(job) and not isinstance(self.task, FederatedChats)
+        if job.privacy and job.privacy.protects_records and can_compare:
+            texts.append(batch_dependence_warning(self.task, self.trainer.model, job.batch))
+        return [*filter(None, texts)]
 
     def follow(self, state: FederationState) -> None:
         """Train the owner's personal parameters, so that the run's model is complete."""
@@ -114,6 +170,14 @@ class OwnerAgent:
         """Return the `state_dict` of the complete model."""
         self._load(state)
         return self.trainer.weights()
+
+    def values_of(self, weights: Mapping[str, Tensor]) -> Tensor:
+        """Return the shared values in a result of `weights`."""
+        before = self.trainer.weights()
+        self.trainer.model.load_state_dict(weights)
+        values_N = self.trainer.values.read()
+        self.trainer.model.load_state_dict(before)
+        return values_N
 
     def _set_rates(self, round_number: int) -> None:
         if (schedule := self.aggregation.schedule) is not None:

@@ -63,9 +63,13 @@ class PrivacyAccount:
         self._entries: dict[str, _Entry] = {}
 
     @classmethod
-    def of(cls, file: GuestDataFile, default_limit: Budget) -> PrivacyAccount:
-        """Return the account of a guest's training data."""
+    def of(
+        cls, file: GuestDataFile, default_limit: Budget, with_test: bool = False
+    ) -> PrivacyAccount:
+        """Return the account of a guest's training data, and of its test data if it is scored."""
         labels = data_labels(file.source(file.train), file.root)
+        if with_test and file.test:
+            labels |= data_labels(file.source(file.test), file.root)
         if file.dataset:
             labels.add(f"dataset {file.dataset}")
         limit = Budget(file.max_epsilon, file.delta) if file.max_epsilon else default_limit

@@ -8,7 +8,6 @@ whose digits are summed separately. Shape suffixes: N shared values, S statistic
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
@@ -24,15 +23,19 @@ from coterie.federation.messages import (
     BudgetUsed,
     FederationMessage,
     FinalModel,
+    ModelMessage,
     Receipt,
     SecureStep,
     Train,
 )
-from coterie.federation.terms import num_clipped, summed_norm
+from coterie.federation.noise_forecast import record_releases
+from coterie.federation.owner import on_data
+from coterie.federation.private_scores import private_scores
+from coterie.federation.terms import num_clipped, sent_scores, summed_norm
 from coterie.sync.privacy.accountant import budget_of, check_one_round
 from coterie.sync.privacy.ledger import BudgetSpent
 from coterie.sync.privacy.mechanism import GRID, Floats, Integers, clip_to_grid
-from coterie.tasks.base import IndexedTask
+from coterie.tasks.base import NamedTask
 from coterie.training.record_privacy import RecordPrivacy
 from coterie.training.state_guard import StateGuard, task_functions
 
@@ -46,7 +49,7 @@ class PrivateGuest(Guest):
     def __init__(
         self,
         name: str,
-        task: IndexedTask,
+        task: NamedTask,
         has_test: bool,
         trainer: LocalTrainer,
         ledger_path: Path | None,
@@ -61,18 +64,28 @@ class PrivateGuest(Guest):
         self.skip_reason = ""
         self.records: RecordPrivacy | None = None
         if job.privacy.protects_records:
-            planned = self._num_steps * math.ceil(job.until.get("rounds", 1))
-            self.records = RecordPrivacy(job.privacy, task, job.batch, planned, ledger_path)
+            planned = record_releases(job, task.num_train)
+            privacy = job.privacy.model_copy(update={"noise": planned.noise})
+            self.records = RecordPrivacy(privacy, task, job.batch, planned.count, ledger_path)
+            if job.privacy.noise is None:  # Query the accountant once instead of in every round.
+                self.records.ledger_file.allows(planned)
             check_one_round(budget_of(job.privacy), self.records.releases(self._num_steps))
 
     def answer(self, request: FederationMessage) -> FederationMessage:
         if isinstance(request, SecureStep) and self._privacy.secure_aggregation:
             return SecureStep(ticket=request.ticket, payload=self._secure_step(request.payload))
         try:
-            return super().answer(request)
+            answer = super().answer(request)
         except BudgetSpent as error:
             self.skip_reason = str(error)
             return BudgetUsed(ticket=request.ticket)
+        names = sent_scores(self.trainer.job)
+        if not (isinstance(request, FinalModel) and self.records and names and self._has_test):
+            return answer
+        held_out = on_data(self.task, self.task.args["test"])
+        scores = private_scores(held_out, self.trainer.model, names, self.records.ledger_file)
+        weight = held_out.num_train if scores else 0
+        return Receipt(ticket=request.ticket, scores=scores, weight=weight)
 
     def _message(
         self, request: Train, update_N: Tensor, scores: dict[str, float]
@@ -109,7 +122,7 @@ class PrivateGuest(Guest):
             self._noisy = key, super()._update(request)
         return self._noisy[1]
 
-    def _score(self, request: Train | FinalModel) -> dict[str, float]:
+    def _score(self, request: ModelMessage) -> dict[str, float]:
         with forgetting_records(self.trainer, self.task):
             return super()._score(request)
 
@@ -119,7 +132,7 @@ class PrivateGuest(Guest):
         return self.records.gradients(self.trainer.model, self._num_steps)
 
 
-def forgetting_records(trainer: LocalTrainer, task: IndexedTask) -> AbstractContextManager[object]:
+def forgetting_records(trainer: LocalTrainer, task: NamedTask) -> AbstractContextManager[object]:
     """Return a context that undoes the traces that records leave in the model and loss.
 
     It does nothing unless the job has record-level privacy.
@@ -130,7 +143,7 @@ def forgetting_records(trainer: LocalTrainer, task: IndexedTask) -> AbstractCont
 
 
 def make_guest(
-    name: str, task: IndexedTask, has_test: bool, trainer: LocalTrainer, ledger_path: Path | None
+    name: str, task: NamedTask, has_test: bool, trainer: LocalTrainer, ledger_path: Path | None
 ) -> Guest:
     """Create the type of guest that the job's privacy settings require."""
     if trainer.job.privacy is None:

@@ -10,6 +10,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Collection
+from dataclasses import astuple
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -22,13 +23,14 @@ from coterie.config.privacy import MIN_SECURE_GUESTS
 from coterie.errors import TrainingError
 from coterie.federation.aggregation import Aggregation, FederationState
 from coterie.federation.messages import Receipt, Refusal, SecureStep, Update
+from coterie.federation.noise_forecast import guest_releases
 from coterie.federation.private_guest import PLACES, mean_of_digits
 from coterie.federation.roster import Expected, Wait, Waits
 from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
 from coterie.federation.terms import num_clipped, summed_norm
 from coterie.federation.validation import check_update
 from coterie.runs.log import events
-from coterie.sync.privacy.accountant import Releases, budget_of, check_one_round, noise_of
+from coterie.sync.privacy.accountant import Releases, budget_of, check_one_round
 from coterie.sync.privacy.ledger import Ledger, LedgerFile
 from coterie.sync.privacy.mechanism import GRID, Floats, GuestMechanism, Integers
 
@@ -48,9 +50,7 @@ class GuestNoise:
         settings = job.federation
         assert privacy is not None
         assert settings is not None
-        rate = settings.cohort_size / settings.num_guests
-        num_rounds = math.ceil(job.until.get("rounds", 1))
-        noise = noise_of(privacy, rate, num_rounds)
+        noise, rate, num_rounds = astuple(guest_releases(job))
         self.mechanism = GuestMechanism(privacy.clip, noise, rate, settings.num_guests)
         check_one_round(budget_of(privacy), self.mechanism.releases)
         self.ledger_file = LedgerFile(ledger_path, budget_of(privacy), committed)

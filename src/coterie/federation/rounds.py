@@ -12,16 +12,17 @@ import random
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from statistics import median
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from torch import Tensor
 
 from coterie.config.job import Job
-from coterie.config.task_specs import TEST_LOSS
 from coterie.federation.aggregation import Aggregation, FederationState
 from coterie.federation.compression import Compression
-from coterie.federation.messages import FinalModel, Receipt, Refusal, Train, Update
+from coterie.federation.messages import Evaluate, FinalModel, Receipt, Refusal, Train, Update
 from coterie.federation.roster import Expected, Roster, Wait, Waits
 from coterie.federation.shared_values import to_bytes
-from coterie.federation.terms import shares_scores
+from coterie.federation.terms import sent_scores
 from coterie.federation.validation import Caps, CheckedUpdate, check_scores, check_update
 from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
@@ -64,7 +65,7 @@ class Rounds(abc.ABC):
         self._downloads = Compression.of_downloads(job, aggregation.layout)
         self.guest_scores: dict[str, Mapping[str, float]] = {}
         self.num_failures = 0  # failed tries of the current round
-        self._known_scores = (*job.task.scores, TEST_LOSS) if shares_scores(job) else ()
+        self.best_round = 0
 
     def gather(self) -> Waits[None]:
         """Wait until enough guests are present to begin."""
@@ -86,23 +87,48 @@ class Rounds(abc.ABC):
         up, down = self.roster.take_traffic() if self.reports_traffic else (0, 0)
         return result._replace(lr=lr, bytes_up=up, bytes_down=down)
 
-    def hand_out_model(self, left_s: float = math.inf) -> Waits[None]:
-        """Send the final model to all present guests. `left_s` is the run's remaining time."""
-        payload = to_bytes(self.state.values_N)
-        grace_s = HAND_OUT_S + len(payload) * len(self.roster.present) / SLOW_BYTES_PER_S
-        timeout_s = min(self.settings.deadline_s, max(left_s, grace_s))
-        requests = {
-            name: FinalModel(payload=payload, counted=self._counted(name))
-            for name in self.roster.present
-        }
-        take = functools.partial(self._take_scores, self.state.round)
-        yield from self.roster.ask(requests, Expected(Receipt, take), timeout_s)
+    def hand_out_model(
+        self, left_s: float = math.inf, best_N: Tensor | None = None
+    ) -> Waits[dict[str, Receipt]]:
+        """Send the best values, or else the newest, to all guests, and return their scores."""
+        self.guest_scores.clear()  # They belong to other weights.
+        if best_N is None:
+            best_N, self.best_round = self.state.values_N, self.state.round
+        names = self.roster.present
+        receipts = yield from self.ask_scores(best_N, self.best_round, names, left_s, FinalModel)
         if late := sorted(self.roster.awaited):
             text = (
                 f"The final model was sent to {join_some(late, ', ')}, but was not confirmed "
-                f"within {timeout_s:.0f} s. The run ends without waiting for their scores."
+                "in time. The run ends without waiting for their scores."
             )
             self.log(events.RunWarning(text=text))
+        return receipts
+
+    def ask_scores(
+        self,
+        values_N: Tensor,
+        round_number: int,
+        names: Collection[str],
+        left_s: float,
+        kind: type[Evaluate | FinalModel] = Evaluate,
+    ) -> Waits[dict[str, Receipt]]:
+        """Let guests evaluate the values of a round. `left_s` is the run's remaining time."""
+        payload = to_bytes(values_N)
+        grace_s = HAND_OUT_S + len(payload) * len(names) / SLOW_BYTES_PER_S
+        timeout_s = min(self.settings.deadline_s, max(left_s, grace_s))
+        receipts = {}
+
+        def take(name: str, receipt: Receipt) -> None:
+            self._take_scores(round_number, name, receipt)
+            if receipt.weight:
+                receipts[name] = receipt
+
+        at_work = self.roster.awaited - set(names)
+        requests = {name: kind(payload=payload, **self._history(name)) for name in names}
+        yield from self.roster.ask(requests, Expected(Receipt, take), timeout_s)
+        if kind is Evaluate:
+            self.roster.awaited = at_work & self.roster.pending.keys()
+        return dict(sorted(receipts.items()))
 
     def stop_reason(self) -> str:
         """Return the reason why there can be no further round, or "" if there can."""
@@ -122,6 +148,10 @@ class Rounds(abc.ABC):
     def _lr(self, round_number: int) -> float | None:
         schedule = self.aggregation.schedule
         return schedule.lr(round_number) if schedule else None
+
+    def _history(self, name: str) -> dict[str, Any]:
+        best_round = self.best_round if self.settings.personal else 0
+        return {"counted": self._counted(name), "best_round": best_round}
 
     def _counted(self, name: str) -> tuple[int, float]:
         return self.state.counted.get(name, (0, 1.0))
@@ -149,11 +179,11 @@ class Rounds(abc.ABC):
             payload += to_bytes(state.control_P)
         rates = schedule.rates(number) if schedule else ()
         order = functools.partial(Train, round=number, rates=rates, payload=payload)
-        return {name: order(counted=self._counted(name)) for name in cohort}
+        return {name: order(**self._history(name)) for name in cohort}
 
     def _take_scores(self, round_number: int, name: str, answer: Update | Receipt) -> None:
         if answer.scores:
-            check_scores(answer.scores, self._known_scores)
+            check_scores(answer.scores, sent_scores(self.job))
             self.guest_scores[name] = answer.scores
             self.log(events.GuestScores(member=name, round=round_number, scores=answer.scores))
 

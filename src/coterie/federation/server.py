@@ -14,13 +14,13 @@ from coterie.coordinator.files.offer import RunOffer
 from coterie.coordinator.progress_watch import train_watched
 from coterie.errors import CheckpointError, TrainingError, quoted
 from coterie.federation.aggregation import FederationState
+from coterie.federation.evaluation import OWNER, Evaluation
 from coterie.federation.frozen_weights import differing
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
 from coterie.federation.roster import Roster, Wait, Waits
 from coterie.federation.rounds import RoundResult
 from coterie.runs.checkpoints import checkpoint
-from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.limits import INTERRUPTED, Limits
@@ -30,7 +30,6 @@ from coterie.runs.log.plan_text import variant_names
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.sync.codecs import Pack
 from coterie.sync.privacy.ledger import LEDGER_FILE
-from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tracebacks import traceback_of
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.random_state import initial_seed, repeatable
@@ -42,7 +41,6 @@ T = TypeVar("T")
 LONG_WAIT_S = 10.0  # after this time, the run reports which guests it is waiting for
 STATE_FILE = state_file("federation")
 PARTIES_FILE = state_file("parties")
-OWNER = "owner"
 MAX_PAUSE_S = 60  # between tries of a round
 MAX_SIMULATED_FAILURES = 20  # real guests can be fixed, so a real run never gives up
 
@@ -60,6 +58,9 @@ class GuestLink(Protocol):
 
     def wait(self, roster: Roster, wait: Wait, should_stop: Callable[[], bool]) -> None:
         """Send and receive messages until the wait is over."""
+
+    def warnings(self) -> list[str]:
+        """Return warnings about the guests, as far as they are known before the first round."""
 
     def round_fields(self) -> dict[str, Any]:
         """Return the link's fields for a `round` event."""
@@ -106,12 +107,10 @@ class FederatedRun:
         self._is_resumed = saved is not None
         self._is_over = False
         self._limits = Limits(owner.job.until)
-        self._metrics: dict[str, float] = {}
-        self._unwritten_best: tuple[BestScore, Mapping[str, Any]] | None = None
+        self._evaluation = Evaluation(owner, self._rounds, run)
         self._loss: float | None = None
         self._own_rate = learning_rate_of(owner.trainer.new_optimizer())
         self._num_samples = 0
-        self._scored_round = -1
 
     def train(self, warning: str = "") -> RunEnd:
         """Train until a limit is reached, and send the final model to the guests."""
@@ -135,7 +134,7 @@ class FederatedRun:
         if self._link.is_real and not self._is_resumed:
             self._save(is_logged=False)  # store the port before any guest learns it
         run.start(self._start)
-        run.log(events.ModelSignature(**describe_data(self._owner.task).model_dump()))
+        run.log(events.ModelSignature(**self._owner.signature().model_dump()))
         decision = events.Decision(
             number=1,
             text="federated rounds",
@@ -144,7 +143,7 @@ class FederatedRun:
             reasons=["Guests keep their data, and send updates."],
         )
         run.log(decision)
-        for text in filter(None, [warning, *self._owner.warnings()]):
+        for text in filter(None, [warning, *self._owner.warnings(), *self._link.warnings()]):
             run.warn(text)
         self._link.admit(self._rounds.roster)
 
@@ -166,13 +165,14 @@ class FederatedRun:
                 f"The run was waiting for {waited_for}. Raise `until.minutes`, or lower "
                 "`federation.deadline_s` to continue without slow guests."
             )
-        self._evaluate()
+        with suppress(_Stopped):
+            self._evaluate()
         self._save()
         run.await_space()
         link_fields = link.round_fields()
         if reason != INTERRUPTED and not run.write_error:
             with suppress(_Stopped):
-                self._drive(rounds.hand_out_model(self._left_s if link.is_real else math.inf))
+                self._drive(self._evaluation.deliver(self._left_for_guests_s))
                 self._is_over = True
         progress = self._log_progress()
         run.log(events.Outcome(decision=1, achieved_per_s=progress.per_s))
@@ -181,6 +181,7 @@ class FederatedRun:
             guest_scores=dict(sorted(rounds.guest_scores.items())),
             strategy=self._start.strategy,
             rounds=self._state.round,
+            notes=self._evaluation.notes(),
             refusals=rounds.roster.num_refusals,
             seconds=progress.elapsed_s,
             **link_fields,
@@ -230,7 +231,7 @@ class FederatedRun:
             self._evaluate()
         if self._run.is_progress_due():
             self._log_progress()
-            self._save_best()
+            self._evaluation.save_best()
 
     def _after_failure(self) -> Waits[None]:
         rounds = self._rounds
@@ -297,28 +298,19 @@ class FederatedRun:
     def _left_s(self) -> float:
         return 60 * self._job.until.get("minutes", math.inf) - self._run.elapsed_s
 
+    @property
+    def _left_for_guests_s(self) -> float:
+        return self._left_s if self._link.is_real else math.inf
+
+    @property
+    def _metrics(self) -> dict[str, float]:
+        return self._evaluation.metrics
+
     def _stop_reason(self) -> str:
         return self._limits.reached(self._done(), self._metrics) or self._rounds.stop_reason()
 
     def _evaluate(self) -> None:
-        """Evaluate the model on the owner's test data, at most once per round."""
-        began_s = time.monotonic()
-        number = self._state.round
-        if number == self._scored_round:
-            return
-        self._metrics = self._owner.score(self._state)
-        self._scored_round = number
-        scores = events.Scores(
-            member=OWNER,
-            round=number,
-            steps=number,
-            epochs=number,
-            metrics=self._metrics,
-            seconds=time.monotonic() - began_s,
-        )
-        self._run.log(scores)
-        if best := self._run.new_best(self._metrics, number, number):
-            self._unwritten_best = best, self._owner.weights(self._state)
+        self._drive(self._evaluation.evaluate(self._left_for_guests_s))
 
     def _log_progress(self) -> events.Progress:
         elapsed_s = self._run.elapsed_s
@@ -344,19 +336,12 @@ class FederatedRun:
             return schedule.rates(self._state.round)[0].lr
         return self._own_rate
 
-    def _save_best(self) -> None:
-        """Write the newest best weights. Simulated rounds are too fast to write them each time."""
-        if self._unwritten_best is not None:
-            (score, weights), self._unwritten_best = self._unwritten_best, None
-            self._run.save_best(b"".join(tensor_parts(weights, score.to_metadata())))
-            self._run.log_written(wait=True)
-
     def _save(self, is_logged: bool = True) -> None:
         """Commit the model, the state and the privacy ledger to disk as one checkpoint."""
         began_s = time.monotonic()
         state = self._state
         owner = self._owner
-        self._save_best()
+        self._evaluation.save_best()
         parties = {**self._link.state(self._rounds.roster), "personal": owner.personal}
         files = {
             MODEL_FILE: b"".join(tensor_parts(owner.weights(state), {})),

@@ -8,11 +8,13 @@ import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
+from statistics import median_high
 from typing import Any
 
 import torch
 
 from coterie.config.federation import Attack
+from coterie.config.guest_data import DEFAULT_HOLDOUT
 from coterie.errors import JobError, TrainingError
 from coterie.federation.compression import Compression
 from coterie.federation.guest import Guest
@@ -24,6 +26,7 @@ from coterie.federation.messages import (
     Update,
     encode,
 )
+from coterie.federation.noise_forecast import record_noise_warning
 from coterie.federation.owner import OwnerAgent, on_data
 from coterie.federation.private_guest import PrivateGuest, make_guest
 from coterie.federation.roster import Roster, Wait
@@ -48,7 +51,7 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
     if given is None:
         if not owner.has_train_data:
             raise JobError(
-                "Simulated guests need training data, but the job has test data only. Add "
+                "Simulated guests need training data, but the job has none. Add "
                 "`task.train` or `federation.simulation.data`."
             )
         train = resolve_dataset("train", owner.task.args["train"])
@@ -57,6 +60,8 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
 
     transform = transform_of(job, owner.task)
 
+    least_holdout = DEFAULT_HOLDOUT if owner.settings.scored_by == "guests" else 0.0
+
     def prepared(role: str, data: Any) -> Any:
         return transformed(resolve_dataset(role, data), transform)
 
@@ -64,7 +69,7 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
         role = f"guests[{name!r}]"
         if isinstance(data, tuple) and len(data) == 2:
             return prepared(role, data[0]), prepared(role, data[1])
-        return hold_out(prepared(role, data), simulation.holdout)
+        return hold_out(prepared(role, data), simulation.holdout or least_holdout)
 
     return {name: pair(name, data) for name, data in given.items()}
 
@@ -137,6 +142,11 @@ class SimulatedLink:
         number = request.round if isinstance(request, Train) else 0
         answer = tamper(attack, honest, self._owner.trainer.uploads, number) if attack else honest
         return None if answer is None else encode(answer)
+
+    def warnings(self) -> list[str]:
+        """Return the warning about privacy that the guest of median size would show."""
+        num_records = median_high(len(train) for train, _ in self._data.values())
+        return [record_noise_warning(self._owner.job, self._owner.layout.size, num_records)]
 
     def round_fields(self) -> dict[str, Any]:
         """Return the simulated time for the `round` event."""

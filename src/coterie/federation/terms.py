@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, Field, ValidationError
 
+from coterie.config.federation import stand_in_data
 from coterie.config.job import Job, parse_job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.table_spec import TableSpec
+from coterie.config.task_specs import TEST_LOSS
 from coterie.config.user_code import called_names
 from coterie.errors import JobError, JoinError
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -27,6 +31,9 @@ _OWNER_KEYS = {
     *("train", "test", "anomalies", "encoding"),
     *("split", "split_column", "split_date_order"),
 }
+_OWNER_CHAT_KEYS = {"validation", "columns", "keep", "ignore", "adapter", "adapter_revision"}
+# Their defaults are left out, so that terms keep the digest that they had in earlier releases.
+_LATER_KEYS = {"download", "scored_by"}
 _FEDERATION_KEYS = {
     *("algorithm", "local_epochs", "local_steps", "proximal_mu", "personal"),
     *("evaluate_every", "share_scores", "label", "masked_norm"),
@@ -59,13 +66,11 @@ class Terms(WireMessage):
         """Return the part of the terms that follows from the job file alone."""
         assert job.federation is not None
         data = job.model_dump(by_alias=True, mode="json", include=_JOB_KEYS)
-        data["task"] = {k: v for k, v in data["task"].items() if k not in _OWNER_KEYS}
+        data["task"] = _for_guests(data["task"])
         data["federation"] = job.federation.model_dump(mode="json", include=_FEDERATION_KEYS)
-        # Defaults are left out, so that terms keep the digest that they had in earlier releases.
+        data["federation"] |= job.federation.model_dump(include=_LATER_KEYS, exclude_defaults=True)
         if job.strategy == "auto":
             del data["strategy"]
-        if job.federation.download != "fp32":
-            data["federation"]["download"] = job.federation.download
         rounds = math.ceil(job.until["rounds"]) if "rounds" in job.until else None
         return cls(job=data, cohort_size=job.federation.cohort_size, num_rounds=rounds)
 
@@ -84,12 +89,9 @@ class Terms(WireMessage):
         try:
             data = {key: value for key, value in self.job.items() if key in _JOB_KEYS}
             model = data["task"]["model"]
-            data["task"] = {**data["task"], "train": model, "test": model}
-            data["task"].pop("anomalies", None)
-            if data["task"].get("kind") == "table":
-                data["task"] |= {"train": "", "test": None}
-            settings = {key: self.job["federation"][key] for key in _FEDERATION_KEYS}
-            settings["download"] = self.job["federation"].get("download", "fp32")
+            data["task"] = _for_guests(data["task"]) | stand_in_data(data["task"], model)
+            keys = _FEDERATION_KEYS | _LATER_KEYS.intersection(self.job["federation"])
+            settings = {key: self.job["federation"][key] for key in keys}
         except (KeyError, TypeError) as error:
             raise JoinError(
                 f"The federation's terms are incomplete: {error}. Do not join it."
@@ -99,10 +101,29 @@ class Terms(WireMessage):
         return parse_job({**data, "root": root}, "the federation's terms")
 
 
+def _for_guests(task: dict[str, Any]) -> dict[str, Any]:
+    """Remove the keys that concern the owner's files. They must not select a guest's records."""
+    own = _OWNER_KEYS | _OWNER_CHAT_KEYS if task.get("kind") == "language_model" else _OWNER_KEYS
+    return {key: value for key, value in task.items() if key not in own}
+
+
 def shares_scores(job: Job) -> bool:
-    """Return whether guests send their loss and metrics."""
+    """Return whether guests send their exact loss and metrics."""
     assert job.federation is not None
     return job.privacy is None and job.federation.share_scores is not False
+
+
+def sent_scores(job: Job) -> tuple[str, ...]:
+    """Return the names of the scores that guests send. With `privacy`, they include noise."""
+    assert job.federation is not None
+    assert job.task is not None
+    if shares_scores(job):
+        return (*job.task.scores, TEST_LOSS)
+    is_asked = job.federation.scored_by == "guests" and job.federation.share_scores is not False
+    if not (is_asked and job.privacy and job.privacy.protects_records):
+        return ()
+    has_classes = isinstance(job.task, TableSpec) and job.task.classes
+    return ("capped_loss", "accuracy") if has_classes else ("capped_loss",)
 
 
 def summed_norm(job: Job) -> float:
@@ -133,8 +154,13 @@ def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
     if shares_scores(job):
         scores = ", ".join([*job.task.scores, "loss"])
         sent.append(f"the training loss, and on your held-out samples: {scores}")
+    elif names := sent_scores(job):
+        sent.append(f"at the end, with noise and within the budget: held-out {', '.join(names)}")
+    if job.federation.scored_by == "guests" and sent_scores(job):
+        sent.append("the size of your held-out data")
     unprotected = ["none: the owner can infer things about your samples from the updates"]
     sections = {
+        "Model": [job.task.model] if isinstance(job.task, LanguageModelSpec) else [],
         "Runs here": [", ".join(called_names(job))],
         "Reads": [", ".join(terms.signature.columns)] * bool(terms.signature.columns),
         "Leaves": sent,

@@ -12,10 +12,11 @@ from coterie.config.installed import installed_trackers
 from coterie.config.job import Job, parse_job
 from coterie.errors import CoterieError, JobError
 from coterie.federation.networked import NetworkLink
-from coterie.federation.owner import OwnerAgent
+from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.federation.server import FederatedRun, GuestLink
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.launch.result import RunResult
+from coterie.launch.start.choose_trainer import pin_base_model
 from coterie.launch.train import (
     MakeOptimizer,
     RunOptions,
@@ -31,7 +32,7 @@ from coterie.runs.folder.run_folder import RunRefused, open_run_folder
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.tracker_processes import TrackerProcesses
-from coterie.serving.inputs.raw_tables import federated_task, transform_of, with_transformed_tables
+from coterie.serving.inputs.raw_tables import transform_of, with_transformed_tables
 from coterie.tasks.base import NamedTask
 from coterie.tasks.building.kinds import validate_task
 from coterie.tasks.datasets.samples import resolve_dataset
@@ -118,7 +119,9 @@ def launch_federation(
     job: Job, is_simulated: bool, runs: Path, resume: Path | None, show: EventCallback
 ) -> RunResult:
     """Run a job with real or simulated guests. Bad input raises a CoterieError."""
-    owner = OwnerAgent(job, federated_task(job))
+    saved = checkpoint.load_resumable(resume, reads_files=False)[0].folder if resume else None
+    job = pin_base_model(job, saved)
+    owner = OwnerAgent(job, owner_task(job))
     link: GuestLink = (
         SimulatedLink(owner, simulated_data(owner, None))
         if is_simulated

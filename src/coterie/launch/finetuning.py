@@ -48,15 +48,16 @@ def write_job(
     """Check the model and the data, and write the job file into the working directory."""
     from coterie.config.installed import require_package
     from coterie.data.files.sources import DataSource
-    from coterie.launch.jobs.finetune import finetuning_job, names_in_job
+    from coterie.launch.jobs.finetune import federated_job, finetuning_job, names_in_job
     from coterie.launch.jobs.post_training_job import check_functions
 
-    source = DataSource.of(data)
-    task = settings.task(model, names_in_job(source))
+    settings.check_data(bool(data))
+    source = DataSource.of(data) if data else None
+    task = settings.task(model, names_in_job(source) if source else "")
     overrides = settings.overrides()
     for package in ("transformers", *([] if settings.full else ["peft"])):
         require_package(package, "coterie finetune")
-    name = job_name(Path(f"{source.stem}.yaml"))
+    name = job_name(Path(f"{source.stem}.yaml")) if source else "federated"
     resumed = _resumed_folders(settings, runs, with_overrides({"name": name}, overrides)["name"])
     if start := earlier_run.earlier_start(model, settings, runs, resumed):
         warn_if_newer_run(model, runs)
@@ -67,9 +68,12 @@ def write_job(
         write_output(None, teacher.describe("teacher") + teacher.teacher_warning(settings))
     if isinstance(task.get("validation"), str):
         task["validation"] = names_in_job(DataSource.of(task["validation"]))
-    elif "validation" not in task and (held_out := source.held_out_split()):
+    elif "validation" not in task and source and (held_out := source.held_out_split()):
         task["validation"] = names_in_job(held_out)
-    prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
+    if source:
+        prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
+    else:
+        prepared = federated_job(name, task, overrides)
     if start and start.source:
         from coterie.launch.jobs.changed_precision import precision_warning
 
@@ -78,10 +82,11 @@ def write_job(
     trial, checked = check_functions(prepared.spec, Path.cwd()) if is_dry_run else ([], None)
     if checked is not None:
         prepared = replace(prepared, example=checked.example, notes=checked.notes)
-    if settings.compare and not prepared.spec.objective:
+    if source and settings.compare and not prepared.spec.objective:
         prepared.values["task"]["evaluate_start"] = True
     path = write_numbered_job(prepared.values, overrides)
-    advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
+    command = "train" if source else "federate"
+    advice = f"To change it, edit the file and run: coterie {command} {shell_words(path)}"
     if prepared.spec.online and needs_caller(prepared.spec.online.functions):
         advice = "Only coterie.finetune can run it, because it uses functions of this program."
     write_output(None, [*prepared.description, *trial, f"The job is in {path}. {advice}"])
@@ -150,6 +155,8 @@ class Finetuning:
         resume_path = own.resume_path(settings.resume, settings.resume_from)
         job = own.recorded(resume_path)
         run = cls(job, resume_path, prepared, write_output, settings.compare)
+        if job.federation:
+            return run
         saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
         may_be_split = prepared.sample or settings.stages or settings.bits or settings.memory
         if is_split(job, saved) and may_be_split:

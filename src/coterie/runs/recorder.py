@@ -28,9 +28,16 @@ from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
 from coterie.config.support import ignored_settings
 from coterie.errors import EXIT_FAILED, CoterieError, format_size, quoted
+from coterie.machine.atomic_file import atomic_write
 from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.runs.checkpoints import checkpoint
-from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, known_value
+from coterie.runs.checkpoints.best_weights import (
+    BEST_FILE,
+    BestScore,
+    event_fields,
+    known_value,
+    read_score,
+)
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, CheckpointWriter
 from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
@@ -260,6 +267,16 @@ class RunRecorder:
     def save_best(self, weights: FileData, name: str = BEST_FILE) -> None:
         """Write a file of best weights in a thread, unless the run folder has better ones."""
         self._writer.add_best(name, weights)
+
+    def rescore_best(self, weights: FileData) -> None:
+        """Replace the best weights with a copy that has their score on other data."""
+        self.log_written(wait=True)
+        path = self.folder / BEST_FILE
+        with atomic_write(path) as partial:
+            checkpoint.write_synced(partial, weights)
+        self._best_value = None
+        if score := read_score(path):
+            self.write("best", **event_fields(path, score))
 
     def log_written(self, wait: bool = False) -> None:
         """Log the checkpoints and best weights that have been written since the last call."""

@@ -456,6 +456,8 @@ def _take_part(
     folder = options.edge or options.runs / f"{job.name}-{name}-{connection.run_id}"
     make_run = EdgeRun if options.edge else GuestRun
     run = make_run(name, OwnData(file, terms, job), options.allow or (), folder, print)
+    if run.warning and not options.yes:
+        _ask_consent()
     if options.edge:
         agreed.write(folder)
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -47,7 +47,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
 # The pool makes these choices itself, or nobody is there to see their result.
 REFUSED_OPTIONS = {
     *("--invite", "--dashboard", "--alone", "--dry-run", "--continue", "--keys", "--listen"),
-    *("--ship", "--wait", "--device", "--ray-address"),
+    *("--ship", "--wait", "--device", "--ray-address", "--guests"),
 }
 Options = TypeVar("Options")
 

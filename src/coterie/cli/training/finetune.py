@@ -24,7 +24,14 @@ from coterie.cli.output import (
     command_output,
 )
 from coterie.cli.training.objective_options import ObjectiveOptions
-from coterie.cli.training.train import LearnOptions, ResumeFromOption, ResumeOption, launch_and_exit
+from coterie.cli.training.train import (
+    FederateFlags,
+    LearnOptions,
+    ResumeFromOption,
+    ResumeOption,
+    federate_and_exit,
+    launch_and_exit,
+)
 from coterie.config.chat_options import ColumnRole
 from coterie.errors import JobError
 from coterie.launch.display.screens import showing_run
@@ -164,6 +171,17 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             "model's outputs.",
         ),
     ] = None
+    guests: Annotated[
+        str | None,
+        typer.Option(
+            metavar="N|NAME,...",
+            help="Train with guests who keep their data, instead of on DATA.",
+        ),
+    ] = None
+    rounds: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, help="With guests, stop after N rounds. Defaults to 10."),
+    ] = None
     compare: Annotated[
         bool,
         typer.Option(
@@ -198,7 +216,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
 
     def early_processes(self, data: list[str]) -> AbstractContextManager[object]:
         """Start the processes that the run will probably need. A wrong guess only costs time."""
-        if self.dry_run:
+        if self.dry_run or self.guests or not data:
             return nullcontext()
         has_pairs = "chosen" in "".join(self.columns or ()) or _may_hold_pairs(data[0])
         if self.stages or self.bits or self.rewards or self.teacher or has_pairs:
@@ -249,15 +267,15 @@ def finetune(
             help="A name on the Hugging Face Hub, a model or adapter folder, or an earlier run.",
         ),
     ],
+    options: FinetuneOptions,
     data: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
             metavar="DATA...",
             help="JSONL, JSON, CSV, Excel, Parquet or text files, which may be compressed, or "
             "hf://datasets/OWNER/NAME.",
         ),
-    ],
-    options: FinetuneOptions,
+    ] = None,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
     as_lines: AsLines = False,
@@ -273,7 +291,9 @@ def finetune(
         coterie finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --name support
         coterie finetune models/base faq.csv --full --epochs 2
         coterie finetune models/base problems.jsonl --reward number
+        coterie finetune models/base --guests north,south --invite
     """
+    data = data or []
     with command_output(as_json) as write_output, options.early_processes(data), keep_awake():
         if options.dry_run and (options.resume or options.resume_from or options.dashboard):
             raise JobError(
@@ -290,6 +310,10 @@ def finetune(
             return
         run = Finetuning.start(path, prepared, settings, runs, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
+        if run.job.federation:
+            flags = FederateFlags(invite=options.invite)
+            federate_and_exit(run.job, flags, runs, run.resume_path, screen, write_output)
+            return
         launching = {"runs": runs, "resume": run.resume_path, "on_built": run.on_built}
         launch_and_exit(run.job, launching, screen, write_output, run.finish, options.invite)
 
@@ -298,6 +322,9 @@ def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput
     """Show an example, and the warnings that the run would otherwise show."""
     from coterie.llm.training_data.example_text import example_lines
 
+    if "federation" in prepared.values:  # Only the guests have examples.
+        write_output({"job": str(path)}, [])
+        return
     heading = "This is the first example. Only the lines marked TRAINED count towards the loss."
     if prepared.values["task"].keys() & {"grpo", "distillation"}:
         heading = (

@@ -578,17 +578,30 @@ def federate(
     with command_output(as_json) as write_output:
         job = options.with_keys(_load_job(path, options))
         job, resume = choose_run(job, path, runs, options, write_output)
-        from coterie.launch.federate import launch_federation
+        screen = showing_run(write_output, options.dashboard, as_json, as_lines)
+        federate_and_exit(job, options, runs, resume, screen, write_output)
 
-        with showing_run(write_output, options.dashboard, as_json, as_lines) as on_screen:
-            joining = showing_how_to_join(job, options.invite, on_screen, write_output)
-            with nullcontext(on_screen) if options.simulate else joining as show:
-                result = launch_federation(job, options.simulate, runs, resume, show)
-        if result.exit_code and (command := result.resume_command):
-            command = command.replace("train", "federate", 1) + " --simulate" * options.simulate
-            command += _invite_options(job) if options.invite else ""
-            write_output(None, [f"to resume: {command}"])
-        exit_with_summary(result.summary, result.exit_code, write_output)
+
+def federate_and_exit(
+    job: Job,
+    options: FederateFlags,
+    runs: Path,
+    resume: Path | None,
+    screen: AbstractContextManager[EventCallback],
+    write_output: WriteOutput,
+) -> None:
+    """Run a federation, show its events, and exit with its exit code."""
+    from coterie.launch.federate import launch_federation
+
+    with screen as on_screen:
+        joining = showing_how_to_join(job, options.invite, on_screen, write_output)
+        with nullcontext(on_screen) if options.simulate else joining as show:
+            result = launch_federation(job, options.simulate, runs, resume, show)
+    if result.exit_code and (command := result.resume_command):
+        command = command.replace("train", "federate", 1) + " --simulate" * options.simulate
+        command += _invite_options(job) if options.invite else ""
+        write_output(None, [f"to resume: {command}"])
+    exit_with_summary(result.summary, result.exit_code, write_output)
 
 
 def _load_job(path: Path, options: FederateFlags) -> Job:

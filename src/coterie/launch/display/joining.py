@@ -77,10 +77,11 @@ def _guest_instructions(event: Event, job: Job) -> list[str]:
     address = shlex.quote(reachable_endpoint(event["endpoint"]))
     folder = job.given_keys or Path(event["folder"])
     files = read_sources(Terms.of(job).job_at(job.root))
+    data = "chats.jsonl" if job.task and job.task.kind == "language_model" else "my_data.yaml"
     key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
     return [
         f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
         + (f", and {', '.join(files)}." if files else "."),
         f"{_who_can_join(event, 'guests', 'Guests')} can join at any time, for example with:",
-        f"  coterie join {address} --key {key} --data my_data.yaml",
+        f"  coterie join {address} --key {key} --data {data}",
     ]

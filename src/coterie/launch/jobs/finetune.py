@@ -51,6 +51,9 @@ FINAL_LR_FACTOR = 0.1
 MAX_FACTS = 500  # Larger files are rarely meant to be learned by heart.
 FACT_EPOCHS = 20
 TEXT_PROMPT_TOKENS = 24
+DEFAULT_ROUNDS = 10
+# The owner knows neither the size of the guests' files nor the speed of their machines.
+FEDERATION = {"local_steps": 8, "deadline_s": 3600}
 
 
 @dataclass(frozen=True)
@@ -106,6 +109,8 @@ def _draft(
 ) -> tuple[Job, LanguageModelSpec, bool]:
     """Return the job before its data is read, its task, and whether the user has set a limit."""
     draft = with_overrides(_job_values(name, task, lr, {}, 1), overrides)
+    if draft.get("federation"):
+        raise JobError("Fine-tuning with `federation` needs --guests in place of the data.")
     job = parse_job({**draft, "until": draft.get("until") or {"epochs": 1}}, "The job")
     if not isinstance(job.task, LanguageModelSpec):
         raise JobError("coterie finetune trains only language models. Do not set `task.kind`.")
@@ -177,12 +182,34 @@ def _finetuning_job(
     return FinetuningJob(values, description, data.notes, *tried, num_train=len(data.train))
 
 
+def federated_job(name: str, task: Mapping[str, Any], overrides: Sequence[str]) -> FinetuningJob:
+    """Complete a job whose training data is with its guests."""
+    from coterie.llm.training.trained_weights import describe_trained
+
+    values = _job_values(name, task, 1.0, {"rounds": DEFAULT_ROUNDS}, math.inf)
+    del values["task"]["train"]
+    values["federation"] = dict(FEDERATION)
+    job = parse_job(with_overrides(values, overrides), "The job")
+    if not isinstance(spec := job.task, LanguageModelSpec) or job.federation is None:
+        raise JobError("--guests needs a federated language model. Remove the --set options.")
+    if "local_epochs" in job.federation.model_fields_set:
+        del values["federation"]["local_steps"]
+    config, tokenizer = _open_model(spec, Path(job.root))
+    values["optimizer"]["with"]["lr"] = _learning_rate(spec, getattr(config, "hidden_size", None))
+    values["task"]["max_length"] = _max_length(spec, config, None)
+    encoding, lines = _encoding(spec, job.root, None)
+    if encoding:
+        values["task"]["encoding"] = encoding
+    lines.append(describe_trained(spec, job.root))
+    return FinetuningJob(values, lines, (), None, tokenizer, spec, [])
+
+
 def _encoding(
     spec: LanguageModelSpec, root: str, resumed: LanguageModelSpec | None
 ) -> tuple[str, list[str]]:
     """Return the encoding of the job's files, and a line that reports it if it was detected."""
     names = (each for each in (spec.train, spec.validation) if isinstance(each, str | list))
-    data = [DataSource.of(each, root) for each in names]
+    data = [DataSource.of(each, root) for each in names if each]
     given = spec.encoding or (resumed.encoding if resumed else None)
     return choose_encoding(data, given, [*spec.columns.values()])
 

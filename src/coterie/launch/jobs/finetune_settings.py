@@ -52,6 +52,8 @@ class FinetuneSettings(RunSettings):
     changed_keys: Sequence[str] | None = None  # as `key=value`
     resume: bool = False
     resume_from: Path | None = None
+    guests: str | None = None  # their number, or their names with commas
+    rounds: int | None = None
 
     @property
     def full_module_names(self) -> list[str]:
@@ -90,6 +92,25 @@ class FinetuneSettings(RunSettings):
         given = {key: value for key, value in optional.items() if value is not None}
         lora = {"rank": rank, "full_modules": self.full_module_names} if self.full_modules else rank
         return {"model": model, "train": data, "lora": lora, **given, **objective}
+
+    def check_data(self, has_data: bool) -> None:
+        """Raise JobError unless either files or guests provide the training data."""
+        if self.guests and has_data:
+            raise JobError(
+                "With --guests, only the guests train. To evaluate on your own file, pass it with "
+                "--validation. To train on it, join as a guest."
+            )
+        if not (self.guests or has_data):
+            raise JobError("The data is missing. Name a file after the model, or add --guests.")
+        if (self.epochs or self.steps) if self.guests else self.rounds:
+            raise JobError("Use --rounds with --guests, and --epochs or --steps without them.")
+        has_file = isinstance(_fraction_or_file(str(self.validation or 0)), str)
+        about_files = self.validation or self.columns or self.keep or self.ignore or self.encoding
+        if self.guests and about_files and not has_file:
+            raise JobError(
+                "Each guest decides how its data is read and held out. Remove the options for "
+                "data, or name your own file with --validation."
+            )
 
     def objective_section(self) -> dict[str, Any]:
         """Return the keys that rewards, a teacher or tools add to the job's `task`.
@@ -143,7 +164,11 @@ class FinetuneSettings(RunSettings):
 
         if self.lr is not None and not 0 < self.lr < float("inf"):
             raise JobError(f"--lr is {self.lr:g}. Use a positive number, such as 0.0002.")
-        keys = {"until.steps": self.steps, "batch": self.batch, "optimizer.with.lr": self.lr}
+        keys: dict[str, object] = {"until.steps": self.steps, "batch": self.batch}
+        keys |= {"optimizer.with.lr": self.lr, "until.rounds": self.rounds}
+        if self.guests:
+            names = [name.strip() for name in self.guests.split(",")]
+            keys["federation.guests"] = int(self.guests) if self.guests.isdecimal() else names
         own = [f"{key}={write_inline(value)}" for key, value in keys.items() if value is not None]
         return [*super().overrides(), *own, *(self.changed_keys or ())]
 

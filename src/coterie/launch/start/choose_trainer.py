@@ -119,7 +119,7 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     check_installed(job)
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
-    job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
+    job = pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
     job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
     return job, resume_point, is_split(job, checkpoint_folder)
 
@@ -287,7 +287,7 @@ def _run_separate_tasks(
     return train_separate_tasks(job, run, local_agent_names(job), setups, resume_point)
 
 
-def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
+def pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
     """Give a language model's job its revisions and LoRA targets, or those of the checkpoint."""
     if not isinstance(job.task, LanguageModelSpec):
         return job

@@ -122,7 +122,7 @@ def load_examples(
     fraction = None if isinstance(validation, Data) else validation
     if isinstance(validation, Data):
         files = [*files, *files_of(validation)]
-    reader = _Reader(files, tokenizer, max_length, _dated(options, tokenizer), stop_ids, given)
+    reader = ChatReader(files, tokenizer, max_length, _dated(options, tokenizer), stop_ids, given)
     settings = [max_length, num_train_files, fraction, asdict(reader.options), sorted(stop_ids)]
     compute = partial(reader.split, num_train_files, fraction)
     cached = partial(cached_arrays, files, tokenizer, is_current=reader.has_same_images)
@@ -158,7 +158,7 @@ def tokenize_file(
 ) -> tuple[list[Example], list[str]]:
     """Return all examples of a file with the tokenizer's template as it is, and warnings."""
     files = files_of(path)
-    reader = _Reader(files, tokenizer, max_length, options, stop_ids)
+    reader = ChatReader(files, tokenizer, max_length, options, stop_ids)
     examples = _examples(_joined(reader.read(range(len(files)))))
     return examples, [f"{path if n is None else files[n]}: {note}" for n, note in reader.notes]
 
@@ -182,7 +182,9 @@ def describe_choice(chosen: Options) -> tuple[str, ...]:
 
 
 @dataclass
-class _Reader:
+class ChatReader:
+    """Tokenizes files, and collects the warnings about them."""
+
     files: Sequence[DataFile]
     tokenizer: Any
     max_length: int
@@ -203,12 +205,32 @@ class _Reader:
         return Endings(self.template, self.stop_ids)
 
     def read(self, numbers: range, is_training: bool = False) -> list[Record]:
-        contents = self._read_chats(numbers, is_training)
+        return self._tokenize(self._read_chats(numbers, is_training), is_training)
+
+    def by_record(self) -> list[list[Example]]:
+        """Return the examples of each record, if it has any, with the template as it is."""
+        examples: dict[tuple[int, str], list[Example]] = {}
+        for number, chats in self._read_chats(range(len(self.files)), True).items():
+            examples |= {(number, chat.place): [] for chat in chats}
+            for each in self._tokenize({number: chats}, is_training=False):
+                examples[number, each[0].place] += _examples(_joined([each]))
+        return [*examples.values()]
+
+    def choose_template(self) -> None:
+        """Suit the template to the files, or without any to responses that have no reasoning."""
+        turns = check_messages([{"role": role, "content": "Hi"} for role in ("user", "assistant")])
+        contents = self._read_chats(range(len(self.files)), True) or {0: [Chat("", turns)]}
+        self._prepare_template(contents, is_training=True)
+
+    def _prepare_template(self, contents: dict[int, list[Chat]], is_training: bool) -> None:
         if conversations := [c for chats in contents.values() for c in chats if c.messages]:
             self.has_conversations = True
             self.tokenizer.chat_template = self.tokenizer.chat_template or PLAIN_TEMPLATE
             if is_training:
                 self._suit_template(conversations)
+
+    def _tokenize(self, contents: dict[int, list[Chat]], is_training: bool) -> list[Record]:
+        self._prepare_template(contents, is_training)
         records: list[Record] = []
         for number, chats in contents.items():
             path, endings = (

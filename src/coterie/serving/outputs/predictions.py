@@ -207,6 +207,8 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
         f"No input file was given, and {run} has no test data to use instead. Name a file with "
         "samples."
     )
+    if getattr(source.spec, "train", None) == "":  # A federation may not name any file.
+        raise no_samples
     if isinstance(source.spec, LanguageModelSpec):
         if not isinstance(model, LanguageModel) or getattr(source.spec.online, "tools", None):
             raise no_samples
@@ -216,8 +218,6 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
         raise no_samples
     test = getattr(source.spec, "test", None)
     if isinstance(test, CallableRef) and test.call.startswith(f"{THIS_PROCESS}:"):
-        raise no_samples
-    if getattr(source.spec, "train", None) == "":  # A federated guest does not store its table.
         raise no_samples
     task: Any
     if source.job is not None and source.job.federation is not None:

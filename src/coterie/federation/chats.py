@@ -1,0 +1,166 @@
+"""Federated fine-tuning of a language model, in which owner and guests tokenize alike.
+
+A sample is one record of a file with all of its examples, which record-level privacy requires.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.files.sources import DataSource, files_of
+from coterie.data.pretrained.base_model import locate
+from coterie.data.pretrained.chat_settings import add_processor_template, stop_token_ids
+from coterie.data.samples.sample_files import warn
+from coterie.errors import JobError
+from coterie.federation.frozen_weights import Fingerprint, fingerprint
+from coterie.llm.chat.template_options import check_options
+from coterie.llm.models.model import load_base_tokenizer
+from coterie.llm.training.packing import count_labels
+from coterie.llm.training.row_limiter import RowLimiter
+from coterie.llm.training_data.chat_examples import ChatReader, Example
+from coterie.llm.training_data.validation_split import held_out_records
+from coterie.machine.less_memory import with_less_memory
+from coterie.runs.signature import Signature
+from coterie.tasks.datasets.samples import MapStyle
+from coterie.tasks.fine_tuning import TOKEN_INPUTS, LanguageModel, max_length
+from coterie.types import Batch
+
+
+class FederatedChats(LanguageModel):
+    """Fine-tuning on records that are already tokenized."""
+
+    has_images = False
+
+    def __init__(
+        self,
+        name: str,
+        spec: LanguageModelSpec,
+        root: str,
+        signature: Signature,
+        train: MapStyle,
+        test: MapStyle,
+    ) -> None:
+        self.name = name
+        self.spec = spec
+        self.root = root
+        self.signature = signature
+        self.train = train
+        self.test = test
+        self.limiter = RowLimiter()
+        self._validation = _examples(test, range(len(test)))
+        examples = (*_examples(train, range(len(train))), *self._validation)
+        self._summary = {"max_token": max((int(e["input_ids"].max()) for e in examples), default=0)}
+
+    @classmethod
+    def of_owner(cls, name: str, spec: LanguageModelSpec, root: str) -> FederatedChats:
+        """Choose the chat template for all guests, and read the owner's files if it has any."""
+        held_out = spec.validation if isinstance(spec.validation, str | list) else ""
+        reader = _reader(spec, root, spec.train or held_out)
+        reader.choose_template()
+        signature = Signature(
+            inputs=TOKEN_INPUTS,
+            is_chat=bool(reader.tokenizer.chat_template),
+            template_options=dict(reader.template_options),
+        )
+        train, test = (
+            [*filter(None, read_chat_records(each, spec, root, signature))] if each else []
+            for each in (spec.train, held_out)
+        )
+        if train and not test:
+            assert not isinstance(spec.validation, str | list)
+            chosen = held_out_records(range(len(train)), spec.validation)
+            test = [train[n] for n in sorted(chosen)]
+            train = [each for n, each in enumerate(train) if n not in chosen]
+        return cls(name, spec, root, signature, train, test)
+
+    @property
+    def args(self) -> Mapping[str, Any]:
+        return {key: getattr(self, key) for key in ("spec", "root", "signature", "train", "test")}
+
+    @cached_property
+    def dtype(self) -> torch.dtype:
+        """The precision of this machine. Guests do not scale the loss, which float16 needs."""
+        dtype = super().dtype
+        return torch.float32 if dtype == torch.float16 else dtype
+
+    @property
+    def num_test_labels(self) -> int:
+        """The number of tokens over which the test loss is averaged."""
+        return count_labels(self._validation)
+
+    def fingerprints(self) -> dict[str, Fingerprint]:
+        """Summarise the tokenizer. The job's `revision` already identifies the frozen weights."""
+        tokenizer = load_base_tokenizer(self.spec, self.root)
+        text = json.dumps([tokenizer.get_vocab(), tokenizer.chat_template], sort_keys=True)
+        digest = torch.tensor([*hashlib.sha256(text.encode()).digest()])
+        return {"the tokenizer or its chat template": fingerprint(digest)}
+
+    def fetch(self, indices: Sequence[int]) -> Batch:
+        return Batch(_examples(self.train, indices), len(indices))
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        return super().loss(model, batch) if batch.data else torch.tensor(math.nan)
+
+    def score(self, model: nn.Module) -> dict[str, float]:
+        return super().score(model) if self._validation else {}
+
+    def backward(self, model: nn.Module, batch: Batch) -> float:
+        """Compute the clipped gradient one micro-batch at a time, and return the mean loss."""
+
+        def compute() -> float:
+            model.zero_grad()
+            total = 0.0
+            for loss in self.partial_losses(model, batch):
+                torch.autograd.backward(loss)
+                total += loss.item()
+            return total
+
+        loss = with_less_memory(compute, self.limiter.reduce)
+        if self.spec.max_grad_norm is not None:
+            nn.utils.clip_grad_norm_(model.parameters(), self.spec.max_grad_norm)
+        return loss
+
+
+def read_chat_records(
+    names: str | list[str], spec: LanguageModelSpec, root: str, signature: Signature
+) -> list[list[Example]]:
+    """Tokenize files with the federation's chat template, and return each record's examples."""
+    reader = _reader(spec, root, names)
+    reader.template_options = signature.template_options
+    records = reader.by_record()
+    if reader.has_conversations and not signature.is_chat:
+        raise JobError(
+            f"{names} has conversations, but this federation trains on plain texts. Give each "
+            "record a `text` instead."
+        )
+    for number, note in reader.notes:
+        warn(reader.files[number or 0], [note])
+    return records
+
+
+def _reader(spec: LanguageModelSpec, root: str, names: str | list[str]) -> ChatReader:
+    tokenizer = load_base_tokenizer(spec, root)
+    model = locate(spec, root)
+    add_processor_template(tokenizer, *model)
+    check_options(tokenizer, spec.template_options)
+    return ChatReader(
+        files_of(DataSource.of(names, root).read_as(spec.encoding)) if names else (),
+        tokenizer,
+        max_length(spec, root),
+        spec.chat_options,
+        stop_token_ids(*model),
+        spec.template_options,
+    )
+
+
+def _examples(records: MapStyle, indices: Sequence[int]) -> list[Example]:
+    return [example for index in indices for example in records[index]]
