@@ -128,8 +128,8 @@ class LanguageModelSpec(JobSection):
     max_grad_norm: Positive | None = 1.0
     """The norm to which the gradient is clipped. With `null`, it is not clipped."""
     evaluate_start: Flag | None = None
-    """Whether a split run that imitates responses is also evaluated before its first step. `coterie
-    finetune` sets it for its closing comparison."""
+    """Whether a run that imitates responses also evaluates its initial weights, and warns if it
+    does not improve on them. `coterie finetune` sets it."""
     trust_remote_code: Flag = False
     """Whether Python code that comes with the model may run."""
     dpo: DpoSpec | None = None

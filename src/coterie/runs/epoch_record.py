@@ -142,7 +142,12 @@ class EpochRecord:
         """Whether `metrics` describes the current weights."""
         return self._evaluated_step == self.num_steps
 
-    def add_evaluation(self, metrics: dict[str, float], duration_s: float) -> events.Scores:
+    def add_evaluation(
+        self,
+        metrics: dict[str, float],
+        duration_s: float,
+        baseline: Mapping[str, Any] | None = None,
+    ) -> events.Scores:
         """Record the metrics of the current weights."""
         self.metrics = metrics
         self._evaluated_epoch, self._evaluated_step = self.num_epochs, self.num_steps
@@ -151,6 +156,7 @@ class EpochRecord:
             member=self._member,
             metrics=metrics,
             seconds=duration_s,
+            baseline=baseline or events.OPTIONAL,
             epochs=self.num_epochs,
             steps=self.num_steps,
         )

@@ -44,6 +44,7 @@ from coterie.runs.log import events
 from coterie.runs.log.compaction import FORMAT_VERSION
 from coterie.runs.log.event_log import WARNING_PREFIX, BufferedEventLog
 from coterie.runs.log.event_text import EventCallback
+from coterie.runs.verdict import compare_with_baselines
 
 REQUEST_INTERVAL_S = 0.1  # between two checks for save and stop requests
 SPACE_TIMEOUT_S = 3600.0
@@ -344,13 +345,15 @@ class RunRecorder:
             self.log(events.Error(text=failure))
         if reason == INTERRUPTED and (text := unsaved_steps_warning(saved, self._num_steps)):
             self.warn(text)
+        is_ok = not failure and reason != INTERRUPTED
         if summary is not None:
+            if is_ok and self._job and self._job.task:
+                summary.baseline = [*compare_with_baselines(self._job, self.folder)]
             weights = weights_summary(self._job, self.folder, saved) if self._job else {}
             path = str(saved) if saved else None
             results = self.log(
                 replace(summary, checkpoint=path, folder=str(self.folder), **weights)
             )
-        is_ok = not failure and reason != INTERRUPTED
         self.log(events.Stopped(reason=failure or reason, ok=is_ok, resumable=saved is not None))
         if (problem := self._log.flush()) and not failure:
             failure = f"{problem} The last {len(self.unwritten_events()):,} events are lost."

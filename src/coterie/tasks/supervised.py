@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import functools
 import math
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise, starmap
+from statistics import fmean
 from typing import Any, ClassVar, Protocol, TypedDict, Unpack, runtime_checkable
 
 import torch
@@ -23,7 +26,8 @@ from coterie.errors import CoterieError, JobError, UserCodeError, quoted
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.torch_modules import IGNORED, device_of, eval_mode
 from coterie.tasks.base import DatasetTask
-from coterie.tasks.datasets.passes import Streamed, as_map_style
+from coterie.tasks.constant import constants, isolated
+from coterie.tasks.datasets.passes import Streamed, as_map_style, seeded_rng
 from coterie.tasks.datasets.samples import Collate, MapStyle, ScoreBatches, built, gather, to_device
 from coterie.tasks.huggingface import LABELS, collate_rows, in_training_mode
 from coterie.tasks.keras import (
@@ -37,6 +41,7 @@ from coterie.tasks.loss_weights import cross_entropy_weight, has_class_weights, 
 from coterie.tasks.outputs import extract_predictions, own_loss, predict_by_name
 from coterie.types import Batch
 
+MAX_BASELINE_VALUES = 1 << 26  # Test sets with more predicted values get no baseline.
 Criterion = Callable[[Any, Any], Tensor]
 Predict = Callable[[nn.Module, Any], tuple[Any, Any]]
 
@@ -147,6 +152,8 @@ class Supervised(DatasetTask):
     collate: Collate
     predict: Predict
     get_weight: Callable[[Any], float] | None
+    # The scores of constant predictions. The next evaluation measures them if this is None.
+    constant_scores: Sequence[Mapping[str, float]] | None = ()
 
     # Written out, because the argument `loss` cannot be a field beside the method `loss`.
     def __init__(
@@ -270,6 +277,8 @@ class Supervised(DatasetTask):
         keras_parts = KerasParts(model)
         ranges = starmap(range, pairwise(bounds))
         selected = ((len(rows), gather(self.test, rows, self.collate)) for rows in ranges)
+        seen: list[tuple[torch.Size, Tensor, float]] = []
+        num_left = MAX_BASELINE_VALUES if self.constant_scores is None and not bounds else 0
         for num, data in selected if bounds else test:
             try:
                 loss, *outputs = self._evaluate_batch(model, data)
@@ -281,7 +290,36 @@ class Supervised(DatasetTask):
             weight = self.weight(model, Batch(data, num))  # 0 for a batch without labels
             loss_sum = keras_parts.total_loss(loss).item() * weight if weight else 0.0
             arguments = to_device(outputs, torch.device("cpu")) if self.metrics else ()
+            if num_left > 0 and weight and all(isinstance(each, Tensor) for each in outputs):
+                seen.append((outputs[0].shape, outputs[1].cpu(), weight))
+                last = outputs[0], loss_sum / weight
+                num_left -= outputs[0].numel() + 4 * outputs[1].numel()
             yield num, (loss_sum, weight, arguments)
+        if seen:  # This precedes the model's metrics, so files that they write describe the model.
+            self._set_fields(constant_scores=(found := []))
+            with suppress(Exception), seeded_rng(0), warnings.catch_warnings(action="ignore"):
+                found.extend(self._score_constants(seen, *last) if num_left > 0 else ())
+
+    def _score_constants(
+        self, seen: Sequence[Any], last: Tensor, last_loss: float
+    ) -> Iterator[dict[str, float]]:
+        """Evaluate constant predictions. A metric or loss that fails on them is left out."""
+        shapes, targets, weights = zip(*seen, strict=True)
+        loss = isolated(self.criterion)
+        loss = loss.cpu() if isinstance(loss, nn.Module) else loss
+        last = last.to("cpu", torch.promote_types(last.dtype, torch.float32))
+        alike = torch.cat([each for each in targets if each.shape[1:] == targets[-1].shape[1:]])
+        for constant in constants(last, alike, loss):
+            batches = [(constant.expand(s), t) for s, t in zip(shapes, targets, strict=True)]
+            with suppress(Exception):  # The model's own loss or its regularisers cannot be matched.
+                if math.isclose(loss(last, targets[-1]), last_loss, rel_tol=0.01):
+                    yield {TEST_LOSS: fmean([float(loss(*each)) for each in batches], weights)}
+            for name, metric in self.metrics.items():
+                with suppress(Exception):
+                    (meter := _as_meter(isolated(metric))).reset()
+                    for predictions, labels in batches:
+                        meter.update(predictions.clone(), labels.clone())
+                    yield {name: float(meter.compute())}
 
     def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
         """Compute the metrics and `test_loss` from the outputs of `score_batches`."""

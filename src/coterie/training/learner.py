@@ -44,6 +44,7 @@ from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.keras import KerasParts, mean_weight
+from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
 from coterie.training.loss_scale import LossScale
@@ -111,6 +112,7 @@ class ModelLearner:
             self.model = model.to(setup.device)
         self.setup = setup
         self.task = setup.task
+        self.baseline = Baseline(self.task, self.model)
         self.progress = Progress(batch=setup.batch, until=setup.until)
         self.hooks = hooks_of(setup.task, self.model, self.progress)
         trainable = [p for p in self.model.parameters() if p.requires_grad]

@@ -201,6 +201,7 @@ class Worker(GroupMember):
         seconds = (yield effects.Now()) - began_s
         score = _score_if_best(metrics, order.wanted)
         scores = {"metrics": metrics, "seconds": seconds, "has_best_weights": score is not None}
+        scores["baseline"] = yield effects.ComputeMetrics(self.learner.baseline.scores, ())
         yield effects.SendMessage(Scores(round=self.committed_round, batches=batches, **scores))
         if score is not None:
             weights = self.learner.weight_views(self.constrained_params())

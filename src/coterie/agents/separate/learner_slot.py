@@ -87,6 +87,7 @@ class LearnerSlot:
             loss=math.nan if loss is None else loss,
             learning_rate=student.learning_rate,
             metrics=dict(self.metrics),
+            baseline=student.baseline.scores() if self.metrics else {},
             published_bytes=dict(student.published_bytes),
             received_bytes=dict(student.received_bytes),
         )

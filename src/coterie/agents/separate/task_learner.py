@@ -84,6 +84,7 @@ class TaskStudent:
         self.published_bytes: dict[str, int] = {}  # by transfer method
         self.received_bytes: dict[str, int] = {}
         self.remarks = Remarks(self._learner)
+        self.baseline = self._learner.baseline
 
     def _make_adapter(self, task: IndexedTask, seed: int) -> TaskAdapter:
         return adapter_for(task, self.settings.held_out_fraction, seed)

@@ -396,6 +396,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     if not run.planning.is_asynchronous:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
+    figures["baseline"] = scores.baseline or events.OPTIONAL
     figures["steps"] = run.progress.ledger.num_steps
     num_epochs = run.progress.ledger.num_whole_epochs_learned
     run.outbox.log(events.Scores(**figures, epochs=num_epochs, member=name))

@@ -359,6 +359,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         was_done = learner.has_reached_limit(self.run.limits)
         if message.metrics != learner.metrics:
             figures: dict[str, Any] = {"metrics": message.metrics, "steps": message.num_steps}
+            figures["baseline"] = message.baseline or events.OPTIONAL
             run.outbox.log(events.TaskScores(pupil=learner.name, member=name, **figures))
         learner.last_report = message
         if learner.has_reached_limit(run.limits) and not was_done:

@@ -90,6 +90,8 @@ class SingleDeviceRun:
     def _train(self, began_cpu_s: float) -> RunEnd:
         run = self.run
         with repeatable(self.job.deterministic):
+            if not self.num_steps:
+                self.learner.baseline.scores(is_untrained=True)
             while not self._stop_reason():
                 self._train_epoch()
         is_scored = self._record.is_evaluated or run.is_interrupted
@@ -175,7 +177,10 @@ class SingleDeviceRun:
         except BaseException:  # keep the training progress after a faulty metric or Ctrl-C
             self._save()
             raise
-        self.run.log(self._record.add_evaluation(metrics, time.monotonic() - began_s))
+        duration_s = time.monotonic() - began_s
+        self.run.log(
+            self._record.add_evaluation(metrics, duration_s, self.learner.baseline.scores())
+        )
         if best := self.run.new_best(metrics, self.num_steps, self._record.epochs_done):
             parts = tensor_parts(self.learner.weight_views(), best.to_metadata())
             self.run.save_best(copy_parts(parts))

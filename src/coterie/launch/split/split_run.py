@@ -11,17 +11,13 @@ from itertools import chain, starmap
 from pathlib import Path
 from typing import Any
 
-from coterie.config.best_metric import best_metric_of
+from torch import nn
+
 from coterie.config.job import Job
 from coterie.errors import CheckpointError, NonFiniteError
 from coterie.launch.split.split_restart import BeforeCrash
 from coterie.llm.post_training.user_process import RewardError
 from coterie.runs.checkpoints import checkpoint
-from coterie.runs.checkpoints.best_weights import (
-    BestScore,
-    comparable_since_s,
-    worse_than_base_warning,
-)
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.epoch_record import EpochRecord
@@ -30,7 +26,7 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
-from coterie.runs.log.event_text import metrics_of, numbers_of
+from coterie.runs.log.event_text import numbers_of
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.runs.trained_time import earlier_training_s
 from coterie.stages.pool import AgentPool, RemoteAgent
@@ -41,6 +37,7 @@ from coterie.stages.training.schedule import HyperparameterSchedule
 from coterie.stages.training.task import SplitTask, optimizer_factory
 from coterie.tasks.datasets.columns import row_order_checksum
 from coterie.tasks.datasets.data_signature import describe_data
+from coterie.training.baseline import Baseline
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.sample_order import sample_order_of, shuffle_fingerprint
 from coterie.training.shard_optimizer import check_per_parameter, hyperparameters
@@ -74,6 +71,7 @@ class SplitLoop:
             spent_s = earlier_training_s(job, run.folder) or 0.0
         self._lacks_agents = False  # for the other roles, although the learner is loaded
         self._record = EpochRecord(job, task.data.num_train, ALL_STAGES, spent_s)
+        self._baseline = Baseline(task.data, nn.Module())  # The weights are on the stages.
         self._optimizer_values = check_per_parameter(optimizer_factory(job), task.layout)
         self._schedule = HyperparameterSchedule(job, task.layout)
         self._order_digest = shuffle_fingerprint(job.seed) ^ row_order_checksum(task.data)
@@ -171,19 +169,6 @@ class SplitLoop:
             await self._learner.abandon_snapshot()
         if not (self._record.is_evaluated or self._run.is_interrupted):
             await self._evaluate()
-        if self._feed.evaluate_every and (text := worse_than_base_warning(self._all_scores())):
-            self._run.warn(text)
-
-    def _all_scores(self) -> list[BestScore]:
-        """Return the score of each comparable evaluation, including those before a resume."""
-        assert self._job.task is not None
-        metric = best_metric_of(self._job.best, self._job.task.scores)
-        since_s = comparable_since_s(self._run.folder)
-        return [
-            BestScore.of(metrics_of(each), metric, each["steps"], each["epochs"])
-            for each in self._logged_events()
-            if each["kind"] == "scores" and each["time_s"] >= since_s
-        ]
 
     def _later_batches(self) -> Iterator[Sequence[int]]:
         """Return the indices of all further steps, whatever limit ends the run."""
@@ -259,7 +244,8 @@ class SplitLoop:
         record = self._record
         began_s = time.monotonic()
         metrics = await self._feed.evaluate(self._learner)
-        self._run.log(record.add_evaluation(metrics, time.monotonic() - began_s))
+        baseline = self._baseline.scores()
+        self._run.log(record.add_evaluation(metrics, time.monotonic() - began_s, baseline))
         if state is None or (self._feed.evaluates_start and not record.num_steps):
             return  # The base model is only the baseline, even if later weights score the same.
         if best := self._run.new_best(metrics, record.num_steps, record.epochs_done):

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,10 +19,12 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 
 from coterie.config.best_metric import BestMetric
-from coterie.errors import CheckpointError
+from coterie.errors import CheckpointError, CoterieError
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs.checkpoints.checkpoint import free_path, write_synced
 from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
 
 BEST_FILE = "best.safetensors"
 _SCORE_KEY = "coterie.best"
@@ -69,19 +71,6 @@ class BestScore:
     def to_metadata(self) -> dict[str, str]:
         """Return the score as safetensors metadata."""
         return {_SCORE_KEY: json.dumps(asdict(self))}
-
-
-def worse_than_base_warning(scores: Sequence[BestScore]) -> str:
-    """Return a warning if the score before the first step beats all later ones, or ""."""
-    if len(scores) < 2 or scores[0].num_steps:
-        return ""
-    base, *trained = scores
-    if not all(base.beats(each.value) for each in trained):
-        return ""
-    return (
-        f"The base model has a better `{base.metric}` ({base.value:.4g}) than the trained model "
-        "had in any evaluation. Keep the base model, or train again with a lower learning rate."
-    )
 
 
 def best_file(task: str = "") -> str:
@@ -162,6 +151,15 @@ def read_scoring(run: Path) -> dict[str, Any]:
 def comparable_since_s(run: Path) -> float:
     """Return the Unix time from which the scores in a run's log mean what they mean now."""
     return float(read_scoring(run).get("since_s", 0.0))
+
+
+def logged_scores(run: Path) -> Iterator[dict[str, Any]]:
+    """Yield the event of each comparable evaluation, including those before a resume."""
+    since_s = comparable_since_s(run)
+    with suppress(CoterieError):  # A new run has no log.
+        for event in StoredEvents(run / EVENTS_FILE, FREQUENT_KINDS - {"scores"}):
+            if event["kind"] in ("scores", "learned") and event["time_s"] >= since_s:
+                yield event
 
 
 def event_fields(path: Path, score: BestScore) -> dict[str, Any]:

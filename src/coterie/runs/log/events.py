@@ -211,6 +211,9 @@ class Summary(Record, kind="summary"):
     """The path of the newest checkpoint."""
     best: Sequence[Mapping[str, Any]] = OPTIONAL
     """The fields of the last `best` event of each task."""
+    baseline: Sequence[Mapping[str, Any]] = OPTIONAL
+    """The trivial baseline of each `task`, with its `name` and its `value` of a `metric`. The
+    `warning` is empty if the best weights beat it."""
     load_code: Sequence[str] = OPTIONAL
     """Lines of Python that load the weights."""
     load_in: str = OPTIONAL
@@ -306,6 +309,8 @@ class Scores(Record, kind="scores"):
     """The number of complete epochs."""
     seconds: float = OPTIONAL
     """The duration of the evaluation."""
+    baseline: Mapping[str, Any] = OPTIONAL
+    """The name of the trivial baseline, with its lowest and highest value of each metric."""
 
 
 class RecordScores(Record, kind="record_scores"):
@@ -1051,6 +1056,8 @@ class TaskScores(Record, kind="learned"):
     """The metrics by name."""
     steps: int
     """The number of its optimizer steps so far."""
+    baseline: Mapping[str, Any] = OPTIONAL
+    """The scores of its trivial baseline, as in `scores`."""
 
 
 class Affinity(Record, kind="kinship"):

@@ -299,6 +299,7 @@ class Scores(WireMessage):
     metrics: dict[str, float]
     seconds: NonNegative
     batches: ScoreBatchInfo | None = None  # if this agent evaluated all of them
+    baseline: dict[str, dict[str, list[float]]] = Field(default_factory=dict)
     has_best_weights: bool = False  # If true, the weights follow as a file.
 
 
@@ -687,6 +688,7 @@ class LearnerProgress(WireMessage):
     loss: float
     learning_rate: float | None = None  # of the first parameter group
     metrics: dict[str, float] = Field(default_factory=dict)  # the latest
+    baseline: dict[str, dict[str, list[float]]] = Field(default_factory=dict)
     published_bytes: dict[str, Count] = Field(default_factory=dict)  # by transfer method
     received_bytes: dict[str, Count] = Field(default_factory=dict)
 

@@ -1,0 +1,65 @@
+"""Decides whether the weights that a run delivers beat their trivial baseline."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from coterie.config.best_metric import best_metric_of
+from coterie.config.job import Job
+from coterie.config.task_specs import TEST_LOSS, MultiSpec, SeparateSpec
+from coterie.runs.checkpoints.best_weights import BestScore, best_file, logged_scores, read_score
+from coterie.runs.log.event_text import metrics_of
+from coterie.runs.log.shown_metrics import shown_name, shown_value
+
+BaselineScores = dict[str, dict[str, list[float]]]  # as in `events.Scores.baseline`
+CONSTANT = "the best constant prediction"
+BASE_MODEL = "the base model"
+UNTRAINED = "the untrained model"
+REMEDIES = {
+    CONSTANT: "Check the inputs and labels, train for longer, or try another learning rate.",
+    BASE_MODEL: "Keep the base model, or train again with a lower learning rate.",
+}
+
+
+def compare_with_baselines(job: Job, run: Path) -> Iterator[dict[str, Any]]:
+    """Yield an entry of the summary's `baseline` for each task that has one."""
+    assert job.task is not None
+    students = job.task.students if isinstance(job.task, SeparateSpec) else {}
+    baselines: dict[str, BaselineScores] = {}
+    last: dict[str, Mapping[str, float]] = {}
+    for event in logged_scores(run):
+        model = students.get(event.get("pupil", ""), "")
+        if event.get("steps") == 0 and job.task.kind == "language_model":
+            baselines[model] = {BASE_MODEL: {k: [v] for k, v in metrics_of(event).items()}}
+        else:
+            last[model] = metrics_of(event)
+            baselines[model] = event.get("baseline") or baselines.get(model, {})
+    tasks = job.task.tasks if isinstance(job.task, MultiSpec | SeparateSpec) else {"": job.task}
+    for task, spec in tasks.items():
+        model, prefix = ("", f"{task}/") if isinstance(job.task, MultiSpec) else (task, "")
+        stored = read_score(run / best_file(model))
+        metrics = stored.metrics if stored else last.get(model, {})
+        best = best_metric_of(job.best, [prefix + each for each in spec.scores])
+        best = best if best == job.best else best_metric_of(job.best, spec.scores)
+        wanted = {prefix + best.metric.removeprefix(prefix): best.is_lower_better}
+        wanted.setdefault(prefix + TEST_LOSS, True)  # The metric may be undefined for a constant.
+        for name, values in baselines.get(model, {}).items():
+            for metric in [each for each in wanted if each in values and each in metrics][:1]:
+                score = BestScore(metric, metrics[metric], wanted[metric], {}, 0, 0)
+                value = (min if score.is_lower_better else max)(values[metric])
+                entry = {"task": task, "name": name, "metric": metric, "value": value}
+                yield entry | {"warning": _warning(task, name, score, value)}
+
+
+def _warning(task: str, name: str, score: BestScore, value: float) -> str:
+    if score.beats(value) and not math.isclose(score.value, value, rel_tol=1e-6):
+        return ""
+    own, other = (shown_value(score.metric, each) for each in (score.value, value))
+    remedy = REMEDIES.get(name, "Train for longer, or try another learning rate.")
+    return (
+        f"The model{task and f' for {task}'} is no better than {name}: its "
+        f"`{shown_name(score.metric)}` is {own:.4g}, against {other:.4g}. {remedy}"
+    )
