@@ -33,6 +33,7 @@ from coterie.former_names import add_former_names
 if TYPE_CHECKING:
     from coterie.api.finetune import finetune
     from coterie.api.generate import generate
+    from coterie.api.preprocess import preprocess
     from coterie.api.submit import submit
     from coterie.config.job import Job, load_job
     from coterie.launch.federate import federate
@@ -117,6 +118,7 @@ __all__ = [
     "load_job",
     "own_loss",
     "parse",
+    "preprocess",
     "shared_dataset",
     "submit",
     "train",
@@ -133,6 +135,7 @@ except metadata.PackageNotFoundError:
 _LAZY_NAMES = {
     "api.finetune": ("finetune",),
     "api.generate": ("generate",),
+    "api.preprocess": ("preprocess",),
     "api.submit": ("submit",),
     "config.job": ("Job", "load_job"),
     "launch.federate": ("federate",),
