@@ -225,19 +225,19 @@ def test_equal_rewards_and_cut_responses_are_reported_before_the_first_step(root
     assert (result.exit_code, threads.counts["loss"]) == (0, 0)
 
 
-@pytest.mark.parametrize(("reward", "is_worse"), [("falling", True), ("same", False)])
-def test_a_run_that_only_harms_the_model_says_so(root, threads, reward, is_worse):
+@pytest.mark.parametrize("reward", ["falling", "same"])
+def test_a_run_that_does_not_improve_the_model_says_so(root, threads, reward):
     task = {"grpo": GRPO | {"rewards": [f"rewards.py:{reward}"]}, "validation": 0.3}
-    warnings = events_of(train(root, task, until={"steps": 1}), "warning")
-    assert any("base model has a better `reward`" in each["text"] for each in warnings) == is_worse
+    (entry,) = train(root, task, until={"steps": 1}).summary["baseline"]
+    assert "no better than the base model: its `reward`" in entry["warning"]
 
 
 @pytest.mark.smoke
 def test_a_resumed_run_is_still_compared_with_the_base_model(root, threads):
     task = {"grpo": GRPO | {"rewards": ["rewards.py:falling"]}, "validation": 0.3}
     first = train(root, task, until={"steps": 1})
-    warnings = events_of(train(root, task, first.folder, until={"steps": 2}), "warning")
-    assert sum("base model has a better `reward`" in each["text"] for each in warnings) == 2
+    (entry,) = train(root, task, first.folder, until={"steps": 2}).summary["baseline"]
+    assert "no better than the base model: its `reward`" in entry["warning"]
 
 
 def test_a_generator_that_misses_the_adapter_stops_the_run(root, threads, monkeypatch):

@@ -16,9 +16,8 @@ from coterie.tasks.supervised import Supervised
 from coterie.tasks.tabular import accuracy
 from coterie.tasks.unsupervised.autoencoder import Autoencoder
 from coterie.training.baseline import Baseline
+from tests.support.three_classes import INPUTS, LABELS, classifier, train
 
-LABELS = torch.tensor([0] * 10 + [1] * 20 + [2] * 70)
-INPUTS = F.one_hot(LABELS).float()
 IS_LAST = INPUTS[:, 2:]
 HISTORY = []
 
@@ -27,19 +26,9 @@ def entropy(*probabilities):
     return -sum(p * math.log(p) for p in probabilities)
 
 
-def classifier(name="t", inputs=INPUTS, **metrics):
-    data = TensorDataset(inputs, LABELS)
-    return Supervised(name, lambda: nn.Linear(3, 3), data, data, metrics=metrics)
-
-
 def measure(task):
     baseline = Baseline(task, model := task.build())
     return task.score(model), baseline.scores().get(CONSTANT, {})
-
-
-def train(task, folder, lr=0.5, **options):
-    options = {"until": {"epochs": 4}, "batch": 20, "agents": 1, "runs": folder} | options
-    return coterie.train(task, optimizer=lambda p: torch.optim.SGD(p, lr), **options)
 
 
 @pytest.mark.parametrize(

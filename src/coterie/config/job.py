@@ -35,6 +35,7 @@ from coterie.config.support import check_job
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import (
     BUDGETS,
+    PATIENCE,
     AnySpec,
     MultiSpec,
     SeparateSpec,
@@ -297,8 +298,9 @@ class Job(JobSection):
     """Whether the job must give bitwise the same result every time. Agents then need a strategy
     other than `auto`."""
     until: dict[str, Finite]
-    """The stop conditions: `epochs`, `steps`, `minutes`, or a metric of the task. Federations count
-    `rounds` instead of epochs and steps. The first condition that is reached ends the run."""
+    """The stop conditions: `epochs`, `steps`, `minutes`, a metric of the task, or `patience`, which
+    counts the evaluations since the `best` metric last improved. Federations count `rounds` instead
+    of epochs and steps. The first condition that is reached ends the run."""
     knowledge: KnowledgeSettings | None = None
     """How separate tasks exchange knowledge. Without this section, each task trains alone."""
     federation: Federation | None = None
@@ -389,6 +391,11 @@ class Job(JobSection):
         raise JobError("The strategy is empty. Use `auto`, a recipe or a chain of transforms.")
 
     @property
+    def has_patience(self) -> bool:
+        """Whether the run stops early if its `best` metric no longer improves."""
+        return PATIENCE in self.until and not (self.task and PATIENCE in self.task.scores)
+
+    @property
     def num_ranks(self) -> int:
         """The value of `ranks`, or else the number of agents that the run starts with."""
         return self.ranks or self.agents.num_requested or 1
@@ -443,7 +450,9 @@ class Job(JobSection):
         if isinstance(self.task, TableSpec) and self.federation is not None:
             check_label(self.federation, self.task.label)
         budgets = FEDERATED_BUDGETS if self.federation else BUDGETS
-        possible = (*budgets, *(self.task.scores if self.task else ()))
+        possible = (*budgets, *((*self.task.scores, PATIENCE) if self.task else ()))
+        if self.has_patience and (self.until[PATIENCE] < 1 or self.until[PATIENCE] % 1):
+            raise JobError("`until.patience` counts evaluations. Use a whole number of at least 1.")
         unknown = [name for name in self.until if name not in possible]
         if unknown or not (self.until or self.script):
             problem = f"has the unknown limit {', '.join(unknown)}" if unknown else "is empty"

@@ -118,6 +118,13 @@ _SCRIPTS = (
         "Jobs that run a script",
         lambda job: job.script,
         *(_setting(key, _OWN_LOOP) for key in ("task", "optimizer", "scheduler")),
+        Restriction(
+            "patience",
+            "`until.patience`",
+            "A script decides when to evaluate.",
+            "Stop early in the script.",
+            applies=lambda job: job.has_patience,
+        ),
         _setting("baselines", "Coterie cannot repeat a script's loop with other shares."),
         Restriction("batch", "`batch`", "The script's own `DataLoader` sets the batch size."),
         Restriction(

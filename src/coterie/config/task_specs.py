@@ -31,6 +31,7 @@ from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
 
+PATIENCE = "patience"  # a limit in `until`, unless the task has a metric of this name
 BUDGETS = ("epochs", "steps", "minutes")  # limits in `until` that are not metrics
 TEST_LOSS = "test_loss"  # always reported, so the name is reserved
 NEGATIVE_LOSS = "negative_loss"  # the test loss with its sign changed, so that higher is better

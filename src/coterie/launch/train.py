@@ -194,7 +194,7 @@ def check_options(function: str, options: Mapping[str, object], known: Collectio
         }
     for key in ("lr", "learning_rate"):
         advice[key] = "Pass an optimizer such as functools.partial(torch.optim.Adam, lr=...)."
-    advice |= {key: f"Pass until={{{key!r}: ...}} instead." for key in BUDGET_KEYS}
+    advice |= {key: f"Pass until={{{key!r}: ...}} instead." for key in (*BUDGET_KEYS, "patience")}
     check_names(function, options, known, advice, ("batch", "optimizer", "until"))
 
 

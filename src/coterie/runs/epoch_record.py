@@ -17,7 +17,7 @@ from coterie.leases import (
     split_spans,
 )
 from coterie.runs.checkpoints.checkpoint import describe_layout
-from coterie.runs.limits import Limits, RecentLoss, RecentSpeed
+from coterie.runs.limits import Limits, Patience, RecentLoss, RecentSpeed
 from coterie.runs.log import events
 from coterie.runs.trained_time import TrainedTime
 from coterie.types import Layout
@@ -45,6 +45,7 @@ class EpochRecord:
         self._evaluated_epoch = 0
         self._evaluated_step = -1
         self._limits = Limits(job.until)
+        self.patience = Patience(job)
         self._recent_loss = RecentLoss()
         self._speed = RecentSpeed()
 
@@ -150,6 +151,7 @@ class EpochRecord:
     ) -> events.Scores:
         """Record the metrics of the current weights."""
         self.metrics = metrics
+        self.patience.add(self.num_steps, metrics)
         self._evaluated_epoch, self._evaluated_step = self.num_epochs, self.num_steps
         return events.Scores(
             round=self.num_steps,
@@ -175,7 +177,7 @@ class EpochRecord:
 
     def reached_limit(self, elapsed_s: float) -> str:
         """Describe the first limit of `until` that is reached, or return "" if there is none."""
-        return self._limits.reached(self._done(elapsed_s), self.metrics)
+        return self._limits.reached(self._done(elapsed_s), self.metrics) or self.patience.reached()
 
     def start_event(self, strategy: str) -> events.Run:
         """Describe the run at its start."""

@@ -51,14 +51,16 @@ def compare_with_baselines(job: Job, run: Path) -> Iterator[dict[str, Any]]:
                 score = BestScore(metric, metrics[metric], wanted[metric], {}, 0, 0)
                 value = (min if score.is_lower_better else max)(values[metric])
                 entry = {"task": task, "name": name, "metric": metric, "value": value}
-                yield entry | {"warning": _warning(task, name, score, value)}
+                yield entry | {"warning": _warning(job, task, name, score, value)}
 
 
-def _warning(task: str, name: str, score: BestScore, value: float) -> str:
+def _warning(job: Job, task: str, name: str, score: BestScore, value: float) -> str:
     if score.beats(value) and not math.isclose(score.value, value, rel_tol=1e-6):
         return ""
     own, other = (shown_value(score.metric, each) for each in (score.value, value))
     remedy = REMEDIES.get(name, "Train for longer, or try another learning rate.")
+    if job.privacy and job.privacy.epsilon:
+        remedy = "The noise may be too strong. Raise `privacy.epsilon`, or add guests or data."
     return (
         f"The model{task and f' for {task}'} is no better than {name}: its "
         f"`{shown_name(score.metric)}` is {own:.4g}, against {other:.4g}. {remedy}"

@@ -11,7 +11,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from torch import nn
 
-from coterie.config.task_specs import BUDGETS
+from coterie.config.task_specs import BUDGETS, PATIENCE
 from coterie.errors import TrainingError
 from coterie.tasks.base import IndexedTask, Task
 from coterie.types import Batch
@@ -71,7 +71,7 @@ def score_model(task: Task, model: nn.Module, until: Mapping[str, float]) -> dic
     scores = task.score(model)
     if not isinstance(task, CollectingTask):
         return scores
-    goals = {name: limit for name, limit in until.items() if name not in BUDGETS}
+    goals = {name: limit for name, limit in until.items() if name not in (*BUDGETS, PATIENCE)}
     if missing := goals.keys() - scores.keys():
         raise TrainingError(
             f"`until` names {', '.join(missing)}, which the environment does not report. Use one "

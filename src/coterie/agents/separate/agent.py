@@ -221,6 +221,7 @@ class SeparateAgent:
         slot = LearnerSlot(self._make_study(student), student, priority, warnings=warnings)
         slot.is_done = self._is_done(slot)
         slot.updated_at_steps = student.num_steps
+        slot.scored_epoch = student.data_epoch
         slot.weighted_time_s = min(
             (other.weighted_time_s for other in self.slots.values()), default=0.0
         )
@@ -426,7 +427,8 @@ class SeparateAgent:
         # All learners together keep to these fractions of the time.
         scoring_s = len(self.slots) * slot.score_took_s / MAX_SCORING_FRACTION
         saving_s = len(self.slots) * slot.save_took_s / MAX_SAVING_FRACTION
-        if is_done or is_pass_due or now_s - slot.scored_at_s >= max(SCORE_INTERVAL_S, scoring_s):
+        is_time_due = now_s - slot.scored_at_s >= max(SCORE_INTERVAL_S, scoring_s)
+        if is_done or is_pass_due or (is_time_due and not self.job.has_patience):
             yield from self._evaluate(slot)
             slot.scored_at_s = yield effects.Now()
             slot.score_took_s = slot.scored_at_s - now_s

@@ -121,6 +121,8 @@ def is_evaluation_due(run: Run) -> bool:
     num_epochs = run.progress.ledger.num_whole_epochs_learned
     if run.results.has_lost_best or is_score_due_after(run, num_epochs):
         return True
+    if run.job.has_patience:  # Timed evaluations would make a slower machine stop sooner.
+        return False
     since_s = run.now_s - run.results.last_scored_s
     cost_s = run.results.scores.seconds if run.results.scores else 0.0
     interval_s = max(EVALUATION_INTERVAL_S, cost_s / MAX_EVALUATION_FRACTION)
@@ -399,6 +401,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     figures["baseline"] = scores.baseline or events.OPTIONAL
     figures["steps"] = run.progress.ledger.num_steps
     num_epochs = run.progress.ledger.num_whole_epochs_learned
+    run.patience[""].add(figures["steps"], scores.metrics)
     run.outbox.log(events.Scores(**figures, epochs=num_epochs, member=name))
     if scores.has_best_weights:
         best = best_metric_of(

@@ -115,7 +115,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             is_last = replace(learner, last_report=message).has_reached_limit(run.limits)
             was_last = learner.has_reached_limit(run.limits)
             return is_last == was_last and not (
-                run.limits.has_goals and message.metrics != learner.metrics
+                run.limits.has_goals
+                and (message.is_evaluated or message.metrics != learner.metrics)
             )
         return isinstance(message, messages.StateChunk | FileOffer | TransferOutcome)
 
@@ -357,7 +358,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
     def _handle_progress(self, name: str, learner: LearnerState, message: LearnerProgress) -> None:
         run = self.run
         was_done = learner.has_reached_limit(self.run.limits)
-        if message.metrics != learner.metrics:
+        if message.is_evaluated if run.job.has_patience else message.metrics != learner.metrics:
+            run.patience[learner.name].add(message.num_steps, message.metrics)
             figures: dict[str, Any] = {"metrics": message.metrics, "steps": message.num_steps}
             figures["baseline"] = message.baseline or events.OPTIONAL
             run.outbox.log(events.TaskScores(pupil=learner.name, member=name, **figures))
@@ -437,6 +439,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
     def _begin_ending(self) -> None:
         run = self.run
         run.end_reason = run.stop_reason or run.reached_limit()
+        if run.has_begun and run.job.has_patience and not run.sent_assignments:
+            run.send_assignments()  # A resumed run without patience left still reports its metrics.
         run.is_ending = True
         self._ending_since_s = run.now_s
         run.send_to_all(messages.Stop(reason=run.end_reason))

@@ -26,7 +26,7 @@ from coterie.runs.checkpoints.best_weights import best_file
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.failure_rate import failures_per_s
 from coterie.runs.checkpoints.file_data import FileData
-from coterie.runs.limits import Limits, RecentSpeed
+from coterie.runs.limits import Limits, Patience, RecentSpeed
 from coterie.runs.log import events
 from coterie.transport.control.file_chunks import FileAssembler, split_file
 from coterie.transport.control.file_offers import FileOffer
@@ -71,6 +71,7 @@ class SeparateRun(BaseRun):
             name: LearnerState(name, task, self.spec.tasks[task].priority)
             for name, task in self.spec.students.items()
         }
+        self.patience = {name: Patience(job, name) for name in self.learners}
 
     @property
     def has_begun(self) -> bool:
@@ -141,7 +142,9 @@ class SeparateRun(BaseRun):
         ):
             return reason
         if any(map(self._is_active, reversed(self.learners.values()))):
-            return ""
+            active = filter(self._is_active, self.learners.values())
+            is_over = all(self.patience[each.name].reached() for each in active)
+            return "every task stopped improving (until.patience)" if is_over else ""
         failed = [learner.name for learner in self.learners.values() if learner.failure]
         but = f", but {' and '.join(failed)} failed" if failed else ""
         return f"every task has reached its limit{but}"
@@ -154,7 +157,7 @@ class SeparateRun(BaseRun):
         active_tasks = {learner.task for learner in self.learners.values() if not learner.failure}
         tasks = {name: task for name, task in self.spec.tasks.items() if name in active_tasks}
         remaining = self.spec.model_copy(update={"tasks": tasks})
-        if {*BUDGETS, *remaining.scores} & self.job.until.keys():
+        if {*BUDGETS, *remaining.scores} & self.job.until.keys() or self.job.has_patience:
             return ""
         reasons = "; ".join(f"{learner.name}: {learner.failure}" for learner in failed)
         return (

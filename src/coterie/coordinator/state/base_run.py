@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -13,7 +14,7 @@ from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.checkpoints.staged_files import StagedFile, adopt
-from coterie.runs.limits import INTERRUPTED, Limits
+from coterie.runs.limits import INTERRUPTED, Limits, Patience
 from coterie.runs.log import events
 from coterie.runs.log.events import Offence, Record, RunWarning
 from coterie.runs.trained_time import TrainedTime
@@ -39,6 +40,7 @@ class BaseRun:
         self.now_s = self.started_s = self.training_began_s = 0.0
         self.elapsed_before_s = 0.0  # the time before a restart of the coordinator
         self.limits = Limits(job.until)
+        self.patience = {"": Patience(job)}  # Separate tasks have one for each learner.
         self.stop_reason = ""  # why it ends early, with a checkpoint
         self.is_save_requested = False  # separate tasks ignore this, as they are saved continually
         self.failure = self.failure_traceback = ""  # a traceback is kept only for the user's code
@@ -66,6 +68,12 @@ class BaseRun:
     def trained_field(self, elapsed_s: float) -> float:
         """Return `trained_s` for a `progress` event. Only a limit in minutes needs it."""
         return self.trained.total_s(elapsed_s) if "minutes" in self.job.until else events.OPTIONAL
+
+    def restore_patience(self, run_folder: Path, meta: Mapping[str, Any] | None) -> None:
+        """Count the evaluations up to a checkpoint, or all if the agents have trained on."""
+        for name, patience in self.patience.items() if self.job.has_patience else ():
+            steps = {"": meta.get("num_steps", 0), **meta.get("steps", {})} if meta else {}
+            patience.restore(run_folder, math.inf if meta is None else steps.get(name, 0))
 
     def is_remote(self, name: str) -> bool:
         """Return whether an agent joined by itself, instead of being started by the run."""

@@ -175,7 +175,7 @@ class Run(BaseRun):
     def reached_limit(self) -> str:
         """Describe the limit of `until` that is reached, or return ""."""
         metrics = self.results.scores.metrics if self.results.scores else {}
-        if goal := self.limits.reached({}, metrics):
+        if goal := self.limits.reached({}, metrics) or self.patience[""].reached():
             return goal
         is_nobody_awaited = self.membership.members.keys().isdisjoint(self.progress.awaited_scripts)
         # An awaited script may still be evaluating.

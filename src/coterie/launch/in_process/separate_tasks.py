@@ -69,6 +69,7 @@ def train_separate_tasks(
         raise RunRefused(str(error)) from None
     start = events.Run(agents=len(agent_names), batch=job.batch, until=job.until)
     state = engine.coordinator.run
+    state.restore_patience(run.folder, saved.meta if saved else {})
 
     def train() -> RunEnd:
         run.start(start, saved, resume_point.skipped_warning if resume_point else "")

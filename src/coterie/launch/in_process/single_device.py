@@ -65,6 +65,7 @@ class SingleDeviceRun:
         snapshot = Snapshot.from_files(saved_checkpoint.files, AGENT_NAME)
         self.learner.restore(snapshot.weights, snapshot.private)
         self._record.restore(saved_checkpoint.meta)
+        self._record.patience.restore(self.run.folder, self._record.num_steps)
         self._steps_of_others = self._record.num_steps - self.learner.num_steps
         self._resumed = replace(saved_checkpoint, files={})  # the files would only take memory
 

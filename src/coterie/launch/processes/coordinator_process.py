@@ -153,6 +153,8 @@ class CoordinatorProcess:
         self.coordinator = create_coordinator(self.job, self._run_folder, resume, past_events)
         run = self.coordinator.run
         run.is_auto_resumed = is_auto_resumed
+        meta = resume.meta if resume else {}
+        run.restore_patience(self._run_folder, None if past_events else meta)
         counts_earlier = is_auto_resumed or past_events or self.job.agents.in_pool
         if counts_earlier and (earlier_s := earlier_training_s(self.job, self._run_folder)):
             run.trained.offset_s = earlier_s - run.elapsed_before_s

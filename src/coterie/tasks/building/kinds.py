@@ -19,6 +19,7 @@ from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import (
     BUDGETS,
+    PATIENCE,
     AnySpec,
     AutoencoderSpec,
     ClustersSpec,
@@ -288,7 +289,7 @@ def check_stop_conditions(until: Collection[str], spec: AnySpec | None, task: In
     remaining_spec = spec.model_copy(
         update={"tasks": {name: spec.tasks[name] for name in task.tasks}}
     )
-    if not {*BUDGETS, *remaining_spec.scores} & set(until):
+    if not {*BUDGETS, *{PATIENCE} - {*spec.scores}, *remaining_spec.scores} & set(until):
         reasons = " ".join(
             f"{name} is left out: {reason}" for name, reason in task.left_out.items()
         )

@@ -301,6 +301,8 @@ class TrainerView:
         """The number of steps that the job's limits allow, which may be infinite."""
         max_steps = math.inf if self.max_steps < 0 else self.max_steps
         if self.max_epochs < 0:
+            if max_steps == math.inf and "patience" in self.fit_state.progress.until:
+                raise JobError("The module needs the run's length. Add epochs or steps to `until`.")
             return max_steps
         return min(max_steps, self.num_training_batches * self.max_epochs)
 

@@ -688,6 +688,7 @@ class LearnerProgress(WireMessage):
     loss: float
     learning_rate: float | None = None  # of the first parameter group
     metrics: dict[str, float] = Field(default_factory=dict)  # the latest
+    is_evaluated: bool = False  # whether `metrics` are from this step
     baseline: dict[str, dict[str, list[float]]] = Field(default_factory=dict)
     published_bytes: dict[str, Count] = Field(default_factory=dict)  # by transfer method
     received_bytes: dict[str, Count] = Field(default_factory=dict)
