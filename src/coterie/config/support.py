@@ -471,10 +471,6 @@ _FEDERATIONS = _group(
         "Train a LoRA adapter.",
         applies=lambda job: getattr(job.task, "lora", True) is None,
     ),
-    *(
-        _setting(f"task.{key}", "Guests train on the responses in their own files.")
-        for key in ("dpo", "grpo", "distillation")
-    ),
     _setting(
         "task.chat_template",
         "A template is code, which guests are never sent.",

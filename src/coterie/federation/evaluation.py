@@ -5,8 +5,9 @@ Shape suffixes: N shared values.
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean, median
 
@@ -20,12 +21,16 @@ from coterie.federation.roster import Waits
 from coterie.federation.rounds import Rounds
 from coterie.federation.terms import shares_scores
 from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, read_score
+from coterie.runs.limits import Patience
 from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
 from coterie.runs.recorder import RunRecorder
+from coterie.runs.verdict import BASE_MODEL, UNTRAINED, BaselineScores
+from coterie.training.baseline import Baseline
 from coterie.training.serialization import tensor_parts
 
 OWNER = "owner"
+BASELINES = {"language_model": BASE_MODEL, "autoencoder": UNTRAINED}
 
 
 class Evaluation:
@@ -42,6 +47,9 @@ class Evaluation:
         self._scored_on: dict[str, float] = {}  # the size of each guest's held-out data
         self._scored_round = -1
         self.metrics: dict[str, float] = {}
+        self.patience = Patience(owner.job)
+        self.patience.restore(run.folder, rounds.state.round)
+        self._baseline = Baseline(owner.task, owner.trainer.model)
         best = read_score(self._best_path)
         rounds.best_round = best.num_steps if best else 0
 
@@ -51,13 +59,14 @@ class Evaluation:
         state = self._rounds.state
         if state.round == self._scored_round:
             return
-        if self._asks_guests:
-            metrics = yield from self._ask_guests(left_s)
-        else:
+        if not self._asks_guests:
             metrics = self._owner.score(state)
-        if not metrics:
+            baseline = self._baseline.scores()
+        elif receipts := (yield from self._ask_guests(left_s)):
+            metrics, baseline = self._combine(receipts)
+        else:
             return
-        self._record(metrics, time.monotonic() - began_s)
+        self._record(metrics, baseline, time.monotonic() - began_s)
         if best := self._run.new_best(metrics, state.round, state.round):
             self._unwritten_best = best, self._owner.weights(state)
             self._rounds.best_round = state.round
@@ -68,8 +77,7 @@ class Evaluation:
         values_N = self._owner.values_of(best[1]) if best else None
         receipts = yield from self._rounds.hand_out_model(left_s, values_N)
         if self._asks_guests and receipts and not best:
-            self._scored_on = _sizes(receipts)
-            self._record(combine_scores(receipts, self._is_robust), 0.0)
+            self._record(*self._combine(receipts), 0.0)
 
     def notes(self) -> list[str]:
         """Return the summary's notes on where the scores come from."""
@@ -89,7 +97,7 @@ class Evaluation:
             self._run.save_best(b"".join(tensor_parts(weights, score.to_metadata())))
             self._run.log_written(wait=True)
 
-    def _record(self, metrics: dict[str, float], seconds: float) -> None:
+    def _record(self, metrics: dict[str, float], baseline: BaselineScores, seconds: float) -> None:
         self.metrics = metrics
         self._scored_round = number = self._rounds.state.round
         scores = events.Scores(
@@ -98,12 +106,14 @@ class Evaluation:
             steps=number,
             epochs=number,
             metrics=metrics,
+            baseline=baseline or events.OPTIONAL,
             seconds=seconds,
         )
         self._run.log(scores)
+        self.patience.add(number, metrics)
 
-    def _ask_guests(self, left_s: float) -> Waits[dict[str, float]]:
-        """Return the guests' combined metrics, which are empty if nobody has sent any.
+    def _ask_guests(self, left_s: float) -> Waits[dict[str, Receipt]]:
+        """Return the scores of the newest model from all guests that are not training.
 
         Scores on different data cannot be compared. If guests have come or gone, the best weights
         are therefore evaluated again.
@@ -119,14 +129,29 @@ class Evaluation:
             score, weights = best
             values_N = self._owner.values_of(weights)
             again = yield from rounds.ask_scores(values_N, score.num_steps, newest, left_s)
-            metrics = combine_scores(again, self._is_robust)
-            if score.metric not in metrics:
+            if not again:
                 return {}
-            score = replace(score, value=metrics[score.metric], metrics=metrics)
-            self._run.rescore_best(b"".join(tensor_parts(weights, score.to_metadata())))
-            newest = {name: newest[name] for name in again}
-        self._scored_on = _sizes(newest) or self._scored_on
-        return combine_scores(newest, self._is_robust)
+            self._rescore(score, weights, self._combine(again)[0])
+            return {name: newest[name] for name in again}
+        return newest
+
+    def _rescore(
+        self, best: BestScore, weights: Mapping[str, Tensor], metrics: Mapping[str, float]
+    ) -> None:
+        job = self._owner.job
+        best = replace(best, value=metrics.get(best.metric, math.nan), metrics=metrics)
+        self._run.rescore_best(b"".join(tensor_parts(weights, best.to_metadata())))
+        self.patience = Patience(job)
+        for number in range(best.num_steps, self._rounds.state.round, job.score_every):
+            self.patience.add(number, metrics)
+
+    def _combine(self, receipts: Mapping[str, Receipt]) -> tuple[dict[str, float], BaselineScores]:
+        self._scored_on = _sizes(receipts)
+        weights = [*self._scored_on.values()]
+        columns = zip(*((each.scores, *each.baseline) for each in receipts.values()), strict=True)
+        metrics, low, high = (combine_scores(each, weights, self._is_robust) for each in columns)
+        name = BASELINES.get(self._owner.task.kind, "each guest's best constant prediction")
+        return metrics, {name: {key: [low[key], high[key]] for key in low if key in high}}
 
     def _read_best(self) -> tuple[BestScore, dict[str, Tensor]] | None:
         self.save_best()
@@ -134,22 +159,21 @@ class Evaluation:
         return (score, load(self._best_path.read_bytes())) if score else None
 
 
-def combine_scores(receipts: Mapping[str, Receipt], is_robust: bool) -> dict[str, float]:
-    """Return the weighted mean or the median of each metric.
+def combine_scores(
+    scores: Sequence[Mapping[str, float]], weights: Sequence[float], is_robust: bool
+) -> dict[str, float]:
+    """Return the weighted mean of each metric over the guests, or its median if `is_robust`.
 
-    >>> ann, bob = Receipt(scores={"f1": 1.0}, weight=30), Receipt(scores={"f1": 0.0}, weight=10)
-    >>> combine_scores({"ann": ann, "bob": bob}, is_robust=False)
+    >>> combine_scores([{"f1": 1.0}, {"f1": 0.0}], [30, 10], is_robust=False)
     {'f1': 0.75}
     """
     metrics = {}
-    for name in dict.fromkeys(name for each in receipts.values() for name in each.scores):
-        having = [each for each in receipts.values() if name in each.scores]
-        values = [each.scores[name] for each in having]
+    for name in dict.fromkeys(name for each in scores for name in each):
+        pairs = [(each[name], w) for each, w in zip(scores, weights, strict=True) if name in each]
+        values, sizes = zip(*pairs, strict=True)
         # A metric may be undefined on a guest's data, but a missing loss was not finite.
-        if is_robust:
-            metrics[name] = median(values)
-        elif name != TEST_LOSS or len(having) == len(receipts):
-            metrics[name] = fmean(values, [each.weight for each in having])
+        if is_robust or name != TEST_LOSS or len(pairs) == len(scores):
+            metrics[name] = median(values) if is_robust else fmean(values, sizes)
     return metrics
 
 

@@ -26,6 +26,7 @@ from coterie.federation.messages import (
 from coterie.federation.shared_values import from_bytes
 from coterie.federation.terms import shares_scores
 from coterie.tasks.base import NamedTask
+from coterie.training.baseline import Baseline
 from coterie.types import BYTES_PER_VALUE
 
 MAX_FIGURE = 1e29
@@ -44,17 +45,23 @@ class Guest:
         self.memory: dict[int, dict[str, Any]] = {}
         self.loss: float | None = None
         self.scores: dict[str, float] = {}
+        self._is_asked = trainer.settings.scored_by == "guests" and shares_scores(trainer.job)
+        self._baseline = Baseline(task, trainer.model) if self._is_asked and has_test else None
 
     def answer(self, request: FederationMessage) -> FederationMessage:
         """Respond to a request, or raise Refusal if the terms do not allow it."""
         if isinstance(request, Train):
             return self._learn(request)
-        job = self.trainer.job
-        is_asked = self.trainer.settings.scored_by == "guests" and shares_scores(job)
-        if not (isinstance(request, FinalModel) or (is_asked and isinstance(request, Evaluate))):
+        if not isinstance(request, (FinalModel, Evaluate) if self._is_asked else FinalModel):
             raise Refusal("kind", "a request that the terms allow", type(request).__name__)
-        weight = self._test_size() if is_asked and self._has_test else 0
-        return Receipt(ticket=request.ticket, scores=self._score(request), weight=weight)
+        scores = self._score(request)
+        if self._baseline is None:
+            return Receipt(ticket=request.ticket, scores=scores)
+        ranges = next(iter(self._baseline.scores().values()), {}).items()
+        low, high = ({k: v[end] for k, v in ranges if abs(v[end]) < MAX_FIGURE} for end in (0, -1))
+        return Receipt(
+            ticket=request.ticket, scores=scores, weight=self._test_size(), baseline=(low, high)
+        )
 
     def load_model(self, request: ModelMessage) -> None:
         """Load the shared values of a request and this guest's personal values into the model."""

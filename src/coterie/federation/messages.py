@@ -130,6 +130,7 @@ class Receipt(FederationMessage):
     kind: Literal["receipt"] = "receipt"
     scores: dict[str, Figure] = Field(default_factory=dict)
     weight: Annotated[int, Field(ge=0, le=MAX_SAMPLES)] = 0  # the held-out samples or tokens
+    baseline: tuple[dict[str, Figure], dict[str, Figure]] = ({}, {})  # its lowest and highest
 
 
 class BudgetUsed(FederationMessage):

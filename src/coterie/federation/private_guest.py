@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from coterie.config.table_spec import TableSpec
 from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import (
@@ -83,9 +84,10 @@ class PrivateGuest(Guest):
         if not (isinstance(request, FinalModel) and self.records and names and self._has_test):
             return answer
         held_out = on_data(self.task, self.task.args["test"])
-        scores = private_scores(held_out, self.trainer.model, names, self.records.ledger_file)
-        weight = held_out.num_train if scores else 0
-        return Receipt(ticket=request.ticket, scores=scores, weight=weight)
+        spec = self.trainer.job.task
+        num_classes = len(spec.classes or ()) if isinstance(spec, TableSpec) else 0
+        noisy = private_scores(held_out, self.trainer.model, num_classes, self.records.ledger_file)
+        return noisy.model_copy(update={"ticket": request.ticket})
 
     def _message(
         self, request: Train, update_N: Tensor, scores: dict[str, float]

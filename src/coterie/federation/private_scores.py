@@ -11,13 +11,14 @@ from contextlib import suppress
 import numpy as np
 from torch import nn
 
+from coterie.federation.messages import Receipt
+from coterie.federation.terms import CAPPED_LOSS
 from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.sync.privacy.accountant import Budget, Releases, calibrate
 from coterie.sync.privacy.ledger import BudgetSpent, LedgerFile
 from coterie.sync.privacy.mechanism import Floats, clip_to_grid, noisy_sum
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.datasets.samples import to_device
-from coterie.tasks.supervised import Supervised
 from coterie.training.state_guard import StateGuard, task_functions
 
 # Training leaves a tenth of epsilon. More usually fits, because epsilons do not simply add up.
@@ -26,21 +27,24 @@ MAX_LOSS = 10.0
 
 
 def private_scores(
-    task: IndexedTask, model: nn.Module, names: tuple[str, ...], ledger: LedgerFile
-) -> dict[str, float]:
+    task: IndexedTask, model: nn.Module, num_classes: int, ledger: LedgerFile
+) -> Receipt:
     """Charge the ledger, and return noisy means over the task's samples if the budget allows."""
     if (noise := _charge(ledger)) is None:
-        return {}
-    clip = math.sqrt(len(names)) / 2  # Each value lies between -0.5 and 0.5.
-    total = np.zeros(len(names), np.int64)
+        return Receipt()
+    clip = math.hypot(0.5, 0.5, 1) if num_classes else 0.5
+    total = np.zeros(2 + num_classes, np.int64)
     with eval_mode(model):
         guard = StateGuard(model, *task_functions(task))
         for index in range(task.num_train):
             with guard:
-                total += clip_to_grid(_scaled_scores(task, model, index, len(names)) - 0.5, clip)
-    means = (noisy_sum(total, clip, noise) / task.num_train + 0.5).clip(0, 1)
-    means[0] *= MAX_LOSS
-    return dict(zip(names, means.tolist(), strict=True))
+                total += clip_to_grid(_of_record(task, model, index, num_classes), clip)
+    means = noisy_sum(total, clip, noise) / task.num_train
+    means[:2] += 0.5
+    loss, accuracy, *frequencies = means.clip(0, 1).tolist()
+    scores = {CAPPED_LOSS: MAX_LOSS * loss} | ({"accuracy": accuracy} if num_classes else {})
+    trivial = {"accuracy": max(frequencies)} if num_classes else {}
+    return Receipt(scores=scores, weight=task.num_train, baseline=(trivial, trivial))
 
 
 def _charge(ledger: LedgerFile) -> float | None:
@@ -53,12 +57,13 @@ def _charge(ledger: LedgerFile) -> float | None:
     return None
 
 
-def _scaled_scores(task: IndexedTask, model: nn.Module, index: int, num: int) -> Floats:
-    """Return a record's loss, and optionally its accuracy, scaled to the range from 0 to 1."""
+def _of_record(task: IndexedTask, model: nn.Module, index: int, num_classes: int) -> Floats:
+    """Return a record's loss and accuracy, both from -0.5 to 0.5, and then its one-hot class."""
     batch = task.fetch([index])
-    values = [task.loss(model, batch).item() / MAX_LOSS]
-    if num > 1:
-        assert isinstance(task, Supervised)
-        outputs, targets = task.predict(model, to_device(batch.data, device_of(model)))
-        values.append(float(outputs.argmax(1) == targets))
-    return np.nan_to_num(values, nan=1.0).clip(0, 1)
+    values = np.zeros(2 + num_classes)
+    values[0] = task.loss(model, batch).float().div(MAX_LOSS).nan_to_num(1).clip(0, 1).item() - 0.5
+    if num_classes:
+        inputs, label = to_device(batch.data, device_of(model))
+        values[1] = float(model(inputs).argmax() == label) - 0.5
+        values[2 + int(label)] = 1
+    return values

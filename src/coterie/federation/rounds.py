@@ -119,6 +119,8 @@ class Rounds(abc.ABC):
         receipts = {}
 
         def take(name: str, receipt: Receipt) -> None:
+            for each in receipt.baseline:
+                check_scores(each, sent_scores(self.job))
             self._take_scores(round_number, name, receipt)
             if receipt.weight:
                 receipts[name] = receipt

@@ -307,7 +307,8 @@ class FederatedRun:
         return self._evaluation.metrics
 
     def _stop_reason(self) -> str:
-        return self._limits.reached(self._done(), self._metrics) or self._rounds.stop_reason()
+        reason = self._limits.reached(self._done(), self._metrics)
+        return reason or self._evaluation.patience.reached() or self._rounds.stop_reason()
 
     def _evaluate(self) -> None:
         self._drive(self._evaluation.evaluate(self._left_for_guests_s))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from typing import Any
 
@@ -55,7 +56,9 @@ def hold_out(dataset: MapStyle, fraction: float) -> GuestData:
 
 def _subset(dataset: Any, indices: Sequence[int]) -> MapStyle:
     if type(dataset) is TensorDataset:  # its batches are gathered ten times as fast
-        return TensorDataset(*(tensor[list(indices)] for tensor in dataset.tensors))
+        part = copy.copy(dataset)  # with the names of its classes and columns
+        part.tensors = tuple(tensor[list(indices)] for tensor in dataset.tensors)
+        return part
     return Subset(dataset, indices)
 
 

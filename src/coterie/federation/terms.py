@@ -26,6 +26,7 @@ from coterie.types import BYTES_PER_VALUE
 if TYPE_CHECKING:
     from coterie.federation.shared_values import SharedLayout
 
+CAPPED_LOSS = "capped_loss"
 _JOB_KEYS = {"name", "task", "optimizer", "batch", "seed", "deterministic", "privacy", "strategy"}
 _OWNER_KEYS = {
     *("train", "test", "anomalies", "encoding"),
@@ -123,7 +124,7 @@ def sent_scores(job: Job) -> tuple[str, ...]:
     if not (is_asked and job.privacy and job.privacy.protects_records):
         return ()
     has_classes = isinstance(job.task, TableSpec) and job.task.classes
-    return ("capped_loss", "accuracy") if has_classes else ("capped_loss",)
+    return (CAPPED_LOSS, "accuracy") if has_classes else (CAPPED_LOSS,)
 
 
 def summed_norm(job: Job) -> float:
@@ -157,7 +158,7 @@ def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
     elif names := sent_scores(job):
         sent.append(f"at the end, with noise and within the budget: held-out {', '.join(names)}")
     if job.federation.scored_by == "guests" and sent_scores(job):
-        sent.append("the size of your held-out data")
+        sent.append("the size of your held-out data, and the scores of a trivial baseline on it")
     unprotected = ["none: the owner can infer things about your samples from the updates"]
     sections = {
         "Model": [job.task.model] if isinstance(job.task, LanguageModelSpec) else [],

@@ -82,7 +82,7 @@ def write_job(
     trial, checked = check_functions(prepared.spec, Path.cwd()) if is_dry_run else ([], None)
     if checked is not None:
         prepared = replace(prepared, example=checked.example, notes=checked.notes)
-    if source and settings.compare and not prepared.spec.objective:
+    if settings.compare and not prepared.spec.objective:
         prepared.values["task"]["evaluate_start"] = True
     path = write_numbered_job(prepared.values, overrides)
     command = "train" if source else "federate"
