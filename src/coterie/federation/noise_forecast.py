@@ -44,7 +44,7 @@ def guest_noise_warning(job: Job, num_values: int) -> str:
     num = job.federation.num_guests
     ratio = _noise_norm(job, guest_releases(job), num_values) / num
     return (ratio > 1) * (
-        f"The model will probably learn nothing: the noise that hides one of {num:,} guests is "
+        f"The model will probably be poor: the noise that hides one of {num:,} guests is "
         f"{ratio:,.1f} times as large as all of their updates. Set `privacy.unit: record`. "
         f"Guest-level privacy needs more than {math.ceil(num * ratio):,} guests for this job."
     )
