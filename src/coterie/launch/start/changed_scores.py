@@ -1,79 +1,154 @@
-"""Makes a resumed fine-tuning choose its best weights anew if its scores mean something else."""
+"""Makes a resumed run choose its best weights anew if its scores mean something else."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import math
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from coterie.config.job import Job
+from coterie.config.fields import CallableRef, JobSection
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.named_code import THIS_PROCESS
+from coterie.config.reinforcement_specs import ALGORITHMS
+from coterie.config.table_spec import TableSpec
+from coterie.config.task_specs import PrototypesSpec, SeparateSpec
 from coterie.config.user_code import digests, read_modules
 from coterie.data.files.sources import DataSource
+from coterie.data.samples.image_folder import list_labelled
 from coterie.errors import JobError
 from coterie.launch.start.caller_requests import callers_functions
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs.checkpoints.best_weights import (
-    BEST_FILE,
     SCORING_FILE,
+    best_file,
     keep_as_earlier,
+    read_score,
     read_scoring,
 )
 from coterie.runs.checkpoints.manifest import read_meta
 from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.log.event_log import WARNING_PREFIX
 
+UNNAMED = "the objects of the calling program"
 DATA_KEYS = {"columns", "keep", "ignore", "max_length", "chat_template"}
 REWARD_KEYS = {"rewards", "reward_weights"}
 TEACHER_KEYS = {"teacher", "teacher_bits", "teacher_adapter"}
 OBJECTIVE_KEYS = {"max_new_tokens", "max_turns", "top_k", "divergence"}
+# Every other key of a task can change what the score of given weights means.
+UNSCORED_KEYS = {"use", "blocks", "stages", "place", "priority", "agents", "optimizer", "balance"}
+UNSCORED_KEYS |= {"train", "jitter", "flip", "pretrained", "columns", "space_version"}
 
 
 @contextmanager
-def comparable_scores(job: Job, run: Path, resumed: ResumePoint | None) -> Iterator[None]:
+def comparable_scores(
+    job: Job, run: Path, resumed: ResumePoint | None, setups: Mapping[str, Any] | None = None
+) -> Iterator[None]:
     """Record what a run's scores depend on, and set its best weights aside if that has changed.
 
-    If the job is then refused, the run gets both back.
+    Tasks that are already built, in `setups`, keep weights that still get their score. If the job
+    is then refused, the run gets its record and its weights back.
     """
-    if not isinstance(job.task, LanguageModelSpec):
-        yield
-        return
-    root = Path(job.root)
-    stored = read_scoring(run)
-    now = score_inputs(job.task, root)
-    before = stored.get("inputs", {})
-    if resumed and not before:  # Earlier releases have recorded only the settings.
+    stored = earlier = read_scoring(run)
+    if resumed and not stored:  # Earlier releases have recorded only the settings.
         meta: Any = read_meta(resumed.checkpoint_folder)[1]
-        task = meta.get("job", {}).get("task") or {}
-        if task.get("kind") == job.task.kind:
-            before = score_inputs(LanguageModelSpec.model_validate(task), root)
-            before.pop("the teacher's revision", None)
-    changed = [name for name in now if before.get(name, now[name]) != now[name]]
-    verb = "have" if changed[1:] else "has"
-    if before and not changed and callers_functions(job):  # No file shows what they compute.
-        changed = ["the rewards or tools of the calling program"]
-        verb = "may have"
-    best = run / BEST_FILE
-    kept = keep_as_earlier(best) if changed and best.exists() else None
-    if kept:
-        print(
-            f"{WARNING_PREFIX}{' and '.join(changed).capitalize()} {verb} changed, so the best "
-            f"weights are chosen anew. The earlier ones are kept in {kept}.",
-            file=sys.stderr,
-        )
-    _write(run, {"inputs": now, "since_s": time.time() if changed else stored.get("since_s", 0.0)})
+        with suppress(JobError):
+            earlier = _inputs_by_task(parse_job({**meta.get("job", {}), "root": job.root}))
+            earlier.get("inputs", {}).pop("the teacher's revision", None)
+    scoring = _inputs_by_task(job)
+    since_s = stored.get("since_s", 0.0)
+    kept = {}
+    for key, now in scoring.items():
+        task = key.removeprefix("inputs")
+        best = run / best_file(task)
+        before = earlier.get(key, {})
+        changed = [name for name in now if before.get(name, now[name]) != now[name]]
+        verb = "have" if changed[1:] else "has"
+        if before and not changed and (callers_functions(job) or UNNAMED in now):
+            changed = [UNNAMED if UNNAMED in now else "the rewards or tools of the calling program"]
+            verb = "may have"  # No file shows what they compute.
+        setup = setups and setups[task or next(iter(setups))]
+        if not changed or (setup and _has_same_score(setup, best)):
+            continue
+        since_s = time.time()
+        if best.exists():
+            kept[best] = keep_as_earlier(best)
+            print(
+                f"{WARNING_PREFIX}T{' and '.join(changed)[1:]} {verb} changed, so the best weights "
+                f"are chosen anew. The earlier ones are kept in {kept[best]}.",
+                file=sys.stderr,
+            )
+    if scoring:
+        _write(run, {**earlier, **scoring, "since_s": since_s})
     try:
         yield
     except RunRefused:
-        if kept and not best.exists():
-            kept.rename(best)
-            _write(run, {**stored, "inputs": before})
+        if scoring and not any(best.exists() for best in kept):
+            for best, path in kept.items():
+                path.rename(best)
+            _write(run, earlier)
         raise
+
+
+def _has_same_score(setup: Any, best: Path) -> bool:
+    from safetensors.torch import load_file
+
+    from coterie.machine.torch_device import fork_random_state
+    from coterie.tasks.collecting import score_model
+
+    with suppress(Exception), fork_random_state():  # Training reports errors of the user's code.
+        if score := read_score(best):
+            model = setup.task.build().to(setup.device)
+            model.load_state_dict(load_file(best))
+            untils = ({}, {score.metric: -math.inf})  # A return may have been confirmed.
+            values = (score_model(setup.task, model, until)[score.metric] for until in untils)
+            return any(math.isclose(value, score.value, rel_tol=1e-3) for value in values)
+    return False
+
+
+def _inputs_by_task(job: Job) -> dict[str, Any]:
+    if isinstance(job.task, LanguageModelSpec):
+        return {"inputs": score_inputs(job.task, Path(job.root))}
+    tasks = job.task.tasks if isinstance(job.task, SeparateSpec) else {"": job.task}
+    return {f"inputs{n}": _digests(dict(_settings(t, "", job))) for n, t in tasks.items() if t}
+
+
+def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
+    """Yield the settings, code and data on which the score of a task depends, with their names."""
+    if isinstance(value, CallableRef):
+        arguments = value.kwargs
+        if value.call in ALGORITHMS.values():  # Their other hyperparameters only affect training.
+            arguments = {"": arguments.get("max_test_steps")}
+        yield f"the setting `{key}`", (value.call, arguments)
+        yield from ((f"the file {n}", d) for n, d in _code(value.call, Path(job.root)).items())
+        if value.call.startswith(f"{THIS_PROCESS}:"):
+            yield UNNAMED, None
+        if key.endswith("test"):  # Its function may split the data at random.
+            yield "the seed", job.seed
+    elif isinstance(value, JobSection | dict):
+        skipped = set(UNSCORED_KEYS if isinstance(value, JobSection) else ())
+        skipped -= {"train"} if isinstance(value, PrototypesSpec) else set()
+        if isinstance(value, TableSpec | ImagesSpec):
+            skipped.add("test")  # The same data may have moved.
+            with suppress(JobError, OSError):  # The run reports files that cannot be read.
+                yield "the test data", _content(DataSource.of(value.test or value.train, job.root))
+        for name in sorted(dict(value).keys() - skipped):
+            yield from _settings(dict(value)[name], f"{key}.{name}".lstrip("."), job)
+    else:
+        yield f"the setting `{key}`", value
+
+
+def _content(data: DataSource) -> object:
+    if not data.is_image_folder():
+        return data.digest()
+    return [(each.name, each.path.stat().st_size) for each in list_labelled(data.path)[0]]
 
 
 def _write(run: Path, scoring: dict[str, Any]) -> None:
@@ -113,6 +188,10 @@ def score_inputs(spec: LanguageModelSpec, root: Path) -> dict[str, str]:
         adapter = spec.distillation.teacher_adapter
         inputs["the teacher"] = settings(TEACHER_KEYS), adapter and adapter_digest(root / adapter)
         inputs["the teacher's revision"] = spec.distillation.teacher_revision
+    return _digests(inputs)
+
+
+def _digests(inputs: Mapping[str, Any]) -> dict[str, str]:
     texts = {name: json.dumps(each, sort_keys=True, default=str) for name, each in inputs.items()}
     return {name: hashlib.sha256(text.encode()).hexdigest() for name, text in texts.items()}
 

@@ -88,7 +88,7 @@ def launch(
     with (
         open_run_folder(job, runs, resume, reserved) as run_folder,
         using_backup_models(run_folder),
-        comparable_scores(job, run_folder, resume_point),
+        comparable_scores(job, run_folder, resume_point, setups),
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
         if has_shards:
