@@ -23,7 +23,7 @@ ALGORITHMS = {  # short names for module:class
     "mappo": "coterie.tasks.multi_agent:MAPPO",
     "self-play": "coterie.tasks.multi_agent:SelfPlay",
 }
-SPACE_VERSION: Final = 2  # the newest version of the rules that scale observations and actions
+SPACE_VERSION: Final = 3  # the newest version of the rules that scale observations and actions
 ADAM = "coterie.tasks.reinforcement:Adam"
 _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # defaults of other job keys
     ALGORITHMS[name]: {"batch": batch, "optimizer": {"call": ADAM, "with": adam} if adam else ADAM}
@@ -101,7 +101,7 @@ class ReinforcementSpec(JobSection):
     model: CallableRef | None = None
     """A function that returns a feature extractor, which maps each observation to a row of
     features. By default, images get a CNN and other observations an MLP."""
-    space_version: Literal[1, 2] | None = None
+    space_version: Literal[1, 2, 3] | None = None
     """The version of the rules that scale observations and actions. A new run uses the newest, and
     a resumed run keeps its own."""
     use: UseSpec | None = None

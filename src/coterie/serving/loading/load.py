@@ -322,7 +322,8 @@ def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
         observations = signature.inputs[0].model_copy(update={"shape": tuple(use.shape)})
         signature = signature.model_copy(update={"inputs": (observations,)})
     if not use.raw:
-        signature = serve_actions(trained.module, task, signature)
+        metrics = trained.metrics or trained.source.weights(BEST).metrics
+        signature = serve_actions(trained.module, task, signature, metrics)
     if len(signature.inputs) > 1 and (use.transform or use.tokenizer):
         raise JobError(
             "This policy takes an `action_mask` as a second input, so `use` cannot set a transform "

@@ -7,6 +7,7 @@ X components of an action, M entries of an action mask.
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from typing import Any, cast
 
 import numpy as np
@@ -22,13 +23,14 @@ from coterie.serving.models.torch_model import name_outputs
 from coterie.tasks.environments import Spaces, games
 from coterie.tasks.environments.layouts import Bounds, Choices
 from coterie.tasks.environments.make import Game, is_array_native
-from coterie.tasks.environments.probe import sample_steps
+from coterie.tasks.environments.probe import declares_masks, sample_steps
 from coterie.tasks.environments.spaces import MASK
 from coterie.tasks.multi_agent import IPPO
 from coterie.tasks.multi_agent.policies import GamePolicies, TeamPolicy
 from coterie.tasks.reinforcement import DQN, PPO, SAC, Algorithm
 from coterie.tasks.reinforcement.actor_critic import RecurrentActorCritic
 from coterie.tasks.reinforcement.base import ReinforcementTask, original_forward, patch, unpatch
+from coterie.tasks.reinforcement.episodes import MASKED
 from coterie.tasks.reinforcement.masks import best_allowed, call_policy
 from coterie.tasks.reinforcement.table_task import QLearning
 
@@ -196,11 +198,13 @@ def remove_actions(module: nn.Module) -> None:
         unpatch(module, name)
 
 
-def serve_actions(module: nn.Module, task: ReinforcementTask, signature: Signature) -> Signature:
+def serve_actions(
+    module: nn.Module, task: ReinforcementTask, signature: Signature, metrics: Collection[str]
+) -> Signature:
     """Make a module return actions for prediction and export, and return its signature."""
     policy = _policy_of(task)
     patch(module, "forward", _output if policy.outputs_are_actions else _served, policy)
-    if not _needs_mask_input(task):
+    if not _needs_mask_input(task, metrics):
         return signature
     mask = InputTensor(name=MASK, datatype="INT8", shape=policy.mask_shape)
     return signature.model_copy(update={"inputs": (*signature.inputs, mask)})
@@ -220,17 +224,18 @@ def _policy_of(task: ReinforcementTask) -> Policy:
     return GamePolicy(task) if isinstance(task, IPPO) else SinglePolicy(task)
 
 
-def _needs_mask_input(task: ReinforcementTask) -> bool:
-    """Check whether the environment has action masks outside its observations."""
-    source = task.environment_source
-    if is_array_native(source):
+def _needs_mask_input(task: ReinforcementTask, metrics: Collection[str]) -> bool:
+    """Check whether masks outside the observations are declared, or were used for the score."""
+    players = task.players if isinstance(task, IPPO) else None
+    source = Game(task.environment_source) if players else task.environment_source
+    if task.spaces.mask_columns is not None or not _policy_of(task).mask_shape[-1]:
         return False
-    if not isinstance(task, IPPO):
-        spaces = task.spaces
-        return spaces.is_discrete and spaces.mask_columns is None and sample_steps(source).has_masks
-    largest_PW = sample_steps(Game(source), task.players).largest
-    rows = zip(largest_PW, task.players.values(), strict=True)
-    return any(largest_W[games.forbidden_columns(spaces)].any() for largest_W, spaces in rows)
+    if MASKED in metrics or is_array_native(source):
+        return MASKED in metrics
+    # Earlier runs have not recorded the metric.
+    return declares_masks(source) or (
+        task.space_version < 3 and sample_steps(source, players).has_masks
+    )
 
 
 def _output(

@@ -34,6 +34,8 @@ class Spaces:
     actions: Choices | Bounds | None = field(default=None, compare=False, repr=False)
     # Where the flattened observation holds an action mask.
     mask_columns: slice | None = field(default=None, compare=False, repr=False)
+    # The names of the wrappers that were removed, and whose work the policy has to do.
+    normalisers: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
 
     @property
     def is_discrete(self) -> bool:

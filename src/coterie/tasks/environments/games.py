@@ -41,6 +41,12 @@ def forbidden_columns(spaces: Spaces) -> slice:
     return slice(first, first + spaces.num_actions)
 
 
+def count_masked(players: Players, tables_KPW: NDArray[Any]) -> int:
+    """Count the games in which a player has a forbidden action."""
+    parts = [tables_KPW[:, n, forbidden_columns(each)] for n, each in enumerate(players.values())]
+    return int(np.concatenate(parts, axis=1).any(1).sum())
+
+
 def joint_spaces(players: Players) -> Spaces:
     """Return the spaces of the table and of the joint action.
 

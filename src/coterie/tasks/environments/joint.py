@@ -43,7 +43,9 @@ class Seat:
 
     def __init__(self, game: Any, player: Any, space_version: int = SPACE_VERSION) -> None:
         self.player = player
-        space = without_mask(as_gymnasium_space(game.observation_space(player)))
+        declared = as_gymnasium_space(game.observation_space(player))
+        space = without_mask(declared)
+        self.has_mask = space is not declared
         self._seen = ObservationMap.of(
             gymnasium.spaces.Dict(space) if isinstance(space, dict) else space, space_version
         )
@@ -61,6 +63,7 @@ class Seat:
         row_W[REWARD:FIRST_SEEN] += report.reward, report.terminated, report.truncated
         if report.observation is not None:
             row_W[seen_columns(self.spaces)] = self._seen(report.observation).ravel()
+        self.has_mask |= report.is_allowed is not None
         is_allowed = True if report.is_allowed is None else report.is_allowed
         if isinstance(is_allowed, list | tuple) and np.ndim(is_allowed[0]):  # multi-discrete
             is_allowed = functools.reduce(np.logical_and.outer, is_allowed)
@@ -124,6 +127,11 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
         raise ValueError(
             f"There is no free place for {player} among the initial `possible_agents`."
         )
+
+    def declares_masks(self) -> bool:
+        """Return whether an observation space or the result of `reset` has an action mask."""
+        self.reset(seed=0)
+        return any(seat.has_mask and seat.spaces.is_discrete for seat in self._seats)
 
     def render(self) -> Any:
         return self._game.render()

@@ -37,7 +37,7 @@ def sample_steps(source: EnvironmentSource, players: games.Players | None = None
         has_masks = False
         for _ in range(NUM_STEPS):
             masks = masks_of(environments, which)
-            has_masks |= masks is not None
+            has_masks |= games.count_masked(players, seen) > 0 if players else masks is not None
             if players is None:
                 actions = _random_action(environments.spaces, masks, random)
             else:
@@ -47,6 +47,16 @@ def sample_steps(source: EnvironmentSource, players: games.Players | None = None
             seen = environments.reset(which) if has_ended else outcome.observations
             largest = np.maximum(largest, np.maximum(outcome.observations[0], seen[0]))
     return Sample(largest, has_masks)
+
+
+def declares_masks(source: EnvironmentSource) -> bool:
+    """Return whether an environment has action masks from the start of an episode."""
+    if isinstance(source, Game):
+        with closing(source()) as game:
+            return bool(game.declares_masks())
+    with closing(make_environments(source, 1, seed=0)) as environments:
+        environments.reset(np.arange(1))
+        return masks_of(environments, np.arange(1)) is not None
 
 
 def _random_action(

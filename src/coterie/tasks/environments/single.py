@@ -11,6 +11,7 @@ import math
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -34,8 +35,14 @@ MAX_FAILURES = 5  # consecutive failures of one environment
 MAX_PROBLEMS = 20  # limits the warnings, because every error may have a different text
 STEP_TIMEOUT_S = 60.0  # unless the environment has a `timeout_s`
 START_TIMEOUT_S = 600.0
-
-
+REPLACED = (
+    "The policy normalises its own inputs in place of {}, so returns are in the environment's "
+    "units. Give the trained policy observations that are not normalised or clipped."
+)
+UNSAVED = (
+    "The statistics of this {} cannot be saved with the policy, so its returns cannot be "
+    "reproduced. Remove the wrapper, and start a new run with PPO's `normalise: true`."
+)
 MAX_ACTIONS = 20_000  # the longest episode that can be replayed
 
 
@@ -56,6 +63,7 @@ class SingleEnvironments:
         self.problems: Sequence[str] = ()
         self._space_version = space_version
         self._make = make
+        self._normalisers = frozenset[str]()
         self._seeds = np.random.default_rng(seed)
         self._environments: list[Any] = []
         # Simulators are separate processes, so close them on garbage collection and at exit too.
@@ -67,7 +75,10 @@ class SingleEnvironments:
         self._observations = ObservationMap.of(first.observation_space, space_version)
         self._actions = ActionMap.of(first.action_space, space_version)
         mask_columns = find_mask_columns(first.observation_space, self._actions, space_version)
-        self.spaces = spaces_of(self._observations, self._actions, mask_columns)
+        spaces = spaces_of(self._observations, self._actions, mask_columns)
+        self.spaces = replace(spaces, normalisers=self._normalisers)
+        if self._normalisers:
+            self.problems = (REPLACED.format(" and ".join(sorted(self._normalisers))),)
         self._masks_VA: NDArray[np.bool_] | None = None  # None until an environment provides a mask
         self._is_seeded = [False] * num  # seeding every reset would repeat episodes
         self._num_failures = [0] * num
@@ -76,9 +87,17 @@ class SingleEnvironments:
         self._logs = [EpisodeLog() for _ in range(num)]
 
     def _start(self) -> Any:
+        from coterie.tasks.environments.wrappers import find_normalisers, without_normalisers
+
         with Deadline(START_TIMEOUT_S):
             environment = self._make()
         _check_interface(environment)
+        if self._space_version > 2:
+            environment, self._normalisers = without_normalisers(environment)
+        for name in find_normalisers(environment, set()):
+            if self._space_version > 2:
+                raise JobError(UNSAVED.format(name))
+            self.problems = self.problems or (UNSAVED.format(name),)  # Stored runs still open.
         return with_gymnasium_calls(environment)
 
     def reset(self, which: Indices) -> NDArray[Any]:
@@ -223,6 +242,13 @@ def _close_all(environments: Sequence[Any], timeout_s: float) -> None:
 
 
 def _check_interface(environment: Any) -> None:
+    from gymnasium.vector import VectorEnv
+
+    if isinstance(environment, VectorEnv):
+        raise JobError(
+            "Vector environments are not supported. Return one `gymnasium.Env` with the wrappers "
+            "from `gymnasium.wrappers`, and set the algorithm's `num_environments`."
+        )
     if inspect.ismethod(getattr(environment, "observation_space", None)):
         raise JobError(
             "This is a multi-agent PettingZoo environment. Use the algorithm `ippo`, `mappo` or "

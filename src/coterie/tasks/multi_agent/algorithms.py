@@ -29,6 +29,7 @@ from coterie.tasks.environments.games import (
     TERMINATED,
     TRUNCATED,
     Players,
+    count_masked,
     kind_of,
     random_actions,
 )
@@ -365,11 +366,11 @@ class IPPO(PPO):
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Matches:
         """Play complete games, and report the mean return of all players and of each kind."""
-        returns_EP, lengths = self._play(model, _preferred(model), num_episodes, seed)
+        returns_EP, matches = self._play(model, _preferred(model), num_episodes, seed)
         kinds = grouped(self.players, kind_of)
         by_kind = {f"{k}/return": float(returns_EP[:, rows].mean()) for k, rows in kinds.items()}
         further = by_kind if len(kinds) > 1 else {}
-        return Matches(returns_EP.mean(1).tolist(), lengths, further=further)
+        return replace(matches, returns=returns_EP.mean(1).tolist(), further=further)
 
     def record(self, model: nn.Module, seed: int, path: Path) -> int:
         """Write one game to a GIF, and return the number of frames."""
@@ -378,12 +379,18 @@ class IPPO(PPO):
 
     def _play(
         self, model: nn.Module, choose: Choose, num_episodes: int, seed: int
-    ) -> tuple[NDArray[np.float64], list[int]]:
+    ) -> tuple[NDArray[np.float64], Matches]:
+        counts = []
+
+        def counting(tables_KPW: NDArray[Any], episodes_K: Indices) -> NDArray[Any]:
+            counts.append(count_masked(self.players, tables_KPW))
+            return choose(tables_KPW, episodes_K)
+
         game = Game(self.environment_source)
         max_games = self.num_environments
         with eval_mode(model), suitable_threads(model):
-            returns_EP, lengths_E = play_matches(choose, game, num_episodes, seed, max_games)
-        return returns_EP, lengths_E.tolist()
+            returns_EP, lengths_E = play_matches(counting, game, num_episodes, seed, max_games)
+        return returns_EP, Matches(lengths=lengths_E.tolist(), num_masked=sum(counts))
 
     def _central_size(self) -> int:
         return 0
@@ -459,10 +466,11 @@ class SelfPlay(IPPO):
             own_KPX = preferred(tables_KPW, episodes_K)
             return np.where(is_own_EP[episodes_K, :, None], own_KPX, others_KPX)
 
-        returns_EP, lengths = self._play(model, choose, num_episodes, seed)
+        returns_EP, matches = self._play(model, choose, num_episodes, seed)
         own_E, other_E = (returns_EP.mean(1, where=each) for each in (is_own_EP, ~is_own_EP))
         further = {"defeats": float(np.mean(own_E < other_E))}
-        return Matches(own_E.tolist(), lengths, (own_E > other_E).tolist(), further=further)
+        wins = (own_E > other_E).tolist()
+        return replace(matches, returns=own_E.tolist(), successes=wins, further=further)
 
     def _opponents(self, model: GamePolicies) -> PastOpponents | None:
         seats_VP = alternating_seats(two_sides(self.players), self.num_environments)

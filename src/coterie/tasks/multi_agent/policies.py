@@ -119,12 +119,13 @@ class GamePolicies(nn.Module):
         """Return the greedy joint action in the format that a game takes."""
         return self.choose(tables_BPW, TeamPolicy.prefer).flatten(1)
 
-    def act(self, game: Any, observations: Mapping[Any, Any]) -> dict[Any, Any]:
+    def act(self, game: Any, observations: Mapping[Any, Any], infos: Any = None) -> dict[Any, Any]:
         """Choose greedy actions in a PettingZoo game.
 
         Args:
             game: The PettingZoo environment.
             observations: The observation of each player that has to act.
+            infos: The `info` of each player, for its action mask. The default is `game.infos`.
 
         Returns:
             The action of each of these players.
@@ -137,8 +138,9 @@ class GamePolicies(nn.Module):
             list(self.players).index(str(name)): Seat(game, name, self._space_version)
             for name in observations
         }
+        infos = getattr(game, "infos", {}) if infos is None else infos
         for row, seat in seats.items():
-            seat.write(table_PW[row], calls.turn(observations[seat.player]))
+            seat.write(table_PW[row], calls.turn(observations[seat.player], infos.get(seat.player)))
         with eval_mode(self):
             tables_BPW = torch.from_numpy(table_PW[None]).to(device_of(self))
             actions_PX = self.choose(tables_BPW, TeamPolicy.prefer)[0].cpu().numpy()

@@ -88,7 +88,7 @@ class ReinforcementTask(abc.ABC):
             )
         self._check_counts("num_environments", "steps_per_epoch", "test_episodes", "width")
         self._check_fractions("gamma")
-        self._check(["space_version"], lambda value: value in (1, 2), "1 or 2")
+        self._check(["space_version"], lambda value: value in (1, 2, 3), "1, 2 or 3")
         object.__setattr__(self, "name", self.name or _default_name(self.environment))
 
     def _check_counts(self, *names: str) -> None:
@@ -135,7 +135,17 @@ class ReinforcementTask(abc.ABC):
         """The observation and action spaces. Raises JobError if the environment is invalid."""
         environments = make_environments(self.environment_source, 1, seed=0)
         environments.close()
+        for name in sorted(environments.spaces.normalisers):
+            if not self._replaces(name):
+                raise JobError(
+                    f"{type(self).__name__} cannot save the statistics of {name} with this policy. "
+                    "Remove the wrapper, or use `ppo` with `normalise: true`."
+                )
         return resolve_bytes(environments.spaces, self.environment_source)
+
+    def _replaces(self, wrapper: str) -> bool:
+        """Return whether the algorithm does the work of one of Gymnasium's normalising wrappers."""
+        return False
 
     @property
     def input_shape(self) -> tuple[int, ...]:

@@ -38,7 +38,7 @@ class ActionValues(nn.Module):
         self, spaces: Spaces, source: ModelSource | None, is_duelling: bool, width: int
     ) -> None:
         super().__init__()
-        self.scaled = Scaled(spaces, is_normalised=False)
+        self.scaled = Scaled(spaces, is_normalised=bool(spaces.normalisers))
         self.body = make_body(source, spaces, width, nn.ReLU)
         size = feature_size(self.body, spaces)
         self.advantages = head(size, spaces.num_actions, gain=1.0)

@@ -28,6 +28,7 @@ from coterie.tasks.reinforcement.masks import Act, call_policy
 MAX_EPISODE_STEPS = 20_000  # for environments that have no limit of their own
 MAX_ENVIRONMENTS = 10  # for an evaluation, unless they are array-native
 MAX_REPEATS = 3  # retries of a failed episode, after which its partial return counts
+MASKED = "masked"  # the metric that shows that a return depends on action masks
 
 FRAME_MS = 40  # viewers slow down GIFs with shorter frames
 MAX_FRAMES = 1_000
@@ -51,6 +52,7 @@ class Episodes:
     returns: list[float] = field(default_factory=list)
     lengths: list[int] = field(default_factory=list)
     successes: list[bool] = field(default_factory=list)  # only if the environment reports them
+    num_masked: int = field(default=0, kw_only=True)  # steps in which a mask forbade an action
 
     def scores(self) -> dict[str, float]:
         """Return the mean of each statistic, and the standard deviation of returns as `spread`.
@@ -64,6 +66,7 @@ class Episodes:
             "spread": statistics.pstdev(self.returns),
             "length": statistics.fmean(self.lengths),
             **success,
+            **({MASKED: self.num_masked / sum(self.lengths)} if self.num_masked else {}),
         }
 
 
@@ -86,11 +89,12 @@ def play_episodes(
         results: list[Episodes] = [Episodes() for _ in range(environments.num)]
         quotas_V = np.full(environments.num, num_episodes // environments.num)
         quotas_V[: num_episodes % environments.num] += 1
-        _play_quotas(act, environments, quotas_V, results, max_steps)
+        num_masked = _play_quotas(act, environments, quotas_V, results, max_steps)
     return Episodes(
         [value for each in results for value in each.returns],
         [value for each in results for value in each.lengths],
         [value for each in results for value in each.successes],
+        num_masked=num_masked,
     )
 
 
@@ -100,7 +104,9 @@ def _play_quotas(
     quotas_V: NDArray[Any],
     results: list[Episodes],
     max_steps: int,
-) -> None:
+) -> int:
+    """Fill in `results`, and return the number of steps in which an action was forbidden."""
+    num_masked = 0
     which = np.arange(environments.num)
     observations_K = environments.reset(which)
     returns_V = np.zeros(environments.num)
@@ -110,6 +116,7 @@ def _play_quotas(
         with torch.no_grad():
             masks_KA = masks_of(environments, which)
             actions_K = call_policy(act, torch.from_numpy(observations_K), masks_KA).cpu().numpy()
+        num_masked += 0 if masks_KA is None else int((~masks_KA).any(1).sum())
         outcome = environments.step(which, actions_K)
         returns_V[which] += outcome.rewards
         lengths_V[which] += 1
@@ -138,6 +145,7 @@ def _play_quotas(
             act.end_episodes(ended_K, is_left_K)
         which = which[is_left_K]
         observations_K = observations_K[is_left_K]
+    return num_masked
 
 
 def record_episode(act: Act, source: EnvironmentSource, seed: int, path: Path) -> int:
@@ -174,7 +182,7 @@ def _frames(act: Act, source: EnvironmentSource, seed: int) -> list[Any]:
                 actions = call_policy(act, torch.from_numpy(observations), masks).cpu().numpy()
             observations, _, terminated, truncated, _, lost = environments.step(which, actions)
             if lost:
-                raise JobError(f"The episode could not be recorded. {environments.problems[0]}")
+                raise JobError(f"The episode could not be recorded. {environments.problems[-1]}")
             has_ended = bool(terminated[0] or truncated[0])
             frames.append(environments.image(0))
         environments.close()

@@ -56,7 +56,8 @@ class PPO(ReinforcementTask):
         vf_coef: The weight of the value loss.
         max_grad_norm: The norm to which gradients are clipped.
         normalise: Whether to normalise observations and rewards with running statistics. By
-            default, they are normalised if the actions are continuous.
+            default, they are normalised if the actions are continuous, or if the environment has
+            one of Gymnasium's normalising wrappers.
         sequence_length: The number of steps of backpropagation through time for a recurrent model.
 
     Raises:
@@ -89,11 +90,14 @@ class PPO(ReinforcementTask):
         with fork_random_state():
             return self.model is not None and is_recurrent(built("model", self.model))
 
+    def _replaces(self, wrapper: str) -> bool:
+        return self.normalise is not False
+
     def build(self) -> ActorCritic:
         """Create the policy and value networks."""
         is_normalised = self.normalise
         if is_normalised is None:
-            is_normalised = not self.spaces.is_discrete
+            is_normalised = bool(self.spaces.normalisers) or not self.spaces.is_discrete
         kind = RecurrentActorCritic if self.is_recurrent else ActorCritic
         return kind(self.spaces, self.model, is_normalised, self.width)
 

@@ -19,7 +19,7 @@ from coterie.former_names import with_former_attributes
 from coterie.machine.torch_modules import device_of
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import as_tensor
-from coterie.tasks.reinforcement.networks import suitable_threads
+from coterie.tasks.reinforcement.networks import Scaled, suitable_threads
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.types import Batch
 
@@ -237,6 +237,7 @@ class ReplayCollector:
     def __init__(self, model: nn.Module, task: ReplayTask) -> None:
         self._model = model
         self._explorer = cast("Explorer", model)
+        self._scalers = [each for each in model.modules() if isinstance(each, Scaled)]
         self._task = task
         self._exploration = task.schedule()
         self._episodes = OngoingEpisodes(task.environment_source, task.num_environments)
@@ -267,6 +268,8 @@ class ReplayCollector:
         randomness = self._exploration.at(self._num_steps)
         with torch.no_grad():
             given = torch.from_numpy(before_V).to(device_of(self._model))
+            for scaled in self._scalers:  # The buffer holds raw observations.
+                scaled.update(given)
             masks_VA = as_tensor(episodes.masks(num_acting), given.device)
             actions_V = self._explorer.explore(given, randomness, masks_VA).cpu().numpy()
         outcome = episodes.step(actions_V)
@@ -329,6 +332,9 @@ class ReplayTask(ReinforcementTask, abc.ABC):
         self._check_counts("buffer_size", "learning_starts", "replay_batch", "n_step")
         self._check_positive("updates_per_step", "tau")
         self._check_fractions("priority", "tau")
+
+    def _replaces(self, wrapper: str) -> bool:
+        return wrapper == "NormalizeObservation"
 
     @abc.abstractmethod
     def schedule(self) -> Exploration:

@@ -54,7 +54,7 @@ class Policy(nn.Module):
 
     def __init__(self, spaces: Spaces, source: ModelSource | None, width: int) -> None:
         super().__init__()
-        self.scaled = Scaled(spaces, is_normalised=False)
+        self.scaled = Scaled(spaces, is_normalised=bool(spaces.normalisers))
         self.features = make_features(source, spaces)
         size = feature_size(self.features, spaces)
         self.layers = _layers(size, width, 2 * spaces.action_size)
@@ -81,7 +81,7 @@ class Critic(nn.Module):
 
     def __init__(self, spaces: Spaces, source: ModelSource | None, width: int) -> None:
         super().__init__()
-        self.scaled = Scaled(spaces, is_normalised=False)
+        self.scaled = Scaled(spaces, is_normalised=bool(spaces.normalisers))
         self.features = make_features(source, spaces)
         size = feature_size(self.features, spaces, spaces.action_size)
         self.layers = _layers(size, width, 1)
