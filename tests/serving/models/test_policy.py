@@ -212,3 +212,16 @@ def test_observations_are_converted_as_in_training(project, algorithm, space):
     if space.dtype == np.uint8:
         with pytest.raises(JobError, match="whole numbers from 0 to 255"):
             model.action(observations / 255)
+
+
+def test_a_recurrent_policy_refuses_observations_without_their_episode(project):
+    model = coterie.load(train(coterie.PPO(World, memory, **SMALL)), device="cpu")
+    with pytest.raises(JobError, match=r"of the shape \(-1, 5\)"):
+        model.action(torch.eye(5))
+
+
+@pytest.mark.parametrize(("algorithm", "make"), [(coterie.PPO, Doors), (coterie.SelfPlay, Nim)])
+def test_a_declared_mask_is_an_input_without_any_evaluation(project, algorithm, make):
+    folder = train(algorithm(make, **SMALL))
+    (folder / "best.safetensors").unlink()
+    assert open_model(folder).inputs[-1].name == "action_mask"

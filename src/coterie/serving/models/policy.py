@@ -77,6 +77,7 @@ class SinglePolicy:
 
     def __init__(self, task: ReinforcementTask) -> None:
         self._spaces = spaces = task.spaces
+        self._shape = task.input_shape
         self._decode = ActionDecoder(spaces)
         # Only an algorithm with a `policy` of its own knows what its outputs mean.
         self._own_task = None if type(task).policy in PLAIN_POLICIES else task
@@ -103,7 +104,7 @@ class SinglePolicy:
 
     def checked(self, observations: Tensor) -> Tensor:
         """Check a batch of the environment's own observations, and give pixels their dtype."""
-        shape = self._spaces.observation_shape
+        shape = self._shape
         if shape == (1,) and observations.dim() == 1:  # a Box of scalars
             return observations[:, None]
         if observations.dim() <= len(shape):

@@ -5,6 +5,7 @@ Legend: T steps, P players, W columns of a game's table.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from coterie.tasks.environments.layouts import MAX_CODE
 from coterie.tasks.environments.make import EnvironmentSource, Game, make_environments
 
 NUM_STEPS = 64
+MAX_RANDOM_STEPS = 50_000  # bounds the cost of a baseline
 
 
 class Sample(NamedTuple):
@@ -29,20 +31,16 @@ class Sample(NamedTuple):
 
 def sample_steps(source: EnvironmentSource, players: games.Players | None = None) -> Sample:
     """Take random steps with a fixed seed, so that all agents get the same result."""
-    random = np.random.default_rng(0)
     which = np.arange(1)
     with closing(make_environments(source, 1, seed=0)) as environments:
+        act = random_policy(environments.spaces, players)
         seen = environments.reset(which)
         largest = seen[0]
         has_masks = False
         for _ in range(NUM_STEPS):
             masks = masks_of(environments, which)
             has_masks |= games.count_masked(players, seen) > 0 if players else masks is not None
-            if players is None:
-                actions = _random_action(environments.spaces, masks, random)
-            else:
-                actions = games.random_actions(players, seen, random).reshape(1, -1)
-            outcome = environments.step(which, actions)
+            outcome = environments.step(which, act(seen, masks))
             has_ended = outcome.terminated[0] or outcome.truncated[0]
             seen = environments.reset(which) if has_ended else outcome.observations
             largest = np.maximum(largest, np.maximum(outcome.observations[0], seen[0]))
@@ -59,12 +57,22 @@ def declares_masks(source: EnvironmentSource) -> bool:
         return masks_of(environments, np.arange(1)) is not None
 
 
-def _random_action(
-    spaces: Spaces, masks: NDArray[np.bool_] | None, random: np.random.Generator
-) -> NDArray[Any]:
-    if not spaces.is_discrete:
-        return random.uniform(-1, 1, (1, spaces.action_size))
-    return random.choice(spaces.num_actions if masks is None else np.flatnonzero(masks[0]), 1)
+def random_policy(spaces: Spaces, players: games.Players | None) -> Callable[..., NDArray[Any]]:
+    """Return a policy that chooses allowed actions uniformly, for a limited number of steps."""
+    random = np.random.default_rng([0, 1])  # independent of the environments' seed 0
+    num_steps = 0
+
+    def act(seen: Any, masks: Any = None) -> NDArray[Any]:
+        nonlocal num_steps
+        if (num_steps := num_steps + len(seen)) > MAX_RANDOM_STEPS:
+            raise TimeoutError("Random actions do not end the episodes.")
+        if players:
+            return games.random_actions(players, seen, random).reshape(len(seen), -1)
+        draws = random.uniform(-1, 1, (len(seen), spaces.num_actions or spaces.action_size))
+        draws = draws if masks is None else np.where(masks, draws, -2)
+        return draws.argmax(1) if spaces.is_discrete else draws
+
+    return act
 
 
 def resolve_bytes(spaces: Spaces, source: EnvironmentSource) -> Spaces:

@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any, cast
 
 import numpy as np
@@ -34,7 +35,7 @@ from coterie.tasks.environments.games import (
     random_actions,
 )
 from coterie.tasks.environments.make import Game
-from coterie.tasks.environments.probe import resolve_bytes_of_players
+from coterie.tasks.environments.probe import random_policy, resolve_bytes_of_players
 from coterie.tasks.multi_agent.matches import Choose, Matches, play_matches
 from coterie.tasks.multi_agent.policies import (
     GamePolicies,
@@ -371,6 +372,14 @@ class IPPO(PPO):
         by_kind = {f"{k}/return": float(returns_EP[:, rows].mean()) for k, rows in kinds.items()}
         further = by_kind if len(kinds) > 1 else {}
         return replace(matches, returns=returns_EP.mean(1).tolist(), further=further)
+
+    def _random_scores(self, num_episodes: int) -> dict[str, float]:
+        choose = random_policy(self.spaces, self.players)
+        returns_EP, _ = self._play(nn.Module(), choose, num_episodes, seed=0)
+        if isinstance(self, SelfPlay):
+            return {"return": fmean(returns_EP[:, rows].mean() for rows in two_sides(self.players))}
+        is_zero_sum = np.ptp(returns_EP.mean(1)) < 1e-6 * np.ptp(returns_EP)  # All policies tie.
+        return {} if is_zero_sum else {"return": float(returns_EP.mean())}
 
     def record(self, model: nn.Module, seed: int, path: Path) -> int:
         """Write one game to a GIF, and return the number of frames."""

@@ -26,9 +26,14 @@ from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.collecting import Collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.make import Versioned, describe
-from coterie.tasks.environments.probe import resolve_bytes
+from coterie.tasks.environments.probe import random_policy, resolve_bytes
 from coterie.tasks.hooks import TrainingHooks
-from coterie.tasks.reinforcement.episodes import Episodes, play_episodes, record_episode
+from coterie.tasks.reinforcement.episodes import (
+    MAX_EPISODE_STEPS,
+    Episodes,
+    play_episodes,
+    record_episode,
+)
 from coterie.tasks.reinforcement.masks import Act, call_policy
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.types import Batch
@@ -181,6 +186,19 @@ class ReinforcementTask(abc.ABC):
         """Evaluate the greedy policy again, on at least 50 episodes that `score` did not use."""
         num_episodes = max(NUM_CONFIRMING, self.test_episodes)
         return self.play(model, num_episodes, _seed_of(model) + 1).scores()
+
+    def trivial_scores(self, model: nn.Module) -> tuple[str, dict[str, float]]:
+        """Evaluate uniformly random legal actions, which are the baseline of a policy."""
+        return "a random policy", self._random_scores(min(self.test_episodes, NUM_CONFIRMING))
+
+    def _random_scores(self, num_episodes: int) -> dict[str, float]:
+        choose = random_policy(self.spaces, None)
+
+        def act(observations: Tensor, action_mask: Tensor | None = None) -> Tensor:
+            return torch.from_numpy(choose(observations, action_mask))
+
+        limits = getattr(self, "max_test_steps", MAX_EPISODE_STEPS), self.num_environments
+        return play_episodes(act, self.environment_source, num_episodes, 0, *limits).scores()
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
         """Play complete episodes with the greedy policy."""
