@@ -183,7 +183,6 @@ def test_export(run, tmp_path, kind, suffix, read):
         assert play(run, read(path, run)) == run.printed
 
 
-@pytest.mark.parametrize("kind", ["huggingface", "gguf"])
-def test_formats_of_language_models_are_refused(run, tmp_path, kind):
-    result = command(f"export {run.folder} --to {kind} --out {tmp_path / 'policy'}", exit_code=2)
-    assert "--to" in result.output
+def test_the_huggingface_format_is_refused(run, tmp_path):
+    result = command(f"export {run.folder} --to huggingface --out {tmp_path / 'x'}", exit_code=2)
+    assert "--to safetensors" in result.output

@@ -107,7 +107,7 @@ def _has_same_score(setup: Any, best: Path) -> bool:
         if score := read_score(best):
             model = setup.task.build().to(setup.device)
             model.load_state_dict(load_file(best))
-            untils = ({}, {score.metric: -math.inf})  # A return may have been confirmed.
+            untils = [{}, {score.metric: -math.inf}]  # A return may have been confirmed.
             values = (score_model(setup.task, model, until)[score.metric] for until in untils)
             return any(math.isclose(value, score.value, rel_tol=1e-3) for value in values)
     return False
