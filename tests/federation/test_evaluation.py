@@ -17,6 +17,7 @@ from coterie.federation.messages import Evaluate, Refusal
 from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.federation.simulated import SimulatedLink
+from coterie.launch.federate import launch_federation
 from coterie.sync.privacy.accountant import Budget
 from coterie.sync.privacy.ledger import LedgerFile
 from tests.support import delivered
@@ -80,6 +81,14 @@ def test_a_resumed_run_hands_out_the_best_weights_from_before():
     assert second.summary["best"] == first.summary["best"]
     kept, given = (coterie.load(each.folder).state_dict() for each in (second, guests["ann"]))
     torch.testing.assert_close(given, kept, rtol=0, atol=0)
+
+
+def test_a_resume_with_other_test_data_evaluates_the_best_weights_again():
+    easy, hard = (table_job("a", {"train": "rows.csv", "test": each}) for each in FILES.values())
+    first = launch_federation(easy, True, Path("runs"), None, len)
+    second = launch_federation(hard, True, Path("runs"), first.folder, len)
+    found = delivered.Rows("held.csv", "answer", delivered.CLASSES).load(first.folder)
+    assert second.summary["best"][0]["value"] == pytest.approx(found["accuracy"])
 
 
 def test_a_guest_gets_the_personal_values_that_it_had_in_the_best_round():

@@ -60,6 +60,8 @@ class Evaluation:
         if state.round == self._scored_round:
             return
         if not self._asks_guests:
+            if self._scored_round < 0 and (stored := self._read_best()):  # The data may be new.
+                self._rescore(*stored, self._owner.score_of(stored[1]))
             metrics = self._owner.score(state)
             baseline = self._baseline.scores()
         elif receipts := (yield from self._ask_guests(left_s)):
@@ -139,6 +141,8 @@ class Evaluation:
         self, best: BestScore, weights: Mapping[str, Tensor], metrics: Mapping[str, float]
     ) -> None:
         job = self._owner.job
+        if metrics == best.metrics:
+            return
         best = replace(best, value=metrics.get(best.metric, math.nan), metrics=metrics)
         self._run.rescore_best(b"".join(tensor_parts(weights, best.to_metadata())))
         self.patience = Patience(job)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -172,12 +173,23 @@ class OwnerAgent:
         return self.trainer.weights()
 
     def values_of(self, weights: Mapping[str, Tensor]) -> Tensor:
-        """Return the shared values in a result of `weights`."""
+        """Return the shared values in a `state_dict`."""
+        with self._holding(weights):
+            return self.trainer.values.read()
+
+    def score_of(self, weights: Mapping[str, Tensor]) -> dict[str, float]:
+        """Evaluate a `state_dict` on the owner's test data."""
+        with self._holding(weights):
+            return self.task.score(self.trainer.model)
+
+    @contextmanager
+    def _holding(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
         before = self.trainer.weights()
         self.trainer.model.load_state_dict(weights)
-        values_N = self.trainer.values.read()
-        self.trainer.model.load_state_dict(before)
-        return values_N
+        try:
+            yield
+        finally:
+            self.trainer.model.load_state_dict(before)
 
     def _set_rates(self, round_number: int) -> None:
         if (schedule := self.aggregation.schedule) is not None:
