@@ -84,7 +84,8 @@ def test_a_resumed_run_hands_out_the_best_weights_from_before():
 
 
 def test_a_resume_with_other_test_data_evaluates_the_best_weights_again():
-    easy, hard = (table_job("a", {"train": "rows.csv", "test": each}) for each in FILES.values())
+    shutil.copy("rows.csv", "copy.csv")
+    easy, hard = (table_job("a", {"train": "copy.csv", "test": each}) for each in FILES.values())
     first = launch_federation(easy, True, Path("runs"), None, len)
     second = launch_federation(hard, True, Path("runs"), first.folder, len)
     found = delivered.Rows("held.csv", "answer", delivered.CLASSES).load(first.folder)

@@ -51,8 +51,8 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
     if given is None:
         if not owner.has_train_data:
             raise JobError(
-                "Simulated guests need training data, but the job has none. Add "
-                "`task.train` or `federation.simulation.data`."
+                "Simulated guests need training data, but the job has none or test data only. "
+                "Add `task.train` or `federation.simulation.data`."
             )
         train = resolve_dataset("train", owner.task.args["train"])
         parts = split_among(train, len(names), simulation.dirichlet, job.seed)
