@@ -7,8 +7,10 @@ from coterie.sync.privacy.mechanism import (
     GRID,
     GuestMechanism,
     clip_to_grid,
+    noisy_sum,
     poisson_sample,
     secret_normal,
+    secret_uniform,
 )
 
 
@@ -38,6 +40,19 @@ def test_noise_is_normal_and_independent(seeded):
     assert len(draws) == 100_001
     assert kstest(draws, "norm").pvalue > 0.01
     assert abs(np.corrcoef(draws[:50_000] ** 2, draws[50_001:] ** 2)[0, 1]) < 0.02
+
+
+def test_a_noisy_sum_is_on_the_grid_and_its_blocks_differ(seeded):
+    noisy = noisy_sum(np.full(100_001, 0.3), clip=GRID, noise=1.0)
+    assert np.array_equal(noisy, np.rint(noisy))
+    assert len(np.unique(noisy)) > 99_500
+
+
+def test_the_tangent_gives_the_box_muller_transform(monkeypatch):
+    monkeypatch.setattr("coterie.sync.privacy.mechanism.urandom", bytes)
+    first, second = secret_uniform(10_000).reshape(2, -1)
+    points = np.sqrt(-2 * np.log(first)) * np.exp(2j * np.pi * second)
+    np.testing.assert_allclose(secret_normal(10_000), [*points.real, *points.imag], 0, 1e-14)
 
 
 def test_no_seed_repeats_the_noise():

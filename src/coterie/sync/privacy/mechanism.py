@@ -1,8 +1,8 @@
 """The Gaussian mechanism on a grid of integers.
 
-Integer sums do not depend on their order, and can be masked. Noise is rounded to the same grid, so
-the lowest bits of a result do not leak the sum, as they do with floats (Mironov 2012). All draws
-come from the operating system, never from a seed. Shape suffixes: N values of an update.
+Integer sums do not depend on their order, and can be masked. A noisy sum is rounded to the grid, so
+its lowest bits do not leak the sum, as they do with floats (Mironov 2012). Each draw is an AES-256
+key stream with a new key from the operating system. Shape suffixes: N values of an update.
 """
 
 from __future__ import annotations
@@ -13,11 +13,13 @@ from os import urandom
 from typing import Any
 
 import numpy as np
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from numpy.typing import NDArray
 
 from coterie.sync.privacy.accountant import Releases
 
 GRID = 2**24  # points per clip norm
+_BLOCK = 2**15  # values of noise, which are added while they are still in the cache
 
 Integers = NDArray[np.int64]
 Floats = NDArray[np.floating[Any]]
@@ -25,15 +27,22 @@ Floats = NDArray[np.floating[Any]]
 
 def secret_uniform(size: int) -> NDArray[np.float64]:
     """Draw uniform values in (0, 1]."""
-    return (np.frombuffer(urandom(8 * size), np.uint64).astype(np.float64) + 1.0) * 2.0**-64
+    stream = AESGCM(urandom(32)).encrypt(bytes(12), bytes(8 * size), None)  # faster than plain CTR
+    values = np.frombuffer(stream, np.int64, size).astype(np.float64)  # faster than from uint64
+    values *= 2.0**-64
+    values += values <= 0
+    return values
 
 
 def secret_normal(size: int) -> NDArray[np.float64]:
     """Draw standard normal values by the Box-Muller transform. The tails reach 9.4."""
-    first, second = secret_uniform(size + size % 2).reshape(2, -1)
-    radius = np.sqrt(-2.0 * np.log(first))
-    angle = 2.0 * np.pi * second
-    return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:size]
+    values = secret_uniform(size + size % 2)
+    first, second = values.reshape(2, -1)
+    tangent = np.tan(np.pi * second)  # of half the angle; it is much faster than sine and cosine
+    scale = np.sqrt(-2.0 * np.log(first)) / (1.0 + (square := tangent * tangent))
+    np.multiply(1.0 - square, scale, out=first)
+    np.multiply(2.0 * tangent, scale, out=second)
+    return values[:size]
 
 
 def poisson_sample(size: int, rate: float) -> list[int]:
@@ -58,10 +67,14 @@ def clip_to_grid(values_N: Floats, clip: float) -> Integers:
     return (values_N * (GRID / max(norm, clip))).astype(np.int64)  # truncation never adds norm
 
 
-def noisy_sum(sum_N: Integers, clip: float, noise: float) -> Floats:
+def noisy_sum(sum_N: Integers | Floats, clip: float, noise: float) -> Floats:
     """Add noise of standard deviation noise · clip to a sum on the grid, and undo the scaling."""
-    noise_N = np.rint(secret_normal(len(sum_N)) * (noise * GRID)).astype(np.int64)
-    return (sum_N + noise_N).astype(np.float64) * (clip / GRID)
+    sum_N = sum_N.astype(np.float64, copy=False)  # a sum in float64 is overwritten
+    for start in range(0, len(sum_N), _BLOCK):
+        block = sum_N[start : start + _BLOCK]
+        block += secret_normal(len(block)) * (noise * GRID)
+        np.multiply(np.rint(block, out=block), clip / GRID, out=block)
+    return sum_N
 
 
 @dataclass(frozen=True)
