@@ -1,7 +1,8 @@
 """Measure what privacy costs, and check that its ledger survives kills.
 
-The parts are `kills`, `secure` and `accuracy`. `--write` stores the accuracies that
-`coterie plan --epsilon` shows.
+The parts are `kills`, `secure`, `accuracy` and `step`. `--write` stores the accuracies that
+`coterie plan --epsilon` shows. `step` compares a DP-SGD step with Opacus's ghost clipping. Each
+side draws a Poisson sample, indexes tensors, clips, adds noise and applies SGD on one thread.
 """
 
 from __future__ import annotations
@@ -15,9 +16,11 @@ import statistics
 import sys
 import tempfile
 import time
+import warnings
 from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import torch
@@ -27,17 +30,22 @@ from torch import nn
 import coterie
 from benchmarks.common.report import make_parser, print_table
 from coterie.capacity.privacy_plan import COSTS_FILE, MEASURED_BATCH, MEASURED_ROUNDS, MeasuredCost
+from coterie.config.privacy import Privacy
 from coterie.runs.checkpoints import checkpoint
 from coterie.sync.privacy import mechanism
 from coterie.sync.privacy.accountant import Budget
 from coterie.sync.privacy.ledger import LEDGER_FILE, LedgerFile
 from coterie.sync.privacy.secure_sum import PHASES, SumClient, SumServer
 from coterie.sync.privacy.secure_sum.primitives import SessionKeys
-from coterie.tasks import Supervised, digits
+from coterie.tasks import Supervised, digits, tabular
+from coterie.training.record_privacy import RecordPrivacy
 
 EPSILONS, SEEDS = (1, 3, 8), range(3)
 SETTINGS = (("guest", 10), ("guest", 30), ("guest", 100), ("record", 10))
 LR = 1.0
+MLPS = ((64, 128), (784, 256), (784, 1024))  # inputs, and the width of two hidden layers
+BATCHES = (32, 256, 1024)
+NUM_RECORDS, NUM_TURNS, TURN_S = 10_000, 7, 0.25
 
 
 def count_kills(num_kills: int, folder: Path) -> Counter:
@@ -160,14 +168,98 @@ def measure_costs() -> list[MeasuredCost]:
     return costs
 
 
+def mlp_task(num_inputs: int, width: int, num_records: int) -> Supervised:
+    """Build a task with random records of ten classes."""
+    torch.manual_seed(0)
+    inputs, labels = torch.randn(num_records, num_inputs), torch.arange(num_records) % 10
+    records = torch.utils.data.TensorDataset(inputs, labels)
+    return Supervised("mlp", tabular.network(num_inputs, 10, width, dropout=0), records, records)
+
+
+def coterie_steps(task: Supervised, batch: int):
+    """Yield the model after each private step. The ledger is charged before the first one."""
+    model, privacy = task.build(), Privacy(epsilon=8, unit="record", clip=1, noise=100)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
+    for _ in RecordPrivacy(privacy, task, batch, 10_000).gradients(model, 10_000):
+        optimizer.step()
+        yield model
+        optimizer.zero_grad()
+
+
+def opacus_steps(task: Supervised, batch: int, noise: float = 100, secure_mode: bool = False):
+    """Yield the model after each step of Opacus, without the cost of its data loader.
+
+    Its secure generator needs torchcsprng, which does not support current PyTorch. `secure_mode`
+    therefore draws its several samples from the default generator, which understates its cost.
+    """
+    from opacus.grad_sample import GradSampleModuleFastGradientClipping
+    from opacus.optimizers import DPOptimizerFastGradientClipping
+    from opacus.utils.fast_gradient_clipping_utils import DPLossFastGradientClipping
+
+    warnings.filterwarnings("ignore", "Full backward hook")
+    model = GradSampleModuleFastGradientClipping(task.build(), use_ghost_clipping=True)
+    optimizer = DPOptimizerFastGradientClipping(
+        torch.optim.SGD(model.parameters(), lr=1e-4),
+        noise_multiplier=noise,
+        max_grad_norm=1,
+        expected_batch_size=batch,
+        secure_mode=secure_mode,
+    )
+    criterion = DPLossFastGradientClipping(model, optimizer, nn.CrossEntropyLoss())
+    while True:
+        is_drawn = torch.rand(task.num_train) < batch / task.num_train
+        inputs, labels = task.train[is_drawn.nonzero()[:, 0]]
+        criterion(model(inputs), labels).backward()
+        optimizer.step()
+        yield model
+        optimizer.zero_grad()
+
+
+def clipped_sum_difference(task: Supervised) -> float:
+    """Return the relative distance between both sides' noiseless sums over all records."""
+    with mock.patch.object(mechanism, "secret_normal", np.zeros):
+        sides = coterie_steps(task, task.num_train), opacus_steps(task, task.num_train, noise=0)
+        ours, theirs = (torch.cat([p.grad.flatten() for p in next(s).parameters()]) for s in sides)
+    return float((ours - theirs).norm() / theirs.norm())
+
+
+def step_ms(steps) -> float:
+    """Return the mean CPU time of the steps in one turn, after a step that warms the caches."""
+    next(steps)
+    began_s, num_steps = time.process_time(), 0
+    while (spent_s := time.process_time() - began_s) < TURN_S:
+        next(steps)
+        num_steps += 1
+    return 1000 * spent_s / num_steps
+
+
+def compare_steps(num_inputs: int, width: int, batch: int):
+    """Time the sides in alternation, and yield a row for each turn."""
+    difference = clipped_sum_difference(mlp_task(num_inputs, width, batch))
+    task = mlp_task(num_inputs, width, NUM_RECORDS)
+    secure = opacus_steps(task, batch, secure_mode=True)
+    sides = coterie_steps(task, batch), opacus_steps(task, batch), secure
+    for _ in range(NUM_TURNS):
+        ours_ms, opacus_ms, secure_ms = map(step_ms, sides)
+        yield {
+            "MLP": f"{num_inputs}-{width}-{width}-10",
+            "batch": batch,
+            "Coterie, ms": ours_ms,
+            "Opacus, ms": opacus_ms,
+            "ratio": ours_ms / opacus_ms,
+            "ratio to secure mode": ours_ms / secure_ms,
+            "difference of sums": difference,
+        }
+
+
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("parts", nargs="*", default=["kills", "secure", "accuracy"])
+    parser.add_argument("parts", nargs="*", default=["kills", "secure", "accuracy", "step"])
     parser.add_argument("--kills", type=int, default=1000)
     parser.add_argument("--write", action="store_true")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(parser.get_default("parts")):
-        parser.error(f"Unknown part {min(unknown)}. Choose kills, secure or accuracy.")
+        parser.error(f"Unknown part {min(unknown)}. Choose kills, secure, accuracy or step.")
     torch.set_num_threads(1)
     if "kills" in options.parts:
         with tempfile.TemporaryDirectory() as folder:
@@ -175,6 +267,9 @@ def main() -> None:
     for size, dropped, repeats in [(10, 3, 5), (50, 16, 1)] * ("secure" in options.parts):
         runs = [time_secure_sum(size, dropped, 10**6) for _ in range(repeats)]
         print_table(f"CPU seconds of a secure sum; {dropped} of {size} guests drop out", runs)
+    if "step" in options.parts:
+        turns = [row for mlp in MLPS for batch in BATCHES for row in compare_steps(*mlp, batch)]
+        print_table("CPU time of a step with record-level privacy", turns, by="MLP batch")
     if "accuracy" in options.parts:
         rows = {"digits": [asdict(cost) for cost in measure_costs()]}
         if options.write:

@@ -6,6 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from torch.utils.data import TensorDataset
 
 from coterie.errors import UserCodeError
 from coterie.tasks.supervised import Supervised
@@ -56,7 +57,13 @@ def task_of(model, loss=F.cross_entropy, **options):
 
 def computed(task, model):
     gradients = RecordGradients(task)
-    return torch.cat([*gradients.compute(model, range(task.num_train))]), gradients.is_vectorized
+    chunks = gradients.compute(model, range(task.num_train))
+    rows = [torch.cat([multiplied(*part) for part in chunk], dim=1) for chunk in chunks]
+    return torch.cat(rows), gradients.is_vectorized
+
+
+def multiplied(left, right=None):
+    return left if right is None else (left[:, :, None] * right[:, None]).flatten(1)
 
 
 def by_hand(task, model, loss=F.cross_entropy):
@@ -64,7 +71,8 @@ def by_hand(task, model, loss=F.cross_entropy):
     for x, y in task.train:
         model.zero_grad()
         loss(model(x[None]), y[None]).backward()
-        rows.append(torch.cat([p.grad.flatten() for p in model.parameters()]))
+        parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in model.parameters()]
+        rows.append(torch.cat([part.flatten() for part in parts]))
     return torch.stack(rows)
 
 
@@ -97,6 +105,90 @@ def test_gradients_equal_those_of_single_records(monkeypatch, name):
     found, is_vectorized = computed(task_of(model), model)
     torch.testing.assert_close(found, by_hand(task_of(model), model))
     assert should_vectorize in (None, is_vectorized)
+
+
+def with_gradient_penalty(layer, rows):
+    outputs = layer(rows).tanh()
+    return outputs + torch.autograd.grad(outputs.sum(), rows, create_graph=True)[0]
+
+
+def with_forward_hook(layer, rows):
+    with layer.register_forward_hook(lambda module, inputs, outputs: outputs * inputs[0]):
+        return layer(rows)
+
+
+def with_late_parameter_hook(layer, rows):
+    layer.weight.register_hook(torch.tril)
+    return layer(rows)
+
+
+# Each use of the second of three linear layers, and the number of weights that are then factored.
+USES = {
+    "once": (lambda f, x: f(x).relu_(), 3),
+    "keywords": (lambda f, x: F.linear(weight=f.weight, input=x), 3),
+    "vector": (lambda f, x: f(x[0])[None], 3),
+    "mixed rows": (lambda f, x: f(x - x.mean(0) / 2), 3),
+    "bias twice": (lambda f, x: f(x) * f.bias, 3),
+    "forward hook": (with_forward_hook, 3),
+    "first without gradient": (lambda f, x: torch.no_grad()(f)(-x) * f(x), 3),
+    "twice": (lambda f, x: f(f(x)), 2),
+    "transposed": (lambda f, x: f(x) @ f.weight, 2),
+    "as input": (lambda f, x: f(f.weight[:1]) * x, 2),
+    "sequence": (lambda f, x: f(torch.stack([x, x**2], 1)).mean(1), 2),
+    "never": (lambda f, x: x, 2),
+    "discarded": (lambda f, x: (f(x / 0), x)[1], 2),
+    "late parameter hook": (with_late_parameter_hook, 2),
+    "gradient penalty": (with_gradient_penalty, 0),
+    "vjp": (lambda f, x: torch.func.vjp(f, x)[1](x)[0], None),
+    "jvp": (lambda f, x: sum(torch.func.jvp(f, (x,), (x,))), None),
+    "inner vmap": (lambda f, x: torch.vmap(f)(torch.stack([x, x**2])).prod(0), None),
+}
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.script`")  # torch's own call in `jvp`
+@pytest.mark.parametrize("name", USES)
+def test_a_weight_is_factored_only_if_it_multiplies_one_row(name):
+    torch.manual_seed(0)
+    use, num_factored = USES[name]
+    model = nn.Sequential(nn.Linear(3, 4), Through(nn.Linear(4, 4), use), nn.Linear(4, 2))
+    task = task_of(model)
+    (chunk,) = RecordGradients(task).compute(model, range(7))
+    assert num_factored in (None, sum(len(part) == 2 for part in chunk))
+    torch.testing.assert_close(computed(task, model)[0], by_hand(task, model))
+
+
+def test_tied_weights_and_a_penalty_in_the_loss_are_differentiated():
+    model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3), nn.Linear(3, 3), nn.Linear(3, 2))
+    model[1].weight = model[0].weight
+
+    def loss(logits, labels):
+        return F.cross_entropy(logits, labels) + model[2].weight.square().sum()
+
+    task = task_of(model, loss)
+    torch.testing.assert_close(computed(task, model)[0], by_hand(task, model, loss))
+
+
+@pytest.mark.parametrize("loss", [F.cross_entropy, nn.CrossEntropyLoss(WEIGHTS)])
+@pytest.mark.parametrize(
+    ("shape", "targets"),
+    [
+        ((), [1, 0, -100, 1]),
+        ((), [[0.2, 0.8], [1.0, 0.0]]),
+        ((2,), [[0, 1], [-100, 1], [0, 0]]),
+    ],
+)
+def test_rows_of_tensors_equal_records_that_are_fetched_alone(loss, shape, targets):
+    model = nn.Linear(2, 2)
+    rows = TensorDataset(torch.randn(len(targets), *shape, 2), torch.tensor(targets))
+    at_once, alone = (Supervised("t", model, data, data, loss) for data in (rows, list(rows)))
+    torch.testing.assert_close(computed(at_once, model), computed(alone, model), equal_nan=True)
+
+
+def test_a_model_may_change_its_input_before_it_falls_back_to_the_loop():
+    model = Through(nn.Linear(2, 2), lambda f, x: f(x.mul_(f.bias)) * x.sum().item())
+    rows = TensorDataset(torch.arange(6.0).view(3, 2), torch.arange(3) % 2)
+    at_once, alone = (Supervised("t", model, data, data) for data in (rows, list(rows)))
+    torch.testing.assert_close(computed(at_once, model), computed(alone, model))
 
 
 def test_records_of_different_lengths_are_not_padded():

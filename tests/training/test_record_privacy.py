@@ -1,3 +1,5 @@
+from fractions import Fraction
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -7,8 +9,9 @@ from torch.utils.data import TensorDataset
 from coterie.config.privacy import Privacy
 from coterie.errors import JobError
 from coterie.sync.privacy.ledger import BudgetSpent
+from coterie.sync.privacy.mechanism import GRID
 from coterie.tasks.supervised import Supervised
-from coterie.training import record_privacy
+from coterie.training import record_gradients, record_privacy
 from coterie.training.record_privacy import RecordPrivacy
 from tests.support.refusals import refusal
 
@@ -50,6 +53,43 @@ def test_each_record_is_clipped_by_itself(monkeypatch):
     for _ in range(2):
         list(private.gradients(model, 2))
         torch.testing.assert_close(flat_gradient(model), expected)
+
+
+def clipped_sum(monkeypatch, task, drawn=range(12)):
+    """Return the sum to which the noise is added, in points of the grid."""
+    sums = []
+    monkeypatch.setattr(record_privacy, "poisson_sample", lambda size, rate: list(drawn))
+    monkeypatch.setattr(record_privacy, "noisy_sum", lambda sum_N, *_: sums.append(sum_N) or sum_N)
+    list(RecordPrivacy(PRIVACY, task, 12, 1).gradients(task.build(), 1))
+    return torch.from_numpy(sums[0])
+
+
+@pytest.mark.parametrize("block", [1, 100, 10_000])
+@pytest.mark.parametrize("scale", [0, 1, 1e12, 1e30, torch.inf, torch.nan])
+def test_factors_give_the_sum_of_the_loop(monkeypatch, scale, block):
+    monkeypatch.setattr(record_privacy, "_BLOCK", block)
+    task = task_with(nn.PReLU(), lambda outputs, labels: outputs.square().mean())
+    task.train.tensors[0][5] *= scale
+    factored = clipped_sum(monkeypatch, task)
+    monkeypatch.setattr(record_gradients, "has_gradient_hooks", lambda parameter: True)
+    assert (factored - clipped_sum(monkeypatch, task)).norm() < 1e-5 * GRID
+
+
+def test_rounding_does_not_let_a_record_exceed_the_clip_norm(monkeypatch):
+    task = task_with(nn.Tanh(), lambda *pair: 100 * F.cross_entropy(*pair))
+    whole = clipped_sum(monkeypatch, task).tolist()
+    for row in task.train.tensors[0]:
+        row.fill_(torch.nan)
+        rest = clipped_sum(monkeypatch, task).tolist()
+        square = sum((Fraction(a) - Fraction(b)) ** 2 for a, b in zip(whole, rest, strict=True))
+        assert (GRID - 1) ** 2 < square <= GRID**2
+        whole = rest
+
+
+def test_the_clipped_sum_is_that_of_opacus():
+    from benchmarks.federated.privacy import clipped_sum_difference, mlp_task
+
+    assert clipped_sum_difference(mlp_task(8, 16, 20)) < 1e-5
 
 
 def test_an_empty_batch_gets_the_full_noise(monkeypatch):

@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils.data import TensorDataset
 
 from coterie.config.privacy import Privacy
 from coterie.tasks.supervised import Supervised
@@ -139,7 +140,8 @@ def released_sum(monkeypatch, records, drawn, change=lambda net, hidden: hidden,
     torch.manual_seed(0)
     model = Net(change)
     before = {name: values.clone() for name, values in model.state_dict().items()}
-    task = Supervised("neighbours", model, records, records, **options)
+    rows = TensorDataset(*torch.utils.data.default_collate(records))
+    task = Supervised("neighbours", model, rows, rows, **options)
     list(RecordPrivacy(PRIVACY, task, NUM_RECORDS, 1).gradients(model, 1))
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
     gradient = torch.cat([p.grad.flatten() for p in model.parameters() if p.requires_grad])

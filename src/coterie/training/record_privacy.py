@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from functools import reduce
 from pathlib import Path
 
-import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.linalg import vector_norm
 
 from coterie.config.privacy import Privacy
 from coterie.config.support import unsupported
@@ -20,11 +21,12 @@ from coterie.machine.torch_internals import BatchNorm
 from coterie.machine.torch_modules import eval_mode
 from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
 from coterie.sync.privacy.ledger import LedgerFile
-from coterie.sync.privacy.mechanism import clip_to_grid, noisy_sum, poisson_sample
+from coterie.sync.privacy.mechanism import GRID, noisy_sum, poisson_sample
 from coterie.tasks.base import IndexedTask
-from coterie.training.record_gradients import RecordGradients, trained_parameters
+from coterie.training.record_gradients import Chunk, RecordGradients, trained_parameters
 
 _NUM_COMPARED, _MAX_COMPARED_BATCH = 256, 32  # records
+_BLOCK = 2**18  # values that are converted to float64 at once
 _TOLERANCE = 0.05  # well above the rounding of bfloat16
 _BATCH_DEPENDENCE = (
     "Record-level privacy evaluates each record alone, but in this task a record's gradient "
@@ -74,14 +76,44 @@ class RecordPrivacy:
     def _set_gradients(self, model: nn.Module) -> None:
         parameters = trained_parameters(model)
         sizes = [parameter.numel() for parameter in parameters]
-        sum_N = np.zeros(sum(sizes), np.int64)
+        sum_N = torch.zeros(sum(sizes), dtype=torch.float64, device="cpu")
+        bound = GRID / (1 + _rounding_margin(self._batch, len(sum_N)))
         indices = poisson_sample(self._task.num_train, self._rate)
-        for gradients_BN in self._record_gradients.compute(model, indices):
-            for gradient_N in gradients_BN.numpy():
-                sum_N += clip_to_grid(gradient_N, self._clip)
-        mean_N = torch.from_numpy(noisy_sum(sum_N, self._clip, self.noise) / self._batch)
+        for chunk in _in_float64(self._record_gradients.compute(model, indices), len(sum_N)):
+            norms = [reduce(torch.mul, (vector_norm(x, dim=1) for x in part)) for part in chunk]
+            norms_B = vector_norm(torch.stack(norms, dim=1), dim=1)
+            # The factors of a gradient can be finite although their product overflows.
+            if not (is_finite_B := norms_B < torch.finfo(torch.float32).max).all():
+                chunk = [[factor[is_finite_B] for factor in part] for part in chunk]
+            _accumulate(sum_N, chunk, bound / norms_B[is_finite_B].clamp(min=self._clip))
+        mean_N = torch.from_numpy(noisy_sum(sum_N.numpy(), self._clip / self._batch, self.noise))
         for parameter, part in zip(parameters, torch.split(mean_N, sizes), strict=True):
             parameter.grad = part.view_as(parameter).to(parameter)
+
+
+def _rounding_margin(batch: int, num_values: int) -> float:
+    """Bound what rounding in float64 adds to the sensitivity, as a fraction of the clip norm.
+
+    A sum of n clipped gradients errs by about n² · 2⁻⁵³ at most, in any order, and a norm by
+    N · 2⁻⁵³. A Poisson sample exceeds the n that is used here with a probability below 2⁻³⁰⁰.
+    """
+    return ((2 * batch + 256) ** 2 + num_values) * 2.0**-51
+
+
+def _in_float64(chunks: Iterator[Chunk], num_values: int) -> Iterator[Chunk]:
+    """Convert gradients in blocks of records that fit the cache or are as large as the sum."""
+    for chunk in chunks:
+        size = max(1, max(_BLOCK, num_values) // sum(x.shape[1] for part in chunk for x in part))
+        for start in range(0, len(chunk[0][0]), size):
+            yield [[factor[start : start + size].double() for factor in part] for part in chunk]
+
+
+def _accumulate(sum_N: Tensor, chunk: Chunk, scales_B: Tensor) -> None:
+    """Add the scaled gradients of a chunk to a sum. This overwrites the chunk."""
+    sizes = [math.prod(factor.shape[1] for factor in part) for part in chunk]
+    for total, (*left, right) in zip(torch.split(sum_N, sizes), chunk, strict=True):
+        scaled = left[0].T.mul_(scales_B) if left else scales_B[None]
+        total.view(len(scaled), right.shape[1]).addmm_(scaled, right)
 
 
 def batch_dependence_warning(task: IndexedTask, model: nn.Module, batch: int) -> str:
@@ -97,8 +129,10 @@ def batch_dependence_warning(task: IndexedTask, model: nn.Module, batch: int) ->
         for start in range(0, len(indices), size):
             part = indices[start : start + size]
             together_N = gradients.of_batch(model, part)
+            apart_N = torch.zeros_like(together_N, dtype=torch.float64)
             try:
-                apart_N = sum(chunk.sum(0) for chunk in gradients.compute(model, part))
+                for chunk in _in_float64(gradients.compute(model, part), len(apart_N)):
+                    _accumulate(apart_N, chunk, apart_N.new_ones(len(chunk[0][0])))
             except Exception as error:  # of the user's code, which has just passed a whole batch
                 raise UserCodeError(
                     "Record-level privacy evaluates each record as a batch of one, and the model "
