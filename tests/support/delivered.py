@@ -32,7 +32,7 @@ from coterie.cli import app
 from coterie.cli.models.serve_options import ServeOptions
 from tests.support.http_server import serving
 
-TOLERANCE = 1e-4  # relative to the score, if that exceeds 1
+TOLERANCE = 2e-6  # relative to the score, if that exceeds 1
 
 
 class Refused(Exception):
@@ -73,7 +73,7 @@ def best_metrics(summary, task=""):
         if name.startswith(prefix)
     }
     last_loss = summary["metrics"][f"{prefix}test_loss"]
-    assert abs(last_loss - best["test_loss"]) > 50 * TOLERANCE, "The run must overfit."
+    assert abs(last_loss - best["test_loss"]) > 1000 * TOLERANCE, "The run must overfit."
     return best
 
 
@@ -167,8 +167,8 @@ class Samples:
         found = command(f"evaluate {run} {self.path}")
         return {n: found[n] for n in (("accuracy", "test_loss") if self.classes else ("rmse",))}
 
-    def predict(self, run):
-        return self.score_rows(command(f"predict {run} {self.path}")["answers"])
+    def predict(self, run, options=""):
+        return self.score_rows(command(f"predict {run} {self.path} {options}")["answers"])
 
     def serve(self, run):
         with served(run) as post:

@@ -25,8 +25,9 @@ class RunResult:
     Attributes:
         folder: The run folder, which `coterie.load` and the `resume` option accept.
         exit_code: 0 if the run finished, 1 if it failed, and 130 if it was interrupted.
-        summary: The fields of the run's `summary` event, such as `metrics` and `seconds`. If the
-            run failed, the key `error` has the message, and the other keys may be missing.
+        summary: The fields of the run's `summary` event, with the last evaluation in `metrics`.
+            The scores of the weights that `coterie.load` returns are in `best`. If the run failed,
+            the key `error` has the message, and the other keys may be missing.
     """
 
     folder: Path

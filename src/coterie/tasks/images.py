@@ -59,6 +59,7 @@ def processor_config(spec: ImagesSpec) -> dict[str, Any]:
         "size": {"height": height, "width": width},
         "resample": 3,  # bicubic
         "do_convert_rgb": channels == 3,
+        "on_white": True,  # Only Coterie reads this key.
         "image_mean": spec.mean * (channels // len(spec.mean)),
         "image_std": spec.std * (channels // len(spec.std)),
     }

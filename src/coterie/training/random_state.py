@@ -98,7 +98,7 @@ class RandomState:
 
 
 @contextlib.contextmanager
-def initial_seed(seed: int) -> Iterator[None]:
+def initial_seed(seed: int, *, cpu_only: bool = False) -> Iterator[None]:
     """Seed all generators within the block, such as for the initial weights.
 
     Afterwards torch's generator continues from there. Those of numpy and `random` are restored,
@@ -109,7 +109,7 @@ def initial_seed(seed: int) -> Iterator[None]:
     >>> drawn == random.Random(3).random()
     True
     """
-    torch.manual_seed(seed)
+    (torch.default_generator if cpu_only else torch).manual_seed(seed)
     saved_states = _read_python_states()
     np.random.seed(seed % 2**32)
     random.seed(seed)

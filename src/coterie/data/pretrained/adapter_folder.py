@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from coterie.data.pretrained.private_models import is_withheld_folder
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError, quoted
 
+BITS_KEY = "coterie.bits"
 PEFT_PREFIX = "base_model.model."
 TASK_TYPES = (None, "CAUSAL_LM", "SEQ_2_SEQ_LM")  # Other tasks replace the base model's head.
 # Others, such as PiSSA, subtract the initial adapter from the base model.
@@ -41,6 +43,13 @@ def load_adapter_folder(folder: Path, load_base: Callable[[Path, Any], nn.Module
     base = load_base(base_folder(folder), dtype)
     _check_vocabulary(base, folder)
     return apply_adapter(base, folder)
+
+
+def base_bits(folder: Path) -> int | None:
+    """Return 8 or 4 if Coterie has trained an exported adapter on weights with that many bits."""
+    with suppress(OSError, SafetensorError), safe_open(folder / ADAPTER_WEIGHTS_FILE, "np") as file:
+        return {"4": 4, "8": 8}.get((file.metadata() or {}).get(BITS_KEY, ""))
+    return None
 
 
 def changes_base_weights(folder: Path) -> bool:

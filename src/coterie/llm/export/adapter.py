@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load, save_file
 from torch import Tensor, nn
 
-from coterie.data.pretrained.adapter_folder import PEFT_PREFIX, apply_adapter
+from coterie.data.pretrained.adapter_folder import BITS_KEY, PEFT_PREFIX, apply_adapter
 from coterie.data.pretrained.model_files import ADAPTER_WEIGHTS_FILE
 from coterie.errors import JobError
 from coterie.llm.export.merge import MERGE_TOLERANCE
@@ -103,7 +103,9 @@ def is_plain_lora(model: Any) -> bool:
     return all(".lora_" in name and not name.endswith("bias") for name in names)
 
 
-def save_adapter(model: Any, named: Any, rename: Rename, folder: Path) -> Any:
+def save_adapter(
+    model: Any, named: Any, rename: Rename, folder: Path, bits: int | None = None
+) -> Any:
     """Save a LoRA adapter, and return it as PEFT opens it on `named`, which is changed.
 
     Raises:
@@ -123,6 +125,9 @@ def save_adapter(model: Any, named: Any, rename: Rename, folder: Path) -> Any:
         state = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
         weights = {PEFT_PREFIX + rename(n.removeprefix(PEFT_PREFIX)): v for n, v in state.items()}
         save_file(weights, folder / ADAPTER_WEIGHTS_FILE, {"format": "pt"})
+    if bits in (4, 8):
+        path = folder / ADAPTER_WEIGHTS_FILE
+        save_file(load(path.read_bytes()), path, {"format": "pt", BITS_KEY: str(bits)})
     try:
         opened = apply_adapter(named, folder)
     except JobError as error:

@@ -60,13 +60,14 @@ def partial_folder(folder: Path) -> Iterator[Path]:
             _move_files(Path(partial), folder)
 
 
-def opening_call(module: Any, folder: Path) -> str:
+def opening_call(module: Any, folder: Path, bits: int | None = None) -> str:
     """Return the Python call that opens an exported model or adapter."""
     call = f"{type(base_model(module)).__name__}.from_pretrained"
     if not is_adapted(module):
         return f"{call}({str(folder)!r})"
     revision = f", revision={_base_revision(module)!r}" if _base_revision(module) else ""
-    base = f"{call}({module.get_base_model().config.name_or_path!r}{revision})"
+    nf4 = ", quantization_config=BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type='nf4')"
+    base = f"{call}({module.get_base_model().config.name_or_path!r}{revision}{nf4 * (bits == 4)})"
     return f"PeftModel.from_pretrained({base}, {str(folder)!r})"
 
 

@@ -86,6 +86,8 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
         notes = () if kind == "safetensors" else _add_sizes(described, checked)
         if omitted and kind != "safetensors":
             notes += (f"It omits the outputs that are not tensors: {', '.join(omitted)}.",)
+        if model.preprocessing.encoding:  # Raw numbers can have the same shape as their codes.
+            notes += ("It reads encoded rows, which coterie.preprocess(RUN, FILE) returns.",)
         text = json.dumps(described, indent=2, ensure_ascii=False)
         description.write_text(f"{text}\n", encoding="utf-8")
     return Exported(path, description, checked.largest_difference, notes)

@@ -65,6 +65,7 @@ from coterie.llm.quantization.quantized import check_readable, quantization_of
 from coterie.llm.training.full_modules import COPY
 from coterie.llm.training.lora_targets import with_adapter
 from coterie.machine.torch_device import fork_random_state
+from coterie.serving.loading.in_bits import trained_bits
 from coterie.serving.loading.language_run import (
     check_trained,
     load_run_tokenizer,
@@ -123,7 +124,7 @@ def export_language_model(
         with writing(folder), partial_folder(folder) as partial:
             opened = trained.write_adapter(partial) if is_adapter else trained.write_model(partial)
             _write_tokenizer(trained, source, tokenizer, partial)
-    return opening_call(opened, folder)
+    return opening_call(opened, folder, trained.bits)
 
 
 def write_run_adapter(run: Source, folder: Path) -> None:
@@ -139,7 +140,7 @@ def requantization_warning(source: Source) -> str:
         config = ModelSource.without_weights(*spec_and_root(source)).config
     else:
         config = load_config(base_folder(source.path)).to_dict() if source.is_adapter else {}
-    if quantization_of(config) is None and getattr(source.spec, "bits", None) not in (4, 8):
+    if quantization_of(config) is None and not trained_bits(source):
         return ""
     return (
         "The adapter was trained on quantized weights, so quantizing the merged model in the same "
@@ -193,7 +194,7 @@ class _Trained:
         if encoders_of(self.named):  # Its processor then reads the run's chat template.
             for path in (each for name in PROCESSOR_FILES for each in self.base_files.glob(name)):
                 shutil.copyfile(path, folder / path.name)
-        return save_adapter(self.adapter, self.named, self.rename, folder)
+        return save_adapter(self.adapter, self.named, self.rename, folder, self.bits)
 
     def write_model(self, folder: Path) -> Any:
         check_readable(self.base.name, quantization_of(self.base.config), "merged")
@@ -273,7 +274,7 @@ def _open_folder(source: Source, merge: bool) -> _Trained:
     if has_only_lora_weights(folder) and not rewrites_base_weights(folder):
         adapter = apply_adapter(weightless_model(base), folder)
         if is_plain_lora(adapter):
-            return _Trained(base, weightless_model(base), adapter)
+            return _Trained(base, weightless_model(base), adapter, bits=trained_bits(source))
     if not source.is_adapter:
         raise JobError(BOTH_KINDS.format(folder=folder))
     if not merge:

@@ -364,7 +364,7 @@ def highest_classes(scores: Array, num: int, class_names: Sequence[str]) -> Arra
     indices = np.argsort(reversed_rows, axis=1, kind="stable")[:, :num]
     texts = np.empty(indices.shape, object)
     for (row, place), index in np.ndenumerate(indices.astype(object)):
-        name = f":{class_names[index]}" if index < len(class_names) else ""
+        name = f":{class_names[index]}" if len(class_names) == rows.shape[1] else ""
         texts[row, place] = f"{rows[row, index]}:{index}{name}"
     return texts
 

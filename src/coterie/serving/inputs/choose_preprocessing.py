@@ -16,7 +16,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.samples.arrays import TensorSpec
-from coterie.data.samples.images import ImageTransform, convert_image, decode_image
+from coterie.data.samples.images import ImageTransform, convert_image, decode_image, on_white
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_modules import accepts
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -109,7 +109,19 @@ def _transform_of_data(source: Source) -> tuple[SampleTransform, tuple[str, ...]
         ) from error
     if found is None:
         raise JobError(f"The test data have no transform. {remedy}")
-    return found, modes
+    of_heads = {id(t): t for t in map(find_transform, getattr(task, "tasks", {}).values())}
+    others = [each for each in of_heads.values() if each is not None and each is not found]
+    return functools.partial(_common_input, found, others, remedy) if others else found, modes
+
+
+def _common_input(first: Any, others: list[SampleTransform], remedy: str, raw: Any) -> Any:
+    """Transform a sample for a shared trunk, which can read only one input for all tasks."""
+    sample = first(deepcopy(raw))
+    try:
+        torch.testing.assert_close([each(deepcopy(raw)) for each in others], [sample] * len(others))
+    except AssertionError:
+        raise JobError(f"The tasks have different transforms, so choose one. {remedy}") from None
+    return sample
 
 
 def tokenize_texts(
@@ -186,7 +198,8 @@ def choose_image_inputs(
     mode = use.image_mode or ("L" if is_grey else "RGB")
 
     def process(raw: Any) -> Mapping[str, Tensor]:
-        image = convert_image(decode_image(raw), mode)
+        image = decode_image(raw)
+        image = convert_image(on_white(image) if hasattr(processor, "on_white") else image, mode)
         # The processor would take the height of a tiny image for its channels.
         layout = {"input_data_format": "channels_last"} if image.height in (1, 3) else {}
         return dict(processor(images=image, return_tensors="pt", **layout))

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import unsupported
-from coterie.data.pretrained.adapter_folder import base_folder, changes_base_weights
+from coterie.data.pretrained.adapter_folder import base_bits, base_folder, changes_base_weights
 from coterie.data.pretrained.base_model import check_unchanged
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.model_files import download
@@ -63,7 +63,7 @@ def _base_of(source: Source) -> Base:
             )
         folder = base_folder(source.path)
         auto_class = model_class(load_config(folder), adapter_version(source.path, folder))
-        return Base(folder.resolve(), auto_class)
+        return Base(folder.resolve(), auto_class, base_bits(source.path))
     if source.is_huggingface:
         return Base(source.path.resolve(), model_class(load_config(source.path)))
     if not isinstance(spec := source.spec, LanguageModelSpec) or spec.lora is None:

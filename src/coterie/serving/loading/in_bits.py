@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.pretrained.adapter_folder import base_folder, changes_base_weights
+from coterie.data.pretrained.adapter_folder import base_bits, base_folder, changes_base_weights
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError
 from coterie.llm.models.skeleton import empty_model
@@ -21,9 +21,9 @@ from coterie.serving.loading.source import Source
 
 
 def trained_bits(source: Source) -> int | None:
-    """Return 8 or 4 for a run whose adapter was trained on weights in a format of bitsandbytes."""
-    spec = source.spec
-    return spec.bits if isinstance(spec, LanguageModelSpec) and spec.bits in (4, 8) else None
+    """Return 8 or 4 for an adapter that was trained on weights in a format of bitsandbytes."""
+    bits = base_bits(source.path) if source.is_adapter else getattr(source.spec, "bits", None)
+    return bits if bits in (4, 8) else None
 
 
 def bits_warning(source: Source, bits: int | None) -> str:

@@ -63,10 +63,13 @@ def _load_rounded(spec: LanguageModelSpec, root: str, device: str) -> nn.Module:
         model = load_compact_base(spec, root, dtype, device)
         return model
     model = load_base(spec, root, dtype, device)
-    if spec.lora is not None:
-        # The adapter has learned to correct the quantised weights, not the original ones.
-        for weight, bits in quantized_bits(model, spec.bits).items():
-            weight.data = rounded(weight.data, bits).to(dtype)
+    return model if spec.lora is None else round_base(model, spec.bits)
+
+
+def round_base(model: nn.Module, bits: int | None) -> nn.Module:
+    """Give a base model the quantised weights that its adapter has learned to correct."""
+    for weight, weight_bits in quantized_bits(model, bits).items():
+        weight.data = rounded(weight.data, weight_bits).to(weight.dtype)
     return model
 
 

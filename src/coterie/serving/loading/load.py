@@ -53,6 +53,7 @@ from coterie.tasks.image_models import build_image_model
 from coterie.tasks.lightning.task import set_up_module
 from coterie.tasks.multi_task.network import MultiTaskNet
 from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.training.random_state import initial_seed
 from coterie.training.serialization import find_difference
 
 Weights = Mapping[str, Tensor]
@@ -78,9 +79,23 @@ def read_weights(path: Any) -> dict[str, Tensor]:
         ) from error
 
 
-def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signature) -> nn.Module:
-    """Build the model that a job describes, and load the trained weights into it."""
+@contextmanager
+def seeded_as_trained(source: Source, spec: AnySpec | None = None) -> Iterator[None]:
+    """Seed the building of a model as its run did, for random constants outside its state dict."""
     with fork_random_state():
+        for each in (spec, *getattr(spec, "tasks", {}).values()):
+            if isinstance(ref := getattr(each, "trunk", getattr(each, "model", None)), CallableRef):
+                model_source(ref, source.root)  # An import may draw numbers or set a seed.
+        with initial_seed(source.job.seed if source.job else 0, cpu_only=True):
+            yield
+
+
+def build_from_job(
+    source: Source, spec: AnySpec, weights: Weights, signature: Signature
+) -> nn.Module:
+    """Build the model that a job describes, and load the trained weights into it."""
+    root = source.root
+    with seeded_as_trained(source, spec):
         match spec:
             case SeparateSpec():
                 raise JobError("This run has several separate tasks. Name one of them as RUN/TASK.")
@@ -180,6 +195,8 @@ def load(
 ) -> nn.Module:
     """Load the trained model of a run as a plain torch module.
 
+    It takes tensors, to which `coterie.preprocess` converts tables, texts and images.
+
     A reinforcement learning policy with continuous actions returns them scaled for the
     environment, and one with discrete actions returns logits. Both get the method
     `action(observations, action_mask=None)`. It takes a batch of observations and optionally a
@@ -248,7 +265,7 @@ def load_trained(
     signature = source.signature() or Signature()
     task = _policy_task(source, model)
     if task is not None and (model is None or isinstance(model, ReinforcementTask)):
-        with fork_random_state():
+        with seeded_as_trained(source):
             module = load_weights(task.build(), weights)
     elif model is not None:
         module = load_weights(built_by_user(model, source), weights)
@@ -261,7 +278,7 @@ def load_trained(
             "function or class that builds it, with model=... or --model module:callable."
         )
     else:
-        module = build_from_job(source.spec, source.root, weights, signature)
+        module = build_from_job(source, source.spec, weights, signature)
     module = move_to_device(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
 
@@ -388,7 +405,7 @@ def built_by_user(model: ModelSource, source: Source) -> nn.Module:
     if isinstance(model, str):
         ref = validate(CallableRef, {"call": model}, "model", "the model", "name a function")
         made = model_source(ref, source.find_root([ref.call.partition(":")[0]]))
-    with fork_random_state():
+    with seeded_as_trained(source):
         return built("model", made)
 
 

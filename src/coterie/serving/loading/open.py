@@ -30,6 +30,7 @@ from coterie.serving.loading.load import (
     ModelSource,
     TrainedModel,
     load_trained,
+    say_once,
     with_served_actions,
 )
 from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
@@ -154,7 +155,7 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
         signature,
         preprocessing,
         outputs,
-        class_names=_class_names(trained, signature, use_spec),
+        class_names=tuple(use_spec.classes or _class_names(trained, signature, outputs)),
         columns=tuple(
             use_spec.columns or [c.name for c in preprocessing.encoding] or signature.columns
         ),
@@ -232,10 +233,19 @@ def _find_signature(trained: TrainedModel, use: UseSpec) -> Signature:
     return guess_signature(trained.module)
 
 
-def _class_names(trained: TrainedModel, signature: Signature, use: UseSpec) -> tuple[str, ...]:
-    of_task = getattr(trained.source.spec, "classes", None)
-    names = use.classes or of_task or signature.classes or huggingface.class_names(trained.module)
-    return tuple(names)
+def _class_names(
+    trained: TrainedModel, signature: Signature, outputs: tuple[TensorSpec, ...]
+) -> Sequence[str]:
+    spec = trained.source.spec
+    heads = {each.name for each in outputs if each.shape[1:] == (len(signature.classes),)}
+    if isinstance(spec, MultiSpec) and len(heads & _logits(trained, outputs)) > 1:
+        say_once(
+            "Classes are given as numbers, because the run knows their names for only one task. "
+            "If the tasks have the same classes, name them with --use 'classes=[NAME, ...]'."
+        )
+        return ()
+    of_task = getattr(spec, "classes", None)
+    return of_task or signature.classes or huggingface.class_names(trained.module)
 
 
 def _logits(trained: TrainedModel, outputs: tuple[TensorSpec, ...]) -> frozenset[str]:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.pretrained.adapter_folder import adapted_layers, load_adapter_folder
+from coterie.data.pretrained.adapter_folder import adapted_layers, base_bits, load_adapter_folder
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
 from coterie.data.pretrained.weights import ModelSource
@@ -22,6 +22,7 @@ from coterie.llm.models.weight_reader import WeightFormat, load_frozen
 from coterie.llm.quantization.quantized import is_from_gguf, quantization_of
 from coterie.llm.quantization.quantized_model import can_load_compactly, load_quantized
 from coterie.machine.precision import dtype_name, pretrained_dtype
+from coterie.serving.loading.language_run import round_base
 from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, has_pooling
 
@@ -56,7 +57,8 @@ def load_adapter_base(
             return load_quantized(source, torch.float32, is_compact=False)
         return load_quantized(source, pretrained_dtype(source.config.get("dtype"), device))
     dtype = _dtype_on(device, base) if dtype == "auto" else dtype
-    return load_model(base, TEXT_CLASS if version == 1 else None, dtype=dtype, device=device)
+    model = load_model(base, TEXT_CLASS if version == 1 else None, dtype=dtype, device=device)
+    return round_base(model, base_bits(folder))
 
 
 def _dtype_on(device: str, folder: Path) -> Any:

@@ -16,12 +16,17 @@ from coterie.config.support import unsupported
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
-from coterie.machine.torch_device import fork_random_state
 from coterie.runs.checkpoints.safetensors_header import Header, TensorEntry
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.inputs.preprocessing import arrange_inputs
-from coterie.serving.loading.load import TrainedModel, built_by_user, fitting_weights, read_stored
+from coterie.serving.loading.load import (
+    TrainedModel,
+    built_by_user,
+    fitting_weights,
+    read_stored,
+    seeded_as_trained,
+)
 from coterie.serving.loading.open import describe_model
 from coterie.serving.loading.source import Source
 from coterie.serving.models.torch_model import TorchModel, name_outputs
@@ -103,7 +108,7 @@ class Outline:
 
 def build_untrained(source: Source, model: str, device: str) -> nn.Module:
     """Build a run's model without its weights. `model` overrides the job's model."""
-    with fork_random_state(), torch.device(device):
+    with torch.device(device), seeded_as_trained(source, None if model else source.spec):
         if model:
             return built_by_user(model, source).eval()
         if isinstance(source.spec, ImagesSpec):

@@ -1,0 +1,206 @@
+"""The model that a user receives reproduces the score that was printed.
+
+Each test is a row of the table, and `tests/support/delivered.py` has the columns. The rows that
+need transformers are in `tests/libraries/test_delivered_models.py`.
+"""
+
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+
+import coterie
+from tests.support.delivered import (
+    CLASSES,
+    Images,
+    Refused,
+    Rows,
+    best_metrics,
+    check_row,
+    command,
+    train,
+    write_images,
+    write_rows,
+)
+
+TABLE = "train rows.csv --validation held.csv --missing -999 --set optimizer.with.lr=0.02"
+GRAPHS = ("torch_export", "onnx")  # They are slow, so each architecture is traced only once.
+NO_SINGLE_LABEL = {"evaluate": "score them yourself"}
+CODE = """
+from pathlib import Path
+
+import numpy as np
+import torch
+from PIL import Image
+from torch import nn
+
+torch.manual_seed(1)
+
+
+class Folder:
+    def __init__(self, path, scale=255):
+        self.files = sorted(Path(path).glob("*/*"))
+        self.classes = sorted({each.parent.name for each in self.files})
+        self.transform = lambda image: torch.tensor(np.array(image)).flatten() / scale
+
+    def __len__(self):
+        return len(self.files)
+
+    def __getitem__(self, index):
+        file = self.files[index]
+        return self.transform(Image.open(file)), self.classes.index(file.parent.name)
+
+
+class RandomFeatures(nn.Linear):
+    def __init__(self):
+        super().__init__(32, 2)
+        self.register_buffer("projection", torch.randn(192, 32), persistent=False)
+        self.order = np.random.permutation(32).tolist()
+
+    def forward(self, inputs):
+        return super().forward((inputs @ self.projection).sin()[:, self.order])
+
+
+def by_fifty(image):
+    return torch.tensor(np.array(image)).flatten() / 50
+
+
+def trunk():
+    return nn.Sequential(nn.Linear(192, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Dropout(0.1))
+
+
+def head():
+    return nn.Linear(16, 2)
+
+
+def net():
+    return nn.Sequential(*trunk(), head())
+"""
+
+
+@pytest.fixture(autouse=True)
+def _own_code(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    Path("zoo.py").write_text(CODE)
+    yield
+    sys.modules.pop("zoo", None)
+
+
+def own_task(name, model, **options):
+    """Return a task on the folders NAME and NAME-held, with classes that no other task has."""
+    task = {"model": f"zoo:{model}", "metrics": {"accuracy": "coterie.tasks.tabular:accuracy"}}
+    for role, path in (("train", name), ("test", f"{name}-held")):
+        write_images(path, (f"big-{name}", f"small-{name}"))
+        task[role] = {"call": "zoo:Folder", "with": {"path": path, **options}}
+    return task
+
+
+def train_own(task, **keys):
+    optimizer = {"call": "torch.optim:Adam", "with": {"lr": 0.02}}
+    job = {"name": "own", "task": task, "optimizer": optimizer, "batch": 8, "best": "test_loss"}
+    Path("own.yaml").write_text(yaml.safe_dump({**job, "until": {"epochs": 12}, **keys}))
+    return train("train own.yaml")
+
+
+def two_tasks(model):
+    return {name: own_task(name, model) for name in ("cats", "dogs")}
+
+
+def test_table_classification():
+    write_rows("age", "price", "city", "day", "answer")
+    summary = train(f"{TABLE} --label answer --epochs 12")
+    check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES))
+
+
+def test_table_regression():
+    write_rows("age", "price", "amount")
+    summary = train(f"{TABLE} --label amount --epochs 20")
+    check_row("rows", best_metrics(summary), Rows("held.csv", "amount"))
+
+
+def test_text():
+    write_rows("note", "answer")
+    summary = train(f"{TABLE} --label answer --epochs 12")
+    check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES))
+
+
+def test_images():
+    write_images("photos")
+    write_images("held", is_rare=True)
+    summary = train("train photos --validation held --epochs 12 --set best=test_loss")
+    check_row("photos", best_metrics(summary), Images("held"))
+
+
+def test_a_resumed_run():
+    write_rows("age", "price", "city", "day", "answer")
+    first = train(f"{TABLE} --label answer --epochs 6")
+    summary = train("train rows.yaml --resume --epochs 12")
+    assert best_metrics(summary) == best_metrics(first)
+    check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES), without=GRAPHS)
+
+
+def test_the_python_result():
+    import zoo
+
+    write_images("photos")
+    write_images("held")
+    task = coterie.Supervised("own", zoo.net, zoo.Folder("photos"), zoo.Folder("held"))
+    result = coterie.train(task, torch.optim.Adam, batch=8, until={"epochs": 30})
+    held_out = Images("held")
+    model = coterie.load(result.folder)
+    inputs = torch.stack([image for image, _ in zoo.Folder("held")])
+    best = held_out.score(model(inputs))["test_loss"]
+    assert best == pytest.approx(best_metrics(result.summary)["test_loss"], rel=1e-5)
+    model.load_state_dict(result.weights())
+    last = held_out.score(model(inputs))["test_loss"]
+    assert last == pytest.approx(result.summary["metrics"]["test_loss"], rel=1e-5)
+
+
+def test_random_constants_outside_the_state_dict():
+    summary = train_own(own_task("cats", "RandomFeatures"), seed=7)
+    del sys.modules["zoo"]  # Importing it again sets another seed.
+    check_row("own", best_metrics(summary), Images("cats-held"), without=["onnx"])
+
+
+def test_multi_task():
+    summary = train_own(
+        {"trunk": "zoo:trunk", "tasks": two_tasks("head"), "balance": "uncertainty"}
+    )
+    for task, without in (("dogs", ()), ("cats", GRAPHS)):
+        printed = best_metrics(summary, task)
+        held_out = Images(f"{task}-held", output=task)
+        check_row("own", printed, held_out, refused=NO_SINGLE_LABEL, without=without)
+
+
+def test_multi_task_with_a_transform_for_each_task():
+    tasks = {"cats": own_task("cats", "head"), "dogs": own_task("dogs", "head", scale=50)}
+    summary = train_own({"trunk": "zoo:trunk", "tasks": tasks})
+    held_out = Images("dogs-held", output="dogs")
+    with pytest.raises(Refused, match="different transforms"):
+        held_out.predict("own")
+    found = held_out.predict("own", "--use transform=zoo:by_fifty --use content=image")
+    assert found == pytest.approx(best_metrics(summary, "dogs"), rel=1e-5)
+    command("export own --to safetensors")
+
+
+def test_separate_tasks():
+    summary = train_own({"kind": "separate", "tasks": two_tasks("net")}, knowledge={})
+    for task, without in (("dogs", ()), ("cats", GRAPHS)):
+        held_out = Images(f"{task}-held")
+        check_row(f"own/{task}", best_metrics(summary, task), held_out, without=without)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("strategy", ["diloco(3)", "local-sgd(3)", "all-reduce"])
+def test_two_agents_with_batch_norm(strategy):
+    summary = train_own(
+        own_task("cats", "net"), agents={"local": 2, "use_all": True}, strategy=strategy
+    )
+    assert len(summary["shares"]) == 2
+    held_out = Images("cats-held")
+    check_row("own", best_metrics(summary), held_out, without=GRAPHS)
+    last = held_out.score(coterie.load("own", "latest")(held_out.inputs("own")))
+    assert last == pytest.approx(summary["metrics"], rel=1e-4)
