@@ -33,7 +33,6 @@ from coterie.former_names import add_former_names
 if TYPE_CHECKING:
     from coterie.api.finetune import finetune
     from coterie.api.generate import generate
-    from coterie.api.preprocess import preprocess
     from coterie.api.submit import submit
     from coterie.config.job import Job, load_job
     from coterie.launch.federate import federate
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from coterie.monitor.keras_callbacks import KerasCallbacks
     from coterie.scripts.user_loop.api import join
     from coterie.serving.loading.load import load
+    from coterie.serving.outputs.predictions import preprocess
     from coterie.sync.codecs import ErrorFeedback, Fp16, Int8
     from coterie.sync.exchange import Reduce
     from coterie.sync.outer_optimizers import Outer
@@ -135,7 +135,6 @@ except metadata.PackageNotFoundError:
 _LAZY_NAMES = {
     "api.finetune": ("finetune",),
     "api.generate": ("generate",),
-    "api.preprocess": ("preprocess",),
     "api.submit": ("submit",),
     "config.job": ("Job", "load_job"),
     "launch.federate": ("federate",),
@@ -143,6 +142,7 @@ _LAZY_NAMES = {
     "monitor.keras_callbacks": ("KerasCallbacks",),
     "scripts.user_loop.api": ("join",),
     "serving.loading.load": ("load",),
+    "serving.outputs.predictions": ("preprocess",),
     "sync.codecs": ("ErrorFeedback", "Fp16", "Int8"),
     "sync.exchange": ("Reduce",),
     "sync.outer_optimizers": ("Outer",),

@@ -17,7 +17,6 @@ from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.config.table_spec import TableSpec
 from coterie.errors import JobError
-from coterie.monitor.summary_table import summary_rows
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.response import Refusal
 from coterie.serving.inputs.input_forms import read_files
@@ -258,12 +257,6 @@ def test_agents_can_tell_that_their_copies_of_a_table_differ(folder, tmp_path):
     header, *rows = Path("people.csv").read_text().splitlines()
     assert checksum([header, *rows]) == checksum([header, *rows], "\r\n")
     assert checksum([header, *rows]) != checksum([header, *sorted(rows)])
-
-
-def test_the_summary_shows_the_accuracy_of_the_weights_that_predict_uses(folder):
-    events = map(json.loads, Path("runs/people/events.jsonl").read_text().splitlines())
-    [summary] = (event for event in events if event["kind"] == "summary")
-    assert "accuracy 1, balanced_accuracy 1, auroc 1" in dict(summary_rows(summary))["result"]
 
 
 def test_all_columns_are_offered_as_the_label(folder):

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
-from typer.testing import CliRunner
 
 import coterie
-from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.launch.split.split_choice import is_split
@@ -74,15 +71,6 @@ def test_only_a_whole_model_needs_a_sample_for_each_agent():
     job = load_job(RUN / "job.yaml", ["agents=2"]).model_copy(update={"root": str(Path.cwd())})
     with pytest.raises(coterie.CoterieError, match="too small for 2 agents"):
         is_split(job)
-
-
-def test_evaluation_gives_the_loss_of_the_exported_model():
-    write_run("gpt2", None)
-    assert export("split", "--out", "whole").exit_code == 0
-    commands = (["evaluate", name, "chats.jsonl", "--json"] for name in ("split", "whole"))
-    results = [CliRunner().invoke(app, command) for command in commands]
-    run_loss, exported_loss = (json.loads(result.stdout)["test_loss"] for result in results)
-    assert run_loss == pytest.approx(exported_loss)
 
 
 @pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -24,8 +23,6 @@ from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.llm.training import loss
 from coterie.llm.training.attention import enable_packing, is_packed
 from coterie.llm.training.packing import count_labels
-from coterie.serving.loading.load import load_trained
-from coterie.serving.loading.source import Source
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.libraries import tiny_models
@@ -142,13 +139,6 @@ def test_a_run_stores_only_its_adapter_and_resumes_exactly(root: Path) -> None:
     train(root, steps=5, resume=run)
     resumed, expected = (coterie.load(each, "latest")(TOKENS).logits for each in (run, whole))
     assert torch.equal(resumed, expected)
-
-
-def test_evaluate_gives_the_loss_of_the_runs_own_evaluation(root: Path) -> None:
-    folder = train(root, validation="chats.jsonl", max_length=6)
-    done = CliRunner().invoke(app, ["evaluate", str(folder), "chats.jsonl", "--json"])
-    own = load_trained(Source.find(folder)).metrics
-    assert json.loads(done.stdout)["test_loss"] == pytest.approx(own["test_loss"], rel=1e-5)
 
 
 def test_a_changed_base_model_is_refused(root: Path) -> None:

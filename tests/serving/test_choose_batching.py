@@ -14,8 +14,14 @@ from torch.nn.utils.rnn import pad_sequence
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
+from coterie.serving.inputs.choose_preprocessing import TEXTS
 from coterie.serving.inputs.made_up_inputs import find_outputs
-from coterie.serving.inputs.preprocessing import read_tensors, transform_samples
+from coterie.serving.inputs.preprocessing import (
+    Preprocessing,
+    as_text,
+    read_tensors,
+    transform_samples,
+)
 from coterie.serving.models.torch_model import TorchModel, name_outputs
 from coterie.serving.outputs import predictions
 from coterie.serving.stages.pipeline import StagedModel, Stages, with_batching
@@ -128,7 +134,9 @@ def test_texts_share_a_batch_only_if_padding_does_not_show(function, expected, s
     def lengths(text):
         return torch.tensor([[float(len(word))] for word in text.split()])
 
-    padding = transform_samples(lengths, "text", collate=lambda rows: pad_sequence(rows, True))
+    padding = Preprocessing(
+        TEXTS, lambda inputs: pad_sequence([lengths(as_text(t)) for t in inputs["input"]], True)
+    )
     model = opened(function, (-1, 1), preprocessing=padding)
     assert ask_together(model, [["hi"], ["one four three"]]) == expected
     assert model.module.sizes == sizes

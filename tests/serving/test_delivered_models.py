@@ -28,6 +28,7 @@ from tests.support.delivered import (
 TABLE = "train rows.csv --validation held.csv --missing -999 --set optimizer.with.lr=0.02"
 GRAPHS = ("torch_export", "onnx")  # They are slow, so each architecture is traced only once.
 NO_SINGLE_LABEL = {"evaluate": "score them yourself"}
+BY_FIFTY = "--use transform=zoo:by_fifty --use content=image"
 CODE = """
 from pathlib import Path
 
@@ -65,6 +66,15 @@ class RandomFeatures(nn.Linear):
 
 def by_fifty(image):
     return torch.tensor(np.array(image)).flatten() / 50
+
+
+def collate(samples, factor):
+    inputs, targets = torch.utils.data.default_collate(samples)
+    return inputs * factor, targets
+
+
+def predict(model, batch, factor):
+    return model(batch[0] * factor), batch[1]
 
 
 def trunk():
@@ -165,6 +175,19 @@ def test_random_constants_outside_the_state_dict():
     check_row("own", best_metrics(summary), Images("cats-held"), without=["onnx"])
 
 
+@pytest.mark.parametrize("factor", [255 / 50, 1])
+@pytest.mark.parametrize("key", ["collate", "predict"])
+def test_preprocessing_outside_the_transform(key, factor):
+    function = {"call": f"zoo:{key}", "with": {"factor": factor}}
+    printed = best_metrics(train_own({**own_task("cats", "net"), key: function}))
+    held_out = Images("cats-held")
+    if factor != 1:
+        with pytest.raises(Refused, match="changes the input"):
+            held_out.evaluate("own")
+    found = held_out.predict("own", "" if factor == 1 else BY_FIFTY)
+    assert found == pytest.approx(printed, rel=1e-5)
+
+
 def test_multi_task():
     summary = train_own(
         {"trunk": "zoo:trunk", "tasks": two_tasks("head"), "balance": "uncertainty"}
@@ -181,7 +204,7 @@ def test_multi_task_with_a_transform_for_each_task():
     held_out = Images("dogs-held", output="dogs")
     with pytest.raises(Refused, match="different transforms"):
         held_out.predict("own")
-    found = held_out.predict("own", "--use transform=zoo:by_fifty --use content=image")
+    found = held_out.predict("own", BY_FIFTY)
     assert found == pytest.approx(best_metrics(summary, "dogs"), rel=1e-5)
     command("export own --to safetensors")
 

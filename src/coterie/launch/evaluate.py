@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-import safetensors.torch
 import torch
 from torch import nn
 
@@ -16,14 +15,15 @@ from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import best_device
 from coterie.runs.checkpoints import checkpoint
-from coterie.runs.checkpoints.best_weights import best_file
+from coterie.serving.loading.load import load_trained
+from coterie.serving.loading.source import Source
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.multi_task.interference import Interference, interference
 from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
-from coterie.training.snapshot import MODEL_FILE, Snapshot
+from coterie.training.snapshot import Snapshot
 
 USUAL_SCORES = ("return", "spread", "success", "length")
 
@@ -49,16 +49,9 @@ class TrainedAgent:
             )
         task = from_spec(name or job.name, spec.as_stored(), job.root)
         assert isinstance(task, ReinforcementTask)
-        weights = folder / best_file(name)
-        if weights.is_file():
-            state = safetensors.torch.load_file(weights)
-        else:
-            weights = checkpoint.newest_checkpoint(folder) or folder
-            file = f"{name}/{MODEL_FILE}" if name else MODEL_FILE
-            state = safetensors.torch.load(checkpoint.load(folder).files[file])
-        model = task.build()
-        model.load_state_dict(state)
-        return cls(task, model, weights)
+        source = Source(folder, job.name, job, learner=name, task=name)
+        model = load_trained(source, device="cpu", model=task).module
+        return cls(task, model, source.weights().path)
 
     def test(self, num_episodes: int, seed: int) -> Mapping[str, float | None]:
         """Play episodes, and return the mean return, its spread, success rate and length."""

@@ -7,7 +7,7 @@ import json
 import numpy as np
 import pytest
 
-from coterie.serving.http.open_inference import OpenInference
+from coterie.serving.http.open_inference import OpenInference, highest_classes
 from coterie.serving.http.response import Refusal
 from tests.support.asgi import SumModel
 
@@ -74,3 +74,7 @@ def test_binary_answers_describe_their_own_outputs_each_time(named):
         assert (found["datatype"], found["shape"]) == (datatype, list(output.shape))
         assert found["parameters"]["binary_data_size"] == len(body) - num_json == num_bytes
         assert answer.get("id") == named.get("id")
+
+
+def test_an_output_of_another_width_does_not_get_the_class_names():
+    assert highest_classes(np.array([[5, 1, 2]]), 1, ["cat", "dog"]).tolist() == [["5:0"]]

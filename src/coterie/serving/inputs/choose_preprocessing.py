@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from typing import Any
 
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.table_spec import TableSpec
+from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.samples.arrays import TensorSpec
@@ -111,16 +113,31 @@ def _transform_of_data(source: Source) -> tuple[SampleTransform, tuple[str, ...]
         raise JobError(f"The test data have no transform. {remedy}")
     of_heads = {id(t): t for t in map(find_transform, getattr(task, "tasks", {}).values())}
     others = [each for each in of_heads.values() if each is not None and each is not found]
+    if isinstance(spec := source.spec, TaskSpec | SeparateTask) and (spec.collate or spec.predict):
+        others.append(functools.partial(_evaluated_input, task, found))
     return functools.partial(_common_input, found, others, remedy) if others else found, modes
 
 
+def _evaluated_input(task: Any, transform: SampleTransform, raw: Any) -> Any:
+    """Return a sample as the model receives it after the task's `collate` and `predict`."""
+    sample = transform(raw)
+    batches: list[Any] = []
+    with suppress(Exception):  # `predict` gets no outputs, and a sample may have another form.
+        task.predict(batches.append, task.collate([(sample, *task.test[0][1:])]))
+    is_known = batches and isinstance(batches[0], Tensor) and isinstance(sample, Tensor)
+    return batches[0][0].cpu() if is_known else sample
+
+
 def _common_input(first: Any, others: list[SampleTransform], remedy: str, raw: Any) -> Any:
-    """Transform a sample for a shared trunk, which can read only one input for all tasks."""
+    """Transform a sample, unless the run has evaluated its model on another form of it."""
     sample = first(deepcopy(raw))
     try:
         torch.testing.assert_close([each(deepcopy(raw)) for each in others], [sample] * len(others))
     except AssertionError:
-        raise JobError(f"The tasks have different transforms, so choose one. {remedy}") from None
+        raise JobError(
+            "The model needs one transform for all of its preprocessing, but the job's tasks have "
+            f"different transforms, or its `collate` or `predict` changes the input. {remedy}"
+        ) from None
     return sample
 
 

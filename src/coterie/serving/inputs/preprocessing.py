@@ -74,10 +74,7 @@ def arrange_inputs(tensors: Mapping[str, Tensor]) -> Any:
 
 
 def transform_samples(
-    transform: SampleTransform,
-    content: Content,
-    shape: tuple[int, ...] = (),
-    collate: Callable[[list[Any]], Any] = default_collate,
+    transform: SampleTransform, content: Content, shape: tuple[int, ...] = ()
 ) -> Preprocessing:
     """Return preprocessing that applies the training transform to each sample."""
     decoders: dict[Content, Callable[[Any], Any]] = {
@@ -91,16 +88,14 @@ def transform_samples(
 
     def prepare(inputs: Arrays) -> Any:
         # Decoded images are large, so only one is held at a time.
-        return _transform_all(transform, map(decoders[content], inputs[INPUT]), collate)
+        return _transform_all(transform, map(decoders[content], inputs[INPUT]))
 
     return Preprocessing((spec,), prepare)
 
 
-def _transform_all(
-    transform: SampleTransform, samples: Iterable[Any], collate: Callable[[list[Any]], Any]
-) -> Any:
+def _transform_all(transform: SampleTransform, samples: Iterable[Any]) -> Any:
     try:
-        return collate([transform(sample) for sample in samples])
+        return default_collate([transform(sample) for sample in samples])
     except JobError:
         raise
     except Exception as error:
@@ -124,7 +119,7 @@ def transform_records(
         if RECORD_INPUT not in inputs:
             return numbers.prepare(inputs)
         records = (as_record(map(as_text, row), columns) for row in inputs[RECORD_INPUT])
-        return _transform_all(transform, records, default_collate)
+        return _transform_all(transform, records)
 
     if takes_numbers:
         return Preprocessing(numbers.inputs, prepare, (cells,))

@@ -90,11 +90,11 @@ def seeded_as_trained(source: Source, spec: AnySpec | None = None) -> Iterator[N
             yield
 
 
-def build_from_job(
-    source: Source, spec: AnySpec, weights: Weights, signature: Signature
-) -> nn.Module:
+def build_from_job(source: Source, weights: Weights, signature: Signature) -> nn.Module:
     """Build the model that a job describes, and load the trained weights into it."""
+    spec = source.spec
     root = source.root
+    assert spec is not None
     with seeded_as_trained(source, spec):
         match spec:
             case SeparateSpec():
@@ -195,8 +195,6 @@ def load(
 ) -> nn.Module:
     """Load the trained model of a run as a plain torch module.
 
-    It takes tensors, to which `coterie.preprocess` converts tables, texts and images.
-
     A reinforcement learning policy with continuous actions returns them scaled for the
     environment, and one with discrete actions returns logits. Both get the method
     `action(observations, action_mask=None)`. It takes a batch of observations and optionally a
@@ -278,7 +276,7 @@ def load_trained(
             "function or class that builds it, with model=... or --model module:callable."
         )
     else:
-        module = build_from_job(source, source.spec, weights, signature)
+        module = build_from_job(source, weights, signature)
     module = move_to_device(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
 

@@ -1,4 +1,4 @@
-"""Turns a model's outputs into the predictions that `coterie predict` prints or writes."""
+"""Turns files into a model's inputs, and its outputs into the results of `coterie predict`."""
 
 from __future__ import annotations
 
@@ -21,18 +21,20 @@ from torch import Tensor
 from coterie.config.fields import CallableRef
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
-from coterie.data.files.sources import Data
+from coterie.data.files.sources import Data, DataSource
 from coterie.errors import JobError, quoted
 from coterie.llm.chat.image_inputs import process_images
 from coterie.llm.generation.request import Request
 from coterie.llm.generation.text import as_outputs
 from coterie.llm.training_data.chat_examples import image_files
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.inputs.extra_column import read_with_column
+from coterie.serving.inputs.input_forms import as_run_reads, read_files
 from coterie.serving.inputs.preprocessing import read_tensors
 from coterie.serving.inputs.raw_tables import federated_task
-from coterie.serving.loading.open import OpenedModel, without_generation
+from coterie.serving.loading.open import OpenedModel, open_model, without_generation
 from coterie.serving.loading.source import Source
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import Arrays, ServedModel
@@ -54,6 +56,28 @@ from coterie.tasks.post_training import PostTrainingData
 BATCH_SIZE = 256
 IMAGE_BATCH_SIZE = 32  # the activations of one image can take tens of megabytes
 NUM_SHOWN = 10
+
+
+def preprocess(run: str | Path, data: str | Path, *, runs: str | Path = DEFAULT_RUNS_FOLDER) -> Any:
+    """Convert raw data to the input of `coterie.load(run)` and of the run's exports.
+
+    Args:
+        run: The name or folder of a run, or `RUN/TASK`.
+        data: A file or a folder of images, which is read as `coterie predict` reads it.
+        runs: The folder in which runs are looked up by name.
+
+    Returns:
+        One batch on the CPU with all samples. Images are in the order of their paths.
+
+    Raises:
+        JobError: If the data does not fit the model, or the model generates text.
+    """
+    if not isinstance(model := open_model(run, device="cpu", runs=runs), TorchModel):
+        raise JobError(f"{model.name} generates text. Use its tokenizer, or `coterie.generate`.")
+    found = DataSource.of(Path(data))
+    spec = Source.find(run, runs).spec
+    files = found.path if found.is_image_folder() else as_run_reads(found, spec, "", model.columns)
+    return model.preprocessing.prepare(read_files([files], model)[0])
 
 
 def predict_all(
