@@ -71,6 +71,7 @@ PUBLIC = [
     "load_job",
     "own_loss",
     "parse",
+    "preprocess",
     "shared_dataset",
     "submit",
     "train",

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 
 import numpy as np
+import onnxruntime
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from coterie.errors import JobError
 from coterie.runs.signature import InputTensor, Signature
@@ -15,6 +17,33 @@ from coterie.serving.inputs.made_up_inputs import Cases
 from coterie.serving.loading.open import open_model
 
 ROWS = torch.arange(8.0).reshape(2, 1, 2, 2)
+
+
+def test_exports(train):
+    import shelf
+
+    model = open_model(train(), device="cpu")
+    expected = model.module(ROWS).detach()
+    plain = shelf.model()
+    plain.load_state_dict(
+        load_file(export_model(model, "safetensors", model_path("w.safetensors")).path)
+    )
+    program = torch.export.load(str(export_model(model, "torch-export", model_path("p.pt2")).path))
+    session = onnxruntime.InferenceSession(export_model(model, "onnx", model_path("o.onnx")).path)
+    found = [
+        plain(ROWS),
+        program.module()(ROWS),
+        torch.from_numpy(session.run(None, {"input": ROWS.numpy()})[0]),
+    ]
+    assert all(torch.allclose(each, expected, atol=1e-5) for each in found)
+    described = json.loads(model_path("o.json").read_text())
+    assert described["inputs"] == [{"name": "input", "datatype": "FP32", "shape": [-1, 1, 2, 2]}]
+
+
+def model_path(name):
+    from pathlib import Path
+
+    return Path("out", name)
 
 
 class Branches(torch.nn.Module):
