@@ -38,6 +38,7 @@ KINDS = {
     "online": {"task": {**PAIRS, "grpo": {"rewards": ["exact"]}}},
 }
 FEATURES = {
+    "patience": {"until": {"patience": 2}},
     "federation": {"federation": GUESTS},
     "task.lora.dropout": {"task": {"lora": {"dropout": 0.1}}},
     "full": {"task": {"lora": None}},

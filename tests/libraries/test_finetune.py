@@ -37,6 +37,15 @@ def test_a_comparison_is_optional_and_cannot_fail_the_run(monkeypatch):
     assert (summary["steps"], "compar" in screen.replace(str(Path.cwd()), "")) == (1, False)
 
 
+@pytest.mark.parametrize("placement", ["--agents=1", "--agents=2", "--agents=1 --stages=1"])
+def test_a_harmful_run_stops_early_and_says_so(placement):
+    options = "--set", "optimizer.with.maximize=true", "--set", "until.patience=1"
+    summary, screen = finetune(*placement.split(), *options)
+    assert (summary["epochs"], "no better than the base model" in screen) == (2, True)
+    before, _ = summary["comparison"]["models"].values()
+    assert summary["baseline"][0]["value"] == pytest.approx(before["test_loss"], abs=1e-3)
+
+
 def test_a_finished_lora_run_continues_with_more_steps():
     first, _ = finetune("--steps", "2", "--agents", "1")
     second, _ = finetune("--steps", "4", "--agents", "1", "--resume")

@@ -430,6 +430,7 @@ class SeparateAgent:
         is_time_due = now_s - slot.scored_at_s >= max(SCORE_INTERVAL_S, scoring_s)
         if is_done or is_pass_due or (is_time_due and not self.job.has_patience):
             yield from self._evaluate(slot)
+            slot.scored_step = slot.student.num_steps
             slot.scored_at_s = yield effects.Now()
             slot.score_took_s = slot.scored_at_s - now_s
             slot.reported_at_s = -math.inf

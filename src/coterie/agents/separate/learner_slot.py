@@ -58,7 +58,7 @@ class LearnerSlot:
     updated_at_steps: int = 0  # when it last accepted an update, or started on this agent
     is_disconnected: bool = False
     scored_epoch: int = 0
-    scored_step: int = -1
+    scored_step: int = -1  # An evaluation because the run stops does not count.
     best_value: float | None = None  # of its own weights so far, by the metric that chooses them
     best_weights: list[memoryview] = field(default_factory=list)  # not sent yet
 
@@ -70,7 +70,6 @@ class LearnerSlot:
     def note_scores(self, metrics: Mapping[str, float], best: BestMetric) -> None:
         """Record new metrics, and copy the weights if they are the best so far."""
         self.metrics, self.scored_epoch = metrics, self.student.data_epoch
-        self.scored_step = self.student.num_steps
         score = BestScore.of(metrics, best, self.student.num_steps, self.student.num_epochs)
         if score.beats(self.best_value):
             self.best_value = score.value
