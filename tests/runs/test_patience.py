@@ -7,7 +7,7 @@ import pytest
 from coterie.config.job import parse_job
 from coterie.errors import JobError
 from coterie.runs.checkpoints.best_weights import logged_scores
-from coterie.runs.limits import Patience
+from coterie.runs.patience import Patience
 from coterie.tasks.tabular import accuracy
 from tests.support.three_classes import classifier, train
 

@@ -17,8 +17,9 @@ from coterie.leases import (
     split_spans,
 )
 from coterie.runs.checkpoints.checkpoint import describe_layout
-from coterie.runs.limits import Limits, Patience, RecentLoss, RecentSpeed
+from coterie.runs.limits import Limits, RecentLoss, RecentSpeed
 from coterie.runs.log import events
+from coterie.runs.patience import Patience
 from coterie.runs.trained_time import TrainedTime
 from coterie.types import Layout
 

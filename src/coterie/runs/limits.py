@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any
 
-from coterie.config.best_metric import best_metric_of
 from coterie.config.federation import FEDERATED_BUDGETS
-from coterie.config.job import Job
-from coterie.config.task_specs import BUDGETS, PATIENCE
-from coterie.runs.checkpoints.best_weights import BestScore, logged_scores
-from coterie.runs.log.event_text import metrics_of
-from coterie.runs.log.shown_metrics import shown_name
+from coterie.config.task_specs import BUDGETS
 
 BUDGET_KEYS = frozenset({*BUDGETS, *FEDERATED_BUDGETS})  # all other keys of `until` are metrics
 INTERRUPTED = "interrupted"  # the reason of a run that the user has stopped
@@ -24,39 +16,6 @@ SPEED_WINDOW_S = 10.0
 # The time left is estimated after this much of the remaining work, or after this long.
 MIN_OBSERVED_FRACTION = 0.02
 MIN_OBSERVED_S = 10.0
-
-
-class Patience:
-    """Counts the evaluations since the `best` metric of a model or separate learner improved."""
-
-    def __init__(self, job: Job, learner: str = "") -> None:
-        self._learner = learner
-        self._limit = job.until[PATIENCE] if job.has_patience else 0
-        spec: Any = job.task
-        spec = spec.tasks[spec.students[learner]] if learner else spec
-        self._best = best_metric_of(job.best, spec.scores if spec else ())
-        self._history = [(0, math.nan, 0)]  # the step, the best value and the evaluations since
-
-    def restore(self, run: Path, num_steps: float) -> None:
-        """Count the logged evaluations up to the step from which a run continues."""
-        for event in logged_scores(run) if self._limit else ():
-            if event.get("pupil", "") == self._learner and event.get("steps", 0) <= num_steps:
-                self.add(event.get("steps", 0), metrics_of(event))
-
-    def add(self, step: int, metrics: Mapping[str, float]) -> None:
-        """Count an evaluation. It replaces those of the same step and of steps that were undone."""
-        if self._limit and step:
-            while self._history[-1][0] >= step:
-                self._history.pop()
-            _, best, num = self._history[-1]
-            new = BestScore.of(metrics, self._best, step, 0)
-            self._history.append((step, new.value, 0) if new.beats(best) else (step, best, num + 1))
-
-    def reached(self) -> str:
-        """Say that the patience has run out, or return ""."""
-        if not 0 < self._limit <= self._history[-1][2]:
-            return ""
-        return f"{shown_name(self._best.metric)} stopped improving (until.patience={self._limit:g})"
 
 
 @dataclass

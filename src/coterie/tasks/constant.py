@@ -43,7 +43,7 @@ def constants(example: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> 
         if (best := _minimum(zero, lambda raw: loss_of(link(raw)))) is None:
             return  # Only the range of the model's outputs bounds the loss.
         yield link(best)
-    labels, counts = targets[targets >= 0].unique(return_counts=True)
+    labels, counts = torch.unique(targets[targets >= 0], return_counts=True)
     if len(labels) <= 2 or not targets.is_floating_point():
         index = torch.arange(zero.numel()).view_as(zero)
         for label in (0, 1) if zero.numel() <= 2 else [labels[counts.argmax()]]:
@@ -58,7 +58,8 @@ def _minimum(start: Tensor, loss: Callable[[Tensor], Tensor]) -> Tensor | None:
         return value.detach()
 
     with suppress(ArithmeticError, RuntimeError):
-        torch.optim.LBFGS([raw], max_iter=40, line_search_fn="strong_wolfe").step(closure)
+        optimizer: Any = torch.optim.LBFGS([raw], max_iter=40, line_search_fn="strong_wolfe")
+        optimizer.step(closure)
     return raw.detach() if loss(2 * raw) > loss(raw) - 1e-3 else None
 
 

@@ -296,7 +296,7 @@ class Supervised(DatasetTask):
                 num_left -= outputs[0].numel() + 4 * outputs[1].numel()
             yield num, (loss_sum, weight, arguments)
         if seen:  # This precedes the model's metrics, so files that they write describe the model.
-            self._set_fields(constant_scores=(found := []))
+            self._set_fields(constant_scores=(found := list[dict[str, float]]()))
             with suppress(Exception), seeded_rng(0), warnings.catch_warnings(action="ignore"):
                 found.extend(self._score_constants(seen, *last) if num_left > 0 else ())
 

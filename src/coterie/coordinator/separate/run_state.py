@@ -26,8 +26,9 @@ from coterie.runs.checkpoints.best_weights import best_file
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.failure_rate import failures_per_s
 from coterie.runs.checkpoints.file_data import FileData
-from coterie.runs.limits import Limits, Patience, RecentSpeed
+from coterie.runs.limits import Limits, RecentSpeed
 from coterie.runs.log import events
+from coterie.runs.patience import Patience
 from coterie.transport.control.file_chunks import FileAssembler, split_file
 from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import (

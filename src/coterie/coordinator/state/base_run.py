@@ -14,9 +14,10 @@ from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.checkpoints.staged_files import StagedFile, adopt
-from coterie.runs.limits import INTERRUPTED, Limits, Patience
+from coterie.runs.limits import INTERRUPTED, Limits
 from coterie.runs.log import events
 from coterie.runs.log.events import Offence, Record, RunWarning
+from coterie.runs.patience import Patience
 from coterie.runs.trained_time import TrainedTime
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
