@@ -27,11 +27,13 @@ from coterie.runs.limits import INTERRUPTED, Limits
 from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
 from coterie.runs.log.plan_text import variant_names
+from coterie.runs.patience import Patience
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.sync.codecs import Pack
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tracebacks import traceback_of
+from coterie.training.baseline import Baseline
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.random_state import initial_seed, repeatable
 from coterie.training.serialization import pack_state, tensor_parts, unpack_state
@@ -106,6 +108,9 @@ class FederatedRun:
         self._is_resumed = saved is not None
         self._is_over = False
         self._limits = Limits(owner.job.until)
+        self._patience = Patience(owner.job)
+        self._patience.restore(run.folder, saved.step if saved else 0)
+        self._baseline = Baseline(owner.task, owner.trainer.model)
         self._metrics: dict[str, float] = {}
         self._unwritten_best: tuple[BestScore, Mapping[str, Any]] | None = None
         self._loss: float | None = None
@@ -298,7 +303,8 @@ class FederatedRun:
         return 60 * self._job.until.get("minutes", math.inf) - self._run.elapsed_s
 
     def _stop_reason(self) -> str:
-        return self._limits.reached(self._done(), self._metrics) or self._rounds.stop_reason()
+        reason = self._limits.reached(self._done(), self._metrics) or self._patience.reached()
+        return reason or self._rounds.stop_reason()
 
     def _evaluate(self) -> None:
         """Evaluate the model on the owner's test data, at most once per round."""
@@ -308,12 +314,14 @@ class FederatedRun:
             return
         self._metrics = self._owner.score(self._state)
         self._scored_round = number
+        self._patience.add(number, self._metrics)
         scores = events.Scores(
             member=OWNER,
             round=number,
             steps=number,
             epochs=number,
             metrics=self._metrics,
+            baseline=self._baseline.scores() or events.OPTIONAL,
             seconds=time.monotonic() - began_s,
         )
         self._run.log(scores)
