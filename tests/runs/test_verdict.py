@@ -110,3 +110,9 @@ def test_other_tasks_are_compared_with_the_untrained_model(tmp_path, lr):
     assert ("untrained model" in result.summary["baseline"][0]["warning"]) == (lr == 0)
     (model := task.build()).load_state_dict(result.weights())
     assert task.score(model) == result.summary["metrics"]
+
+
+def test_a_loss_of_nan_does_not_beat_the_baseline(tmp_path):
+    data, broken = (TensorDataset(each, LABELS) for each in (INPUTS, INPUTS * math.nan))
+    result = train(Supervised("t", nn.Linear(3, 3), data, broken), tmp_path)
+    assert "is nan, against 0.80" in result.summary["baseline"][0]["warning"]

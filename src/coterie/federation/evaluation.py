@@ -21,9 +21,9 @@ from coterie.federation.roster import Waits
 from coterie.federation.rounds import Rounds
 from coterie.federation.terms import shares_scores
 from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, read_score
-from coterie.runs.limits import Patience
 from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
+from coterie.runs.patience import Patience
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.verdict import BASE_MODEL, UNTRAINED, BaselineScores
 from coterie.training.baseline import Baseline

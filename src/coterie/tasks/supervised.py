@@ -312,7 +312,7 @@ class Supervised(DatasetTask):
         for constant in constants(last, alike, loss):
             batches = [(constant.expand(s), t) for s, t in zip(shapes, targets, strict=True)]
             with suppress(Exception):  # The model's own loss or its regularisers cannot be matched.
-                if math.isclose(loss(last, targets[-1]), last_loss, rel_tol=0.01):
+                if not abs(loss(last, targets[-1]) - last_loss) > 0.01 * abs(last_loss):  # or NaN
                     yield {TEST_LOSS: fmean([float(loss(*each)) for each in batches], weights)}
             for name, metric in self.metrics.items():
                 with suppress(Exception):
