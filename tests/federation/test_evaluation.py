@@ -23,6 +23,7 @@ from coterie.sync.privacy.ledger import LedgerFile
 from tests.support import delivered
 from tests.support.federations import (
     SmallFederation,
+    net,
     real_federation,
     samples,
     small_job,
@@ -176,6 +177,27 @@ def test_private_scores_are_noisy_and_charged_within_the_budget(monkeypatch):
 def test_a_limit_that_needs_scores_is_refused_if_guests_send_none():
     with pytest.raises(JobError, match="nobody scores the rounds"):
         table_job("ab", until={"rounds": 2, "patience": 2}, privacy={"epsilon": 4})
+
+
+def drifting_net():
+    def shift(model, inputs, outputs):
+        model.offset[0] += model.training
+        return outputs + model.offset
+
+    model = net()
+    model.register_buffer("offset", torch.zeros(2))
+    model.register_forward_hook(shift)
+    return model
+
+
+def test_guests_score_with_the_buffers_that_the_owner_has():
+    job = small_job({"guests": ["ann"]}, task={"model": f"{__name__}:drifting_net"})
+    result, guests = real_federation(job, {"ann": dict.fromkeys(FILES, f"{PARTS}:samples")})
+    inputs, labels = samples().tensors
+    for run in (result, guests["ann"]):
+        loss = F.cross_entropy(coterie.load(run.folder)(inputs), labels).item()
+        assert loss == pytest.approx(result.summary["best"][0]["value"])
+    assert " ".join(guests["ann"].screen).count("does not share: offset") == 1
 
 
 def named_samples():

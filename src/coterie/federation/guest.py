@@ -67,6 +67,8 @@ class Guest:
         """Load the shared values of a request and this guest's personal values into the model."""
         self._recall(request)
         self.trainer.values.load(self._vectors(request)[0])
+        if self._is_asked and not isinstance(request, Train):
+            self.trainer.reset_buffers()
 
     def _learn(self, request: Train) -> FederationMessage:
         every = self.trainer.settings.evaluate_every

@@ -29,7 +29,7 @@ from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.event_log import WARNING_PREFIX
-from coterie.runs.log.event_text import format_number
+from coterie.runs.log.event_text import format_number, join_some
 from coterie.runs.log.shown_metrics import shown_metrics
 from coterie.runs.recorder import RunRecorder
 from coterie.sync.privacy.ledger import LEDGER_FILE
@@ -184,6 +184,7 @@ class GuestRun:
         if not isinstance(request, Train | FinalModel):
             return guest.answer(request)
         guest.load_model(request)  # raises Refusal if the payload is invalid
+        is_first = self._newest is None
         self._newest = request
         answer = guest.answer(request)
         figures = [
@@ -194,6 +195,12 @@ class GuestRun:
             self._say(f"On your held-out samples: {', '.join(figures)}")
         if isinstance(request, Train):
             self._say(f"round {request.round}: {self._describe(answer)}")
+            if is_first and (names := join_some(self._trainer.changed_buffers(), ", ")):
+                self._say(
+                    f"{WARNING_PREFIX}Training changes buffers that a federation does not share: "
+                    f"{names}. The owner's model and its score lack these changes. Ask the owner "
+                    "to use constants or parameters instead."
+                )
             if guest.memory:  # save it before the response can count
                 self._save()
         elif self._account is not None:

@@ -68,6 +68,7 @@ class LocalTrainer:
             self.frozen = task.fingerprints()
         else:
             self.frozen = fingerprints(self.model, trained)
+        self._first_buffers = {n: b.clone() for n, b in model.named_buffers() if n in self.frozen}
         self.uploads = Compression.of_uploads(job, self.values.layout)
         self.downloads = Compression.of_downloads(job, self.values.layout)
         self._trainable = [p for p in self.model.parameters() if p.requires_grad]
@@ -141,6 +142,22 @@ class LocalTrainer:
                 parameter.grad = None
             self._optimizer.step()
         self.values.load(values_N)  # undo the change of the running statistics
+
+    def changed_buffers(self) -> list[str]:
+        """Name the floating-point buffers that training has changed, but that are not shared."""
+        first = self._first_buffers
+        buffers = ((name, each) for name, each in self.model.named_buffers() if name in first)
+        return [
+            n
+            for n, b in buffers
+            if b.is_floating_point() and not b.to_dense().equal(first[n].to_dense())
+        ]
+
+    def reset_buffers(self) -> None:
+        """Give the buffers that are not shared their initial values, which the owner has too."""
+        for name, values in self._first_buffers.items():
+            module, _, key = name.rpartition(".")
+            setattr(self.model.get_submodule(module), key, values.clone())
 
     def weights(self) -> dict[str, Tensor]:
         """Return a copy of the model's `state_dict` on the CPU."""

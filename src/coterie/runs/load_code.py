@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import keyword
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
 from coterie.config.fields import CallableRef
-from coterie.config.hidden_secrets import hide_secrets, is_secret_key
-from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
-from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
-from coterie.config.table_spec import TableSpec
-from coterie.config.task_specs import AnySpec, MultiSpec, SeparateSpec
+from coterie.config.task_specs import AnySpec, SeparateSpec
 from coterie.runs.checkpoints.best_weights import all_scores, best_file, event_fields
-
-PLAIN_KINDS = ("supervised", "autoencoder", "lightning", "prototypes")  # they train `model` itself
 
 
 def weights_summary(job: Job, run_folder: Path, checkpoint_folder: Path | None) -> dict[str, Any]:
@@ -46,33 +38,33 @@ def load_code(job: Job, weights: Path) -> list[str]:
     >>> task = {"model": {"call": "m:net", "with": {"width": 8}}, "train": "m:a", "test": "m:b"}
     >>> job = Job(name="x", task=task, optimizer="torch.optim:SGD", batch=8, until={"steps": 9})
     >>> print("\\n".join(load_code(job, Path("runs/x/best.safetensors"))))
-    import m, safetensors.torch
-    model = m.net(width=8)
-    model.load_state_dict(safetensors.torch.load_file("runs/x/best.safetensors"))
+    import coterie
+    model = coterie.load("runs/x")
     """
     if Path(job.root).resolve() != Path.cwd():
         weights = weights.resolve()
     task, spec = _task_of(job, weights)
     if isinstance(spec, ReinforcementSpec):
         return _policy_code(spec, weights, task)
-    if isinstance(spec, ImagesSpec | LanguageModelSpec | TableSpec):
-        return ["import coterie", f"model = coterie.load({_load_arguments(weights, task)})"]
-    module, call = _model_call(job, spec)
-    if job.can_be_split:  # Its weights can be in several files, and tied ones are stored once.
-        return [
-            f"import {', '.join([*module, 'coterie'])}",
-            f"model = {call}",
-            f"model = coterie.load({_load_arguments(weights, task)}, model=model)",
-        ]
-    net = "model"
-    if job.script is not None and _has_keras_names(weights):
-        module = [*module, "coterie"]
-        net = "coterie.KerasNet(model)"
+    if job.script is None:  # `load` also restores evaluation mode and random constants.
+        arguments = _load_arguments(weights, task)
+        parts = [spec, *getattr(spec, "tasks", {}).values()]
+        models = (getattr(each, key, None) for each in parts for key in ("model", "trunk", "head"))
+        if not any(map(_is_unnamed, models)):
+            return ["import coterie", f"model = coterie.load({arguments})"]
+        load = f"model = coterie.load({arguments}, model=build)"
+        return ["import coterie", "build = ...  # your model, or the function that makes it", load]
+    is_keras = _has_keras_names(weights)
+    net = "coterie.KerasNet(model)" if is_keras else "model"
     return [
-        f"import {', '.join([*module, 'safetensors.torch'])}",
-        f"model = {call}",
+        f"import {'coterie, ' * is_keras}safetensors.torch",
+        f"model = ...  # as {job.script.path} makes it",
         f'{net}.load_state_dict(safetensors.torch.load_file("{weights.as_posix()}"))',
     ]
+
+
+def _is_unnamed(reference: object) -> bool:
+    return isinstance(reference, CallableRef) and reference.call.startswith(f"{THIS_PROCESS}:")
 
 
 def _has_keras_names(weights: Path) -> bool:
@@ -98,10 +90,7 @@ def _task_of(job: Job, weights: Path) -> tuple[str, AnySpec | None]:
 def _policy_code(spec: ReinforcementSpec, weights: Path, task: str) -> list[str]:
     """Return lines that use `coterie.load`, as weights do not describe an action space."""
     arguments = _load_arguments(weights, task)
-    references = (spec.environment, spec.algorithm, spec.model)
-    if any(
-        isinstance(r, CallableRef) and r.call.startswith(f"{THIS_PROCESS}:") for r in references
-    ):
+    if any(map(_is_unnamed, (spec.environment, spec.algorithm, spec.model))):
         return [
             "import coterie",
             "task = ...  # the task that you trained",
@@ -115,34 +104,3 @@ def _load_arguments(weights: Path, task: str) -> str:
     is_best = weights.name == best_file(task)
     run = weights.parents[0 if is_best else 3 if task else 2] / task
     return f'"{run.as_posix()}"' + ("" if is_best else ', "latest"')
-
-
-def _model_call(job: Job, spec: AnySpec | None) -> tuple[Sequence[str], str]:
-    """Return the module to import and the call that builds the model, or a placeholder."""
-    if job.script is not None:
-        return (), f"...  # as {job.script.path} makes it"
-    if (
-        spec is None
-        or isinstance(spec, MultiSpec | SeparateSpec | ReinforcementSpec | LanguageModelSpec)
-        or spec.kind not in PLAIN_KINDS
-        or spec.model is None
-    ):
-        return (), "...  # as the job makes it"
-    return _call_text(spec.model)
-
-
-def _call_text(ref: CallableRef) -> tuple[Sequence[str], str]:
-    module, _, name = ref.call.partition(":")
-    parts = module.split(".")
-    is_importable = module != THIS_PROCESS and all(map(str.isidentifier, parts))
-    if not is_importable or any(map(keyword.iskeyword, [*parts, *ref.kwargs])):
-        return (), "...  # your model"
-    arguments = ", ".join(_argument_text(key, value) for key, value in ref.kwargs.items())
-    return (module,), f"{module}.{name}({arguments})"
-
-
-def _argument_text(key: str, value: object) -> str:
-    """Format an argument as code. Secrets are left out, because the code is logged."""
-    text = repr(value)
-    is_secret = (is_secret_key(key) and isinstance(value, str)) or hide_secrets(text) != text
-    return f"{key}={'...' if is_secret else text}"
