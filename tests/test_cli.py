@@ -170,7 +170,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--max-length", "--validation", "--encoding", "--columns", "--keep", "--ignore"),
             *("--template-option", "--system-prompt"),
             *("--stages", "--bits"),
-            *("--compare", "--trust-remote-code", "--dry-run", "--set"),
+            *("--guests", "--rounds", "--compare", "--trust-remote-code", "--dry-run", "--set"),
             *("--resume", "--resume-from", "--runs", "--json", "--plain"),
         ],
         "schema": ["file", "--json"],

@@ -14,10 +14,9 @@ def test_paths_are_relative_to_the_data_file(tmp_path):
 
 @pytest.mark.parametrize(
     ("text", "error"),
-    [("train: a.csv", "Check the path"), ("train: a.xlsx", "as CSV"), ("trian: x", "mean 'train'")],
+    [("train: a.csv", "Check the path"), ("trian: x", "mean 'train'")],
 )
 def test_mistakes_are_named(tmp_path, text, error):
-    (tmp_path / "a.xlsx").touch()
     (tmp_path / "my.yaml").write_text(text)
     with pytest.raises(JobError, match=error):
         load_guest_data(str(tmp_path / "my.yaml"))

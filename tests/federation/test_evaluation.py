@@ -17,7 +17,9 @@ from coterie.federation.messages import Evaluate, Refusal
 from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.federation.simulated import SimulatedLink
+from coterie.federation.table_scores import check_table_means
 from coterie.launch.federate import launch_federation
+from coterie.runs.log.shown_metrics import shown_metrics
 from coterie.sync.privacy.accountant import Budget
 from coterie.sync.privacy.ledger import LedgerFile
 from tests.support import delivered
@@ -71,6 +73,27 @@ def test_the_owner_and_a_guest_reproduce_the_printed_score(owners):
     for run in (result.folder, guests["ann"].folder):
         delivered.check_row(run, printed, delivered.Rows("held.csv", "answer", delivered.CLASSES))
     assert "constant prediction" in result.summary["baseline"][0]["warning"]
+
+
+@pytest.mark.parametrize("task", [{}, {"label": "amount", "classes": None, "label_std": 500}])
+def test_metrics_that_are_not_means_cover_the_rows_of_unequal_guests(task):
+    delivered.write_rows(task.get("label", "answer"), "age", "city", "note")
+    header, *rows = Path("rows.csv").read_text("utf-8").splitlines(keepends=True)
+    for name, part in (("a", sorted(rows)[:25]), ("b", sorted(rows)[25:])):
+        Path(f"{name}.csv").write_text("".join([header, *part]), "utf-8")
+    files = {name: dict.fromkeys(FILES, f"{name}.csv") for name in "ab"}
+    result, _ = real_federation(table_job(files, task, until={"rounds": 1}), files)
+    found = delivered.command("evaluate sites rows.csv")
+    printed = shown_metrics(result.summary["metrics"])
+    del printed["test_loss"]
+    assert printed == pytest.approx({name: found[name] for name in printed}, rel=1e-5)
+    assert result.summary["baseline"][0]["value"] == pytest.approx(found.get("trivial_accuracy", 0))
+
+
+@pytest.mark.parametrize("payload", [b"", bytes(48), b"\xff" * 48, bytes(49)])
+def test_impossible_means_are_refused(payload):
+    with pytest.raises(Refusal):
+        check_table_means(table_job("a").task, payload)
 
 
 def test_a_resumed_run_hands_out_the_best_weights_from_before():
@@ -223,5 +246,7 @@ def test_an_owner_without_data_declares_what_guests_must_agree_on():
     for train in ("a.csv", f"{__name__}:named_samples"):
         with pytest.raises(JobError, match=r"task\.use\.classes"):
             check_guest(train, columns=[*"wxyz"])
+    with pytest.raises(JobError, match=r"Save a\.xlsx as CSV"):
+        check_guest(shutil.copy("a.csv", "a.xlsx"))
     with pytest.raises(JobError, match="in the same order"):
         check_guest(f"{__name__}:named_samples", classes=[*"ab"])

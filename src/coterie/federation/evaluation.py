@@ -14,18 +14,20 @@ from statistics import fmean, median
 from safetensors.torch import load
 from torch import Tensor
 
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.federation.messages import Receipt
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.roster import Waits
 from coterie.federation.rounds import Rounds
+from coterie.federation.table_scores import pooled_scores
 from coterie.federation.terms import shares_scores
 from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, read_score
 from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
 from coterie.runs.patience import Patience
 from coterie.runs.recorder import RunRecorder
-from coterie.runs.verdict import BASE_MODEL, UNTRAINED, BaselineScores
+from coterie.runs.verdict import BASE_MODEL, CONSTANT, UNTRAINED, BaselineScores
 from coterie.training.baseline import Baseline
 from coterie.training.serialization import tensor_parts
 
@@ -43,6 +45,9 @@ class Evaluation:
         self._best_path = run.folder / BEST_FILE
         self._asks_guests = owner.settings.scored_by == "guests"
         self._is_robust = owner.settings.rule != "mean"
+        spec = owner.job.task
+        is_exact = not (self._is_robust or owner.job.privacy)
+        self._table = spec if isinstance(spec, TableSpec) and is_exact else None
         self._unwritten_best: tuple[BestScore, Mapping[str, Tensor]] | None = None
         self._scored_on: dict[str, float] = {}  # the size of each guest's held-out data
         self._scored_round = -1
@@ -89,6 +94,8 @@ class Evaluation:
             return ["No guest has sent scores. Guests see their own if they hold out samples."]
         kind = "median" if self._is_robust else "weighted mean"
         names = join_some(sorted(self._scored_on), ", ")
+        if self._table:
+            return [f"The scores are those on all held-out rows of {names}."]
         noise = " They include noise for privacy." * bool(self._owner.job.privacy)
         return [f"Each score is the {kind} of the held-out scores of {names}.{noise}"]
 
@@ -154,6 +161,10 @@ class Evaluation:
         weights = [*self._scored_on.values()]
         columns = zip(*((each.scores, *each.baseline) for each in receipts.values()), strict=True)
         metrics, low, high = (combine_scores(each, weights, self._is_robust) for each in columns)
+        if self._table:
+            loss = metrics.get(TEST_LOSS, math.nan)
+            pooled, constant = pooled_scores(self._table, receipts.values(), loss)
+            return metrics | pooled, {CONSTANT: {key: [value] for key, value in constant.items()}}
         name = BASELINES.get(self._owner.task.kind, "each guest's best constant prediction")
         return metrics, {name: {key: [low[key], high[key]] for key in low if key in high}}
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from coterie.config.table_spec import TableSpec
 from coterie.federation.chats import FederatedChats
 from coterie.federation.compression import Compression
 from coterie.federation.local_training import LocalTrainer
@@ -24,8 +25,10 @@ from coterie.federation.messages import (
     Update,
 )
 from coterie.federation.shared_values import from_bytes
+from coterie.federation.table_scores import table_means
 from coterie.federation.terms import shares_scores
 from coterie.tasks.base import NamedTask
+from coterie.tasks.supervised import Supervised
 from coterie.training.baseline import Baseline
 from coterie.types import BYTES_PER_VALUE
 
@@ -59,8 +62,16 @@ class Guest:
             return Receipt(ticket=request.ticket, scores=scores)
         ranges = next(iter(self._baseline.scores().values()), {}).items()
         low, high = ({k: v[end] for k, v in ranges if abs(v[end]) < MAX_FIGURE} for end in (0, -1))
+        spec = self.trainer.job.task
+        means = b""
+        if isinstance(spec, TableSpec) and isinstance(self.task, Supervised):
+            means = table_means(spec, self.task, self.trainer.model)
         return Receipt(
-            ticket=request.ticket, scores=scores, weight=self._test_size(), baseline=(low, high)
+            ticket=request.ticket,
+            scores=scores,
+            weight=self._test_size(),
+            baseline=(low, high),
+            payload=means,
         )
 
     def load_model(self, request: ModelMessage) -> None:

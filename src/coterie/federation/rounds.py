@@ -17,11 +17,13 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from coterie.config.job import Job
+from coterie.config.table_spec import TableSpec
 from coterie.federation.aggregation import Aggregation, FederationState
 from coterie.federation.compression import Compression
 from coterie.federation.messages import Evaluate, FinalModel, Receipt, Refusal, Train, Update
 from coterie.federation.roster import Expected, Roster, Wait, Waits
 from coterie.federation.shared_values import to_bytes
+from coterie.federation.table_scores import check_table_means
 from coterie.federation.terms import sent_scores
 from coterie.federation.validation import Caps, CheckedUpdate, check_scores, check_update
 from coterie.runs.log import events
@@ -119,6 +121,8 @@ class Rounds(abc.ABC):
         receipts = {}
 
         def take(name: str, receipt: Receipt) -> None:
+            if receipt.weight and isinstance(self.job.task, TableSpec) and not self.job.privacy:
+                check_table_means(self.job.task, receipt.payload)
             for each in receipt.baseline:
                 check_scores(each, sent_scores(self.job))
             self._take_scores(round_number, name, receipt)

@@ -159,6 +159,11 @@ def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
         sent.append(f"at the end, with noise and within the budget: held-out {', '.join(names)}")
     if job.federation.scored_by == "guests" and sent_scores(job):
         sent.append("the size of your held-out data, and the scores of a trivial baseline on it")
+        if isinstance(job.task, TableSpec) and shares_scores(job):
+            facts = (
+                "size and recall of each class" if job.task.classes else "label's mean and variance"
+            )
+            sent.append(f"in your held-out rows, the {facts}")
     unprotected = ["none: the owner can infer things about your samples from the updates"]
     sections = {
         "Model": [job.task.model] if isinstance(job.task, LanguageModelSpec) else [],

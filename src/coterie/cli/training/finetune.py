@@ -267,7 +267,6 @@ def finetune(
             help="A name on the Hugging Face Hub, a model or adapter folder, or an earlier run.",
         ),
     ],
-    options: FinetuneOptions,
     data: Annotated[
         list[str] | None,
         typer.Argument(
@@ -276,6 +275,8 @@ def finetune(
             "hf://datasets/OWNER/NAME.",
         ),
     ] = None,
+    *,
+    options: FinetuneOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
     as_lines: AsLines = False,

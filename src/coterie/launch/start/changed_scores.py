@@ -93,6 +93,7 @@ def comparable_scores(
         if scoring and not any(best.exists() for best in kept):
             for best, path in kept.items():
                 path.rename(best)
+                print(f"The run has not started, so {best} is restored.", file=sys.stderr)
             _write(run, earlier)
         raise
 
