@@ -116,16 +116,29 @@ def test_a_resume_with_other_test_data_evaluates_the_best_weights_again():
     assert second.summary["best"][0]["value"] == pytest.approx(found["accuracy"])
 
 
-def test_a_guest_gets_the_personal_values_that_it_had_in_the_best_round():
+@pytest.mark.parametrize("sign", [1, -1])
+def test_a_guest_gets_the_personal_values_that_suit_the_best_weights(sign):
     run = SmallFederation(guests=1, personal=["2.*"])
+    guest, values = run.link.guests["guest-0"], run.owner.trainer.values
     best_N = run.values_after(2)
-    personal = run.owner.trainer.values.read_personal()
+    earlier = values.read_personal()
     run.rounds.best_round = 2
     run.play(3)
+    newest = guest.memory[5]["personal"]
+    newest["2.weight"] *= sign
     next(run.rounds.hand_out_model(best_N=best_N))
-    run.link.guests["guest-0"].load_model(run.roster.outbox[-1][1])
-    torch.testing.assert_close(run.owner.trainer.values.read_personal(), personal)
-    assert torch.equal(run.owner.trainer.values.read(), best_N)
+    guest.load_model(run.roster.outbox[-1][1])
+    torch.testing.assert_close(values.read_personal(), newest if sign > 0 else earlier)
+    assert torch.equal(values.read(), best_N)
+
+
+def test_a_resumed_run_waits_for_its_guests_until_the_deadline():
+    run = SmallFederation(guests=2)
+    run.play()
+    run.roster.present.clear()
+    quorum, everyone = run.rounds.gather()
+    run.roster.join("guest-0")
+    assert (quorum.is_over(), everyone.is_over(), everyone.timeout_s) == (True, False, 600)
 
 
 def simulate(guests, until, **options):
@@ -152,6 +165,7 @@ def test_a_score_without_the_hardest_guest_does_not_stay_the_best(monkeypatch):
     loss = F.cross_entropy(coterie.load(result.folder)(inputs), labels).item()
     assert best["value"] == pytest.approx(loss)
     assert result.summary["rounds"] == best["step"] + 6
+    assert (result.folder / "best-earlier.safetensors").exists()
 
 
 def test_guests_that_are_training_are_not_interrupted_for_scores():

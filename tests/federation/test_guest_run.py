@@ -53,6 +53,18 @@ def test_a_guest_that_leaves_and_returns_keeps_its_personal_head(tmp_path):
     assert models["stays"] == models["returns"] != models["new"]
 
 
+def test_a_personal_head_survives_new_keys_but_stays_with_its_run(tmp_path):
+    owner = SmallFederation(personal=["2.*"]).owner
+    payload = to_bytes(owner.first_values_N)
+    final = FinalModel(ticket=2, counted=(1, 1.0), payload=payload)
+    same, other = (owner.terms().model_copy(update={"budget_id": each}) for each in "ab")
+    take_part(same, tmp_path / "first", [Train(ticket=1, round=1, payload=payload), final])
+    take_part(same, tmp_path / "resumed", [final])
+    take_part(other, tmp_path / "other", [final])
+    models = {f.name: checkpoint.load(f).files["model.safetensors"] for f in tmp_path.iterdir()}
+    assert models["first"] == models["resumed"] != models["other"]
+
+
 def test_a_guest_keeps_the_final_model_until_its_disk_has_space(tmp_path, monkeypatch):
     write, errors = checkpoint._write, [OSError(errno.ENOSPC, "No space left on device")] * 2
 

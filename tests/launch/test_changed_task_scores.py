@@ -113,3 +113,16 @@ def test_objects_of_a_notebook_are_compared_by_the_score_that_they_give(bonus):
     folder = train(bonus, 2, resume=train(10, 1).folder).folder
     assert (read_score(folder / BEST_FILE).value > 600) == bool(bonus)
     assert (folder / "best-earlier.safetensors").exists() != bool(bonus)
+
+
+def test_an_edit_that_leaves_the_score_alone_keeps_the_best_weights():
+    code = "from tests.support.federations import net, samples\n"
+    Path("edited.py").write_text(code)
+    task = {"model": "edited:net", "train": "edited:samples", "test": "edited:samples"}
+    job = {"name": "x", "task": task, "optimizer": "torch.optim:SGD", "batch": 8}
+    Path("job.yaml").write_text(json.dumps(job))
+    command("train job.yaml --epochs 1")
+    Path("edited.py").write_text(f"{code}# a comment")
+    command("train job.yaml --epochs 2 --resume")
+    assert [path.name for path in Path("runs/x").glob("best*")] == [BEST_FILE]
+    assert read_score(Path("runs/x", BEST_FILE)).num_steps == 4

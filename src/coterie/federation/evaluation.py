@@ -6,6 +6,7 @@ Shape suffixes: N shared values.
 from __future__ import annotations
 
 import math
+import shutil
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -22,7 +23,9 @@ from coterie.federation.roster import Waits
 from coterie.federation.rounds import Rounds
 from coterie.federation.table_scores import pooled_scores
 from coterie.federation.terms import shares_scores
+from coterie.machine.atomic_file import atomic_write
 from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, read_score
+from coterie.runs.checkpoints.checkpoint import free_path
 from coterie.runs.log import events
 from coterie.runs.log.event_text import join_some
 from coterie.runs.patience import Patience
@@ -43,6 +46,8 @@ class Evaluation:
         self._rounds = rounds
         self._run = run
         self._best_path = run.folder / BEST_FILE
+        self._copy_path = free_path(run.folder / "best-earlier", self._best_path.suffix)
+        self._num_behind_copy = 0  # the guests whose scores have chosen the copy
         self._asks_guests = owner.settings.scored_by == "guests"
         self._is_robust = owner.settings.rule != "mean"
         spec = owner.job.task
@@ -94,6 +99,7 @@ class Evaluation:
             return ["No guest has sent scores. Guests see their own if they hold out samples."]
         kind = "median" if self._is_robust else "weighted mean"
         names = join_some(sorted(self._scored_on), ", ")
+        names += f" ({len(self._scored_on):,} of {self._owner.settings.num_guests:,} guests)"
         if self._table:
             return [f"The scores are those on all held-out rows of {names}."]
         noise = " They include noise for privacy." * bool(self._owner.job.privacy)
@@ -140,9 +146,24 @@ class Evaluation:
             again = yield from rounds.ask_scores(values_N, score.num_steps, newest, left_s)
             if not again:
                 return {}
+            self._keep_best_of_more_guests(len(again))
             self._rescore(score, weights, self._combine(again)[0])
             return {name: newest[name] for name in again}
         return newest
+
+    def _keep_best_of_more_guests(self, num_now: int) -> None:
+        """Copy the best weights before fewer guests can replace them with their own favourite."""
+        num_before = len(self._scored_on) or self._owner.settings.num_guests
+        if num_before <= num_now or num_before < self._num_behind_copy:
+            return
+        with atomic_write(self._copy_path) as partial:
+            shutil.copyfile(self._best_path, partial)
+        if not self._num_behind_copy:
+            self._run.warn(
+                f"Only {num_now} of {num_before} guests have sent scores, so they alone choose the "
+                f"best weights. The earlier ones are kept in {self._copy_path}."
+            )
+        self._num_behind_copy = num_before
 
     def _rescore(
         self, best: BestScore, weights: Mapping[str, Tensor], metrics: Mapping[str, float]

@@ -5,12 +5,13 @@ Shape suffixes: N shared values, P the parameters among them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from torch import Tensor
 
 from coterie.config.table_spec import TableSpec
+from coterie.config.task_specs import TEST_LOSS
 from coterie.federation.chats import FederatedChats
 from coterie.federation.compression import Compression
 from coterie.federation.local_training import LocalTrainer
@@ -80,6 +81,8 @@ class Guest:
         self.trainer.values.load(self._vectors(request)[0])
         if self._is_asked and not isinstance(request, Train):
             self.trainer.reset_buffers()
+        if isinstance(request, FinalModel):
+            self._choose_personal(request)
 
     def _learn(self, request: Train) -> FederationMessage:
         every = self.trainer.settings.evaluate_every
@@ -152,18 +155,30 @@ class Guest:
     def _recall(self, request: ModelMessage) -> dict[str, Any]:
         """Load this guest's personal values, and return its memory."""
         kept = self._kept(request)
-        newest = kept.get("personal", self.trainer.first_personal)
-        is_final = isinstance(request, FinalModel)
-        self.trainer.values.load_personal(self._at_best(request) if is_final else newest)
+        self.trainer.values.load_personal(kept.get("personal", self.trainer.first_personal))
         return kept
 
+    def _choose_personal(self, request: FinalModel) -> None:
+        """Load the personal values of the best round, unless the newest suit its weights better."""
+        values = self.trainer.values
+        privacy = self.trainer.job.privacy
+        # A choice that depends on the records would not be covered by their guarantee.
+        if (earlier := self._at_best(request)) is None or (privacy and privacy.protects_records):
+            return
+
+        def loss_with(personal: Mapping[str, Tensor]) -> float:
+            values.load_personal(personal)
+            return self.task.score(self.trainer.model)[TEST_LOSS]
+
+        values.load_personal(min(values.read_personal(), earlier, key=loss_with))
+
     def _at_best(self, request: ModelMessage) -> Any:
-        """Return the personal values that this guest had after the best round."""
+        """Return the personal values that this guest had trained by the best round, if any."""
         kept = self._kept(request)
         number, personal = kept.get("best", (0, None))
         if number and number == request.best_round:
             return personal
-        return kept.get("personal", self.trainer.first_personal)
+        return kept.get("personal")
 
     def _test_size(self) -> int:
         if isinstance(self.task, FederatedChats):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,8 @@ from coterie.federation.terms import sent_scores
 from coterie.machine.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.checkpoints.manifest import read_meta
+from coterie.runs.checkpoints.stored_weights import DELIVERED
 from coterie.runs.folder.run_folder import write_job_file
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
@@ -39,7 +43,8 @@ from coterie.training.random_state import repeatable
 from coterie.training.serialization import pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE, state_file
 
-MEMORY_FILE = state_file("guest")
+GUEST = "guest"
+MEMORY_FILE = state_file(GUEST)
 
 
 class GuestRun:
@@ -139,6 +144,9 @@ class GuestRun:
             saved, _ = checkpoint.load_resumable(self._folder)
             self._num_saves = saved.step
             self._restore(saved.files)
+        elif earlier := self._under_earlier_key():
+            self._guest.memory = unpack_state(checkpoint.load(earlier).files[MEMORY_FILE])
+            self._say(f"Continuing from your state in {earlier}.")
         source = file.source(file.test or file.train)
         if not isinstance(source, CallableRef):
             source = CallableRef(call=f"{THIS_PROCESS}:Dataset")
@@ -149,6 +157,24 @@ class GuestRun:
         if not signature.inputs:  # The owner has no data.
             signature = signature.model_copy(update={"inputs": describe_data(self._task).inputs})
         self._run.log(events.ModelSignature(**signature.model_dump()))
+
+    @property
+    def _identity(self) -> str:
+        """A name for this guest's part in a run. It survives the new keys of a later resume."""
+        terms, file = self._data.terms, self._data.file
+        parts = terms.budget_id, terms.layout, self._name, file.root, file.train
+        return hashlib.sha256(repr(parts).encode()).hexdigest() if terms.budget_id else ""
+
+    def _under_earlier_key(self) -> Path | None:
+        """Return the newest checkpoint that this guest has in another folder for the same run."""
+        found = []
+        for run in self._folder.parent.iterdir() if self._identity else ():
+            with suppress(OSError, CheckpointError):
+                newest = checkpoint.run_checkpoints(run)[:1]
+                found += [
+                    each for each in newest if read_meta(each)[1].get(GUEST) == self._identity
+                ]
+        return max(found, key=lambda each: each.stat().st_mtime, default=None)
 
     def _make_guest(self) -> Guest:
         ledger = self._folder / LEDGER_FILE
@@ -186,6 +212,12 @@ class GuestRun:
         guest.load_model(request)  # raises Refusal if the payload is invalid
         is_first = self._newest is None
         self._newest = request
+        has_begun = request.counted[0] or isinstance(request, FinalModel)
+        if has_begun and self._trainer.first_personal and not guest.memory:
+            self._say(
+                f"{WARNING_PREFIX}Your personal parameters are untrained. If you have trained them "
+                f"before, stop and move that run's `checkpoints` to {self._folder}."
+            )
         answer = guest.answer(request)
         figures = [
             f"{name} {format_number(value)}" for name, value in shown_metrics(guest.scores).items()
@@ -218,7 +250,11 @@ class GuestRun:
         assert self._newest is not None
         self._num_saves += 1
         files = self._files(self._newest)
-        self._run.save(CheckpointData(self._num_saves, files, {}), is_logged=False)
+        meta: dict[str, Any] = {
+            GUEST: self._identity,
+            DELIVERED: isinstance(self._newest, FinalModel),
+        }
+        self._run.save(CheckpointData(self._num_saves, files, meta), is_logged=False)
         if self._run.write_error:
             self._run.await_space()
         if self._run.write_error or (saved := self._run.newest_checkpoint()) is None:

@@ -70,8 +70,13 @@ class Rounds(abc.ABC):
         self.best_round = 0
 
     def gather(self) -> Waits[None]:
-        """Wait until enough guests are present to begin."""
-        yield self._presence(self.settings.start_with or self.settings.num_guests)
+        """Wait until enough guests are present to begin. A resumed run waits for one deadline."""
+        everyone = self._presence(self.settings.start_with or self.settings.num_guests)
+        if not self.state.round:
+            yield everyone
+        elif not self.roster.present:  # Its guests were dismissed, and return one by one.
+            yield self._presence(self._num_needed())
+            yield everyone._replace(timeout_s=self.settings.deadline_s)
 
     def try_round(self) -> Waits[RoundResult | None]:
         """Run one round. Return None if it got too few updates and must be tried again."""

@@ -206,7 +206,7 @@ class FederatedRun:
         state = self._state
         if state.round:
             self._evaluate()
-        else:
+        if not (state.round and self._stop_reason()):
             self._drive(rounds.gather())
         run.start_clock()  # the wait for the first guests does not count
         self._limits.time_left_s(0.0, self._done())

@@ -55,10 +55,14 @@ def compare_with_baselines(job: Job, run: Path) -> Iterator[dict[str, Any]]:
 
 
 def _warning(job: Job, task: str, name: str, score: BestScore, value: float) -> str:
-    if score.beats(value) and not math.isclose(score.value, value, rel_tol=1e-6):
+    # The best of many evaluations beats a constant's loss by a little, even on random labels.
+    margin = 2e-3 if (name, score.metric) == (CONSTANT, TEST_LOSS) else 1e-6
+    if score.beats(value) and not math.isclose(score.value, value, rel_tol=margin):
         return ""
     own, other = (shown_value(score.metric, each) for each in (score.value, value))
     remedy = REMEDIES.get(name, "Train for longer, or try another learning rate.")
+    if job.best is None and score.metric in getattr(job.task, "metrics", ()):
+        remedy += f" If lower is better, set `best: {{metric: {score.metric}, mode: min}}`."
     if job.privacy and job.privacy.epsilon:
         remedy = "The noise may be too strong. Raise `privacy.epsilon`, or add guests or data."
     return (

@@ -37,6 +37,7 @@ from coterie.runs.checkpoints.manifest import read_meta
 from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.log.event_log import WARNING_PREFIX
 
+FILE = "the file"
 UNNAMED = "the objects of the calling program"
 DATA_KEYS = {"columns", "keep", "ignore", "max_length", "chat_template"}
 REWARD_KEYS = {"rewards", "reward_weights"}
@@ -53,8 +54,8 @@ def comparable_scores(
 ) -> Iterator[None]:
     """Record what a run's scores depend on, and set its best weights aside if that has changed.
 
-    Tasks that are already built, in `setups`, keep weights that still get their score. If the job
-    is then refused, the run gets its record and its weights back.
+    After an edit of code, or with tasks that are already built in `setups`, weights stay if they
+    still get their score. If the job is then refused, the run gets its record and its weights back.
     """
     stored = earlier = read_scoring(run)
     if resumed and not stored:  # Earlier releases have recorded only the settings.
@@ -75,7 +76,9 @@ def comparable_scores(
             changed = [UNNAMED if UNNAMED in now else "the rewards or tools of the calling program"]
             verb = "may have"  # No file shows what they compute.
         setup = setups and setups[task or next(iter(setups))]
-        if not changed or (setup and _has_same_score(setup, best)):
+        is_here = job.agents.local != 0 and job.engine.kind == "local" and not job.can_be_split
+        is_edit = is_here and all(name.startswith(FILE) for name in changed)
+        if not changed or ((setup or is_edit) and _has_same_score(job, task, setup, best)):
             continue
         since_s = time.time()
         if best.exists():
@@ -98,18 +101,24 @@ def comparable_scores(
         raise
 
 
-def _has_same_score(setup: Any, best: Path) -> bool:
+def _has_same_score(job: Job, name: str, setup: Any, best: Path) -> bool:
     from safetensors.torch import load_file
 
-    from coterie.machine.torch_device import fork_random_state
+    from coterie.machine.torch_device import best_device, fork_random_state
+    from coterie.tasks.building.kinds import from_spec
     from coterie.tasks.collecting import score_model
+    from coterie.training.random_state import initial_seed
 
     with suppress(Exception), fork_random_state():  # Training reports errors of the user's code.
         if score := read_score(best):
-            model = setup.task.build().to(setup.device)
+            spec: Any = job.task.tasks[name] if isinstance(job.task, SeparateSpec) else job.task
+            with initial_seed(job.seed):
+                task = setup.task if setup else from_spec(job.name, spec, job.root)
+            with initial_seed(job.seed):
+                model = task.build().to(setup.device if setup else best_device())
             model.load_state_dict(load_file(best))
             untils = [{}, {score.metric: -math.inf}]  # A return may have been confirmed.
-            values = (score_model(setup.task, model, until)[score.metric] for until in untils)
+            values = (score_model(task, model, until)[score.metric] for until in untils)
             return any(math.isclose(value, score.value, rel_tol=1e-3) for value in values)
     return False
 
@@ -128,7 +137,7 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
         if value.call in ALGORITHMS.values():  # Their other hyperparameters only affect training.
             arguments = {"": arguments.get("max_test_steps")}
         yield f"the setting `{key}`", (value.call, arguments)
-        yield from ((f"the file {n}", d) for n, d in _code(value.call, Path(job.root)).items())
+        yield from ((f"{FILE} {n}", d) for n, d in _code(value.call, Path(job.root)).items())
         if value.call.startswith(f"{THIS_PROCESS}:"):
             yield UNNAMED, None
         if key.endswith("test"):  # Its function may split the data at random.

@@ -13,6 +13,7 @@ from coterie.runs.checkpoints.manifest import read_meta, shard_files, verify_fil
 
 BEST = "best"
 LATEST = "latest"
+DELIVERED = "is_delivered"  # marks the checkpoint in which a guest keeps the final model
 WEIGHTS_FILE = "model.safetensors"
 
 
@@ -92,7 +93,8 @@ def find_weights(
         except CheckpointError as error:
             damage, note = damage or error, f"{error} The weights of an earlier step are used."
         else:
-            return replace(found, note=note)
+            is_best = not damage and read_meta(folder)[1].get(DELIVERED)
+            return found if is_best else replace(found, note=note)
     raise damage or CheckpointError(
         f"{run} has no weights. Wait for its first checkpoint, or name another run."
     )
