@@ -493,6 +493,17 @@ _FEDERATIONS = _group(
         applies=lambda job: all(_value(job, f"federation.{k}") for k in ("personal", "scored_by")),
     ),
     Restriction(
+        "auroc",
+        "the built-in `auroc` in `best` or `until` with `scored_by: guests`",
+        "It needs the predictions for all samples in one place.",
+        "Use another metric.",
+        applies=lambda job: (
+            _value(job, "federation.scored_by")
+            and _task_kind(job) != "supervised"
+            and "auroc" in (*job.until, job.best and job.best.metric)
+        ),
+    ),
+    Restriction(
         "until",
         "`best`, or limits other than rounds and minutes, if nobody scores the rounds",
         "Guests do not score them with `privacy` or `share_scores: false`.",

@@ -183,6 +183,7 @@ class Evaluation:
         columns = zip(*((each.scores, *each.baseline) for each in receipts.values()), strict=True)
         metrics, low, high = (combine_scores(each, weights, self._is_robust) for each in columns)
         if self._table:
+            metrics.pop("auroc", None)  # Only simulated guests send it, and it cannot be pooled.
             loss = metrics.get(TEST_LOSS, math.nan)
             pooled, constant = pooled_scores(self._table, receipts.values(), loss)
             return metrics | pooled, {CONSTANT: {key: [value] for key, value in constant.items()}}

@@ -27,7 +27,7 @@ from coterie.federation.messages import (
 )
 from coterie.federation.shared_values import from_bytes
 from coterie.federation.table_scores import table_means
-from coterie.federation.terms import shares_scores
+from coterie.federation.terms import sent_scores, shares_scores
 from coterie.tasks.base import NamedTask
 from coterie.tasks.supervised import Supervised
 from coterie.training.baseline import Baseline
@@ -62,7 +62,7 @@ class Guest:
         if self._baseline is None:
             return Receipt(ticket=request.ticket, scores=scores)
         ranges = next(iter(self._baseline.scores().values()), {}).items()
-        low, high = ({k: v[end] for k, v in ranges if abs(v[end]) < MAX_FIGURE} for end in (0, -1))
+        low, high = (self._sendable({k: v[end] for k, v in ranges}) for end in (0, -1))
         spec = self.trainer.job.task
         means = b""
         if isinstance(spec, TableSpec) and isinstance(self.task, Supervised):
@@ -144,8 +144,11 @@ class Guest:
             return {}
         self.load_model(request)
         self.scores = self.task.score(self.trainer.model)
-        finite = {name: value for name, value in self.scores.items() if abs(value) < MAX_FIGURE}
-        return finite if shares_scores(self.trainer.job) else {}
+        return self._sendable(self.scores)
+
+    def _sendable(self, scores: Mapping[str, float]) -> dict[str, float]:
+        names = sent_scores(self.trainer.job) if shares_scores(self.trainer.job) else ()
+        return {k: v for k, v in scores.items() if k in names and abs(v) < MAX_FIGURE}
 
     def _kept(self, request: ModelMessage) -> dict[str, Any]:
         """Return the memory of the last round that counted, or else of the nearest round."""

@@ -167,8 +167,8 @@ class OwnData:
         spec = validate(LanguageModelSpec, keys, "Your data file", "the data file", "correct it")
         try:
             records = read_chat_records(str(source), spec, self.job.root, self.terms.signature)
-        except JobError as error:
-            raise JobError(f"{error} {CHAT_REMEDY}") from None
+        except JobError as error:  # The reader's advice may name options of `finetune`.
+            raise JobError(f"{error} {CHAT_REMEDY}" if " --" in str(error) else error) from None
         # Otherwise the number of records would tell the owner how many exceed `max_length`.
         return records if self.job.privacy else [*filter(None, records)]
 
