@@ -37,7 +37,18 @@ KINDS = {
     "post-training": {"task": {**PAIRS, "dpo": {}}},
     "online": {"task": {**PAIRS, "grpo": {"rewards": ["exact"]}}},
 }
+BY_GUESTS = {"scored_by": "guests"}
 FEATURES = {
+    "federation/task.lora": {"task": {**PAIRS, "lora": None}},
+    "federation/task.chat_template": {"task": {**PAIRS, "chat_template": "x"}},
+    "federation/task.bits": {"task": {**PAIRS, "bits": 4}},
+    "federation/scored_by": {"federation": {**BY_GUESTS, "personal": ["head.*"]}},
+    "federation/auroc": {
+        "federation": BY_GUESTS,
+        "task": {"kind": "table", **TABLE},
+        "best": "auroc",
+    },
+    "federation/until": {"federation": BY_GUESTS, "privacy": NOISE, "until": {"patience": 2}},
     "patience": {"until": {"patience": 2}},
     "federation": {"federation": GUESTS},
     "task.lora.dropout": {"task": {"lora": {"dropout": 0.1}}},
@@ -100,8 +111,8 @@ def test_a_row_about_the_job_alone_is_refused_or_reported(key):
     row, (kind, _, feature) = RESTRICTIONS[key], key.partition("/")
     values = {**PLAIN, **KINDS.get(kind, {})}
     assert ignored_settings(parse_job(values)) == []
-    for name, value in FEATURES[feature].items():
-        is_section = isinstance(value, dict) and values.get(name)
+    for name, value in (FEATURES.get(key) or FEATURES[feature]).items():
+        is_section = isinstance(value, dict) and values.get(name) and "train" not in value
         values[name] = {**values[name], **value} if is_section else value
     if row.is_ignored:
         assert ignored_settings(parse_job(values)) == [row.message()]

@@ -63,6 +63,7 @@ def table_job(guests, task=(), **keys):
 
 
 @pytest.mark.parametrize("owners", [{"test": "held.csv"}, {}], ids=["owner", "guests"])
+@pytest.mark.smoke
 def test_the_owner_and_a_guest_reproduce_the_printed_score(owners):
     header, *rows = Path("held.csv").read_text("utf-8").splitlines(keepends=True)
     for name, part in (("ann", rows[:5]), ("bob", rows[5:])):

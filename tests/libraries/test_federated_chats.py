@@ -55,6 +55,7 @@ def own_data(options="", **file):
 
 
 @pytest.mark.parametrize("options", ["", "--validation held.jsonl"])
+@pytest.mark.smoke
 def test_the_owner_and_a_guest_reproduce_the_printed_loss(options):
     files = {name: {"train": "chats.jsonl", "test": f"{name}.jsonl"} for name in ("ann", "bob")}
     result, guests = real_federation(job_of(f"--guests ann,bob --rounds 12 {options}"), files)

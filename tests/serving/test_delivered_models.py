@@ -119,24 +119,28 @@ def two_tasks(model):
     return {name: own_task(name, model) for name in ("cats", "dogs")}
 
 
+@pytest.mark.smoke
 def test_table_classification():
     write_rows("age", "price", "city", "day", "answer")
     summary = train(f"{TABLE} --label answer --epochs 12")
     check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES))
 
 
+@pytest.mark.smoke
 def test_table_regression():
     write_rows("age", "price", "amount")
     summary = train(f"{TABLE} --label amount --epochs 20")
     check_row("rows", best_metrics(summary), Rows("held.csv", "amount"))
 
 
+@pytest.mark.smoke
 def test_text():
     write_rows("note", "answer")
     summary = train(f"{TABLE} --label answer --epochs 12")
     check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES))
 
 
+@pytest.mark.smoke
 def test_images():
     write_images("photos")
     write_images("held", is_rare=True)
@@ -188,6 +192,7 @@ def test_preprocessing_outside_the_transform(key, factor):
     assert found == pytest.approx(printed, rel=1e-5)
 
 
+@pytest.mark.smoke
 def test_multi_task():
     summary = train_own(
         {"trunk": "zoo:trunk", "tasks": two_tasks("head"), "balance": "uncertainty"}
@@ -209,6 +214,7 @@ def test_multi_task_with_a_transform_for_each_task():
     command("export own --to safetensors")
 
 
+@pytest.mark.smoke
 def test_separate_tasks():
     summary = train_own({"kind": "separate", "tasks": two_tasks("net")}, knowledge={})
     for task, without in (("dogs", ()), ("cats", GRAPHS)):
