@@ -35,7 +35,7 @@ BY_FILE = -n $(WORKERS) --dist loadfile
 END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
 
 # Each part takes less than 30 minutes. `make test-all PARTS="ray oldest"` runs only some of them.
-LONG_CORE := 1 2 3 4
+LONG_CORE := 1 2 3 4 5
 LONG_LIBRARIES := 1 2 3 4
 PARTS ?= check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
 	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients applications ray flower containers wine arm \

@@ -1,10 +1,12 @@
 """`coterie finetune --guests` trains a LoRA adapter on files that stay with the guests."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 
+import coterie
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import load_job
 from coterie.errors import JobError
@@ -97,6 +99,14 @@ def test_a_guest_with_another_template_or_an_unpinned_model_is_refused():
     data.terms.job["task"]["revision"] = None
     with pytest.raises(JobError, match="do not identify its base model"):
         OwnData(data.file, data.terms, data.terms.job_at(".")).load()
+
+
+def test_python_starts_a_federation():
+    start = partial(coterie.finetune, "base", None, guests=["ann"], rounds=1)
+    result, _ = real_federation(
+        job_of("--guests ann"), {"ann": {"train": "chats.jsonl"}}, start=start
+    )
+    assert (result.summary["rounds"], [*result.summary["guest_scores"]]) == (1, ["ann"])
 
 
 def test_simulated_guests_share_a_file_and_resume():

@@ -100,7 +100,7 @@ class SmallFederation:
         return self.state.values_N
 
 
-def real_federation(job, files, resume=None):
+def real_federation(job, files, resume=None, start=None):
     """Run a job on loopback in the working directory, with a thread for each guest's data file.
 
     Return the owner's result, and each guest's folder and screen.
@@ -127,7 +127,9 @@ def real_federation(job, files, resume=None):
             futures.extend(pool.submit(take_part, name, event) for name in files)
 
     with ThreadPoolExecutor(len(files)) as pool:
-        result = launch_federation(job, False, Path("runs"), resume, show)
+        result = (
+            start(show=show) if start else launch_federation(job, False, Path("runs"), resume, show)
+        )
     for future in futures:
         future.result()
     assert result.exit_code == 0, result.summary

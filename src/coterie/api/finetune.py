@@ -41,6 +41,8 @@ class Options(TypedDict, total=False):
     name: str
     epochs: PositiveFloat
     steps: PositiveInt
+    guests: PositiveInt | str | Sequence[str]
+    rounds: PositiveInt
     lora: PositiveInt
     full: bool
     full_modules: str | Sequence[str]
@@ -98,7 +100,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
             or its result.
         data: A file, a list of files, a dataset on the Hub, a list of records, a `datasets.Dataset`
             or a `pandas.DataFrame`. A record is a text, a list of messages, or a dictionary in one
-            of the forms that the command reads.
+            of the forms that the command reads. With `guests`, it is None.
         **options: The keyword arguments below, and these options of the command: `name`, `epochs`,
             `steps`, `lora`, `full`, `batch`, `lr`, `max_length`, `seed`, `bits`, `teacher_bits`,
             `group_size`, `max_new_tokens`, `temperature`, `kl_penalty`, `skip_cut_off`,
@@ -108,6 +110,8 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
 
     Keyword Args:
         validation: The fraction of the records to hold out, or records in any form of `data`.
+        guests: The number or the names of guests who train on their own data.
+        rounds: The number of rounds with `guests`.
         encoding: The encoding of files that are not in Unicode. By default it is detected.
         columns: Your own names for the parts of a record, such as `{"prompt": "ticket"}`.
         keep: The conditions that a response must meet to be trained on, such as `"rating>=4"`.
@@ -148,7 +152,7 @@ def _finetune(model: str | Path | RunResult, data: Any, given: dict[str, Any]) -
         raise JobError("`show` replaces the screen and the dashboard. Remove one of the options.")
     write_output = write_lines if show is None else _write_warnings
     with ExitStack() as files:
-        if not (names := file_names(data)):
+        if not (names := file_names(data)) and not (data is None and "guests" in given):
             names = [str(files.enter_context(saved_records(data, "data")))]
             given.setdefault("name", DEFAULT_NAME)
         if held_out := file_names(given.get("validation")):
@@ -178,6 +182,8 @@ def _settings(given: dict[str, Any]) -> FinetuneSettings:
     """Turn single values into lists, and Python objects into their names."""
     for key in given.keys() & {"keep", "ignore", "full_modules"}:
         given[key] = [given[key]] if isinstance(given[key], str) else [*given[key]]
+    if (guests := given.get("guests")) is not None:
+        given["guests"] = str(guests) if isinstance(guests, int | str) else ",".join(guests)
     if (teacher := given.get("teacher")) is not None:
         given["teacher"] = _model_name(teacher, "teacher")
     if not isinstance(given.get("resume", False), bool):
@@ -195,7 +201,12 @@ def _train(
         own_screen if show is None else nullcontext(partial(_pass_on, show)) as on_screen,
         showing_how_to_join(run.job, invites, on_screen, write_lines) as on_event,
     ):
-        result = launch(run.job, runs, run.resume_path, on_event, on_built=run.on_built)
+        if run.job.federation:
+            from coterie.launch.federate import launch_federation
+
+            result = launch_federation(run.job, False, runs, run.resume_path, on_event)
+        else:
+            result = launch(run.job, runs, run.resume_path, on_event, on_built=run.on_built)
     if result.exit_code == 0:
         return replace(result, summary={**result.summary, **run.finish(result.folder)})
     if argument := result.resume_argument:

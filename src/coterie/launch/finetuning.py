@@ -156,7 +156,7 @@ class Finetuning:
         job = own.recorded(resume_path)
         run = cls(job, resume_path, prepared, write_output, settings.compare)
         if job.federation:
-            return run
+            return replace(run, compares=False)
         saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
         may_be_split = prepared.sample or settings.stages or settings.bits or settings.memory
         if is_split(job, saved) and may_be_split:

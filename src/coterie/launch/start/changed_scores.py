@@ -77,8 +77,10 @@ def comparable_scores(
             verb = "may have"  # No file shows what they compute.
         setup = setups and setups[task or next(iter(setups))]
         is_here = job.agents.local != 0 and job.engine.kind == "local" and not job.can_be_split
-        is_edit = is_here and all(name.startswith(FILE) for name in changed)
-        if not changed or ((setup or is_edit) and _has_same_score(job, task, setup, best)):
+        is_edit = is_here and all(
+            name.startswith((FILE, "the setting `model`")) for name in changed
+        )
+        if not changed or ((setup or is_edit) and _can_stay(job, task, setup, best)):
             continue
         since_s = time.time()
         if best.exists():
@@ -101,8 +103,9 @@ def comparable_scores(
         raise
 
 
-def _has_same_score(job: Job, name: str, setup: Any, best: Path) -> bool:
+def _can_stay(job: Job, name: str, setup: Any, best: Path) -> bool:
     from safetensors.torch import load_file
+    from torch.nn.parameter import is_lazy
 
     from coterie.machine.torch_device import best_device, fork_random_state
     from coterie.tasks.building.kinds import from_spec
@@ -116,7 +119,14 @@ def _has_same_score(job: Job, name: str, setup: Any, best: Path) -> bool:
                 task = setup.task if setup else from_spec(job.name, spec, job.root)
             with initial_seed(job.seed):
                 model = task.build().to(setup.device if setup else best_device())
-            model.load_state_dict(load_file(best))
+            weights = load_file(best)
+            if any(
+                p.shape != weights.get(n, p).shape
+                for n, p in model.named_parameters()
+                if not is_lazy(p)
+            ):
+                return True  # The checkpoint does not fit either, so the resume will be refused.
+            model.load_state_dict(weights)
             untils = [{}, {score.metric: -math.inf}]  # A return may have been confirmed.
             values = (score_model(task, model, until)[score.metric] for until in untils)
             return any(math.isclose(value, score.value, rel_tol=1e-3) for value in values)
