@@ -305,14 +305,15 @@ class WriteWatcher:
         def poll() -> None:
             while True:
                 time.sleep(POLL_S)
-                self._end_closed(time.monotonic() - POLL_S)
+                self.end_closed(time.monotonic() - POLL_S)
 
         if self._poller is None or not self._poller.is_alive():
             self._poller = threading.Thread(target=poll, daemon=True)
             with suppress(RuntimeError):  # The interpreter is shutting down.
                 self._poller.start()
 
-    def _end_closed(self, before_s: float) -> None:
+    def end_closed(self, before_s: float) -> None:
+        """End the writes before a time whose files are no longer open."""
         writes = [each for each in self._writes if not each.is_followed and each.began_s < before_s]
         with unwatched(), suppress(psutil.Error, OSError):
             paths = {Path(each.path) for each in psutil.Process().open_files()} if writes else ()
@@ -328,7 +329,7 @@ class WriteWatcher:
         if not (source and target and os.path.lexists(source)) or source == target:
             return
         self._on_access(target)
-        self._end_closed(float("inf"))
+        self.end_closed(float("inf"))
         for path in _files_at(source):
             self._copy_record(path, target + path[len(source) :], keeps_source)
         if not keeps_source:

@@ -1,6 +1,7 @@
 """A script's main process moves only if its files and its state can follow."""
 
 import inspect
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -152,3 +153,10 @@ def test_only_values_that_later_steps_need_are_obstacles():
         ("history", "lowest", "scores"),
         ("history", "lowest", "scores", "total"),
     }
+
+
+def test_a_file_that_was_just_copied_with_its_time_is_not_open(tmp_path):
+    watcher = watch(tmp_path / "desk")
+    with watcher.install():
+        shutil.copy2(__file__, tmp_path / "desk/last.ckpt")
+    assert not ask(watcher).obstacle

@@ -107,6 +107,7 @@ def _file_obstacles(watcher: WriteWatcher, goes_home: bool, status: LoopStatus) 
         folder = os.path.realpath(status.output_folder)
         if not watcher.name_of(os.path.join(folder, "checkpoint")):
             yield NOT_SENT.format(folder)
+    watcher.end_closed(float("inf"))  # A copy from another disk has just set its file's time.
     logs = watcher.flush_logs()
     for name, record in files.records.all().items():
         if record.state == "open":
