@@ -14,9 +14,9 @@ pytestmark = pytest.mark.processes
 AGENTS = {"one": 1, "two": 2}  # by run
 
 
-def start(desk: Any) -> dict[str, subprocess.Popen[str]]:
+def start(desk: Any, **keys: Any) -> dict[str, subprocess.Popen[str]]:
     """Both runs at once, as most of the time is the start of their processes."""
-    keys = {"until": {"minutes": 5}, "checkpoint_every_s": 1e6}
+    keys |= {"until": {"minutes": 5}, "checkpoint_every_s": 1e6}
     jobs = {run: desk.job(run, name=run, agents=num, **keys) for run, num in AGENTS.items()}
     return {run: desk.start("train", jobs[run], "--json", "--runs", desk.runs) for run in jobs}
 
@@ -53,7 +53,8 @@ def test_an_interrupted_run_resumes_with_another_number_of_agents(desk: Any) -> 
 
 
 def test_a_second_interrupt_ends_the_run_at_once(desk: Any) -> None:
-    for run, process in start(desk).items():
+    # An interrupted evaluation would save the training before it.
+    for run, process in start(desk, score_every=10**6).items():
         desk.await_event(lambda event: event["kind"] == "epoch", run)
         agents = {e["member"] for e in desk.events(run) if e["kind"] == "agent" and "pid" in e}
         for name in agents:  # or else all might be saved before the second comes
