@@ -8,8 +8,10 @@ import signal
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import load_file
 
 from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.stored_weights import find_weights
 
 pytestmark = pytest.mark.processes
 EXAMPLE = Path(__file__).parents[2] / "examples" / "19_federated"
@@ -36,7 +38,7 @@ def join(desk, name, *flags):
 
 def model_of(desk, pattern):
     (folder,) = desk.runs.glob(pattern)
-    return checkpoint.load(folder).files["model.safetensors"]
+    return {name: each.tolist() for name, each in load_file(find_weights(folder).path).items()}
 
 
 def test_guests_outlast_a_killed_coordinator_and_keep_the_model(clinics):
