@@ -215,13 +215,13 @@ def check_label(federation: Federation, label: str) -> None:
 
 
 def stand_in_data(task: Mapping[str, Any], dataset: object) -> dict[str, Any]:
-    """Return the keys that make a task valid without data. `dataset` is never called."""
+    """Return placeholders for a task's `train` and `test`, so that it passes validation."""
     reads_files = task.get("kind") in ("table", "language_model")
     return {"train": ""} if reads_files else {"train": dataset, "test": dataset}
 
 
 def with_owner_data(job: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Complete the task of an owner that has only test data, or no data at all."""
+    """Fill in `task.train` and `task.test` if a federation's owner has left them out."""
     task, federation = job.get("task"), job.get("federation")
     if federation is None or not isinstance(task, Mapping) or "train" in task:
         return job

@@ -91,7 +91,7 @@ class NetworkLink:
                 self._each_second(roster)
 
     def warnings(self) -> list[str]:
-        """Return no warnings, since only the guests know their data."""
+        """Return no warnings. Each real guest checks its own number of records when it joins."""
         return []
 
     def round_fields(self) -> dict[str, Any]:

@@ -124,7 +124,7 @@ class OwnData:
 
     @property
     def _is_declared(self) -> bool:
-        """Whether the terms may rest on the job's declarations alone, without any data."""
+        """Whether the owner may lack data, so that only its job file describes the inputs."""
         return self.job.federation is not None and self.job.federation.scored_by == "guests"
 
     def _check_mappings(self, source: Path | CallableRef) -> None:

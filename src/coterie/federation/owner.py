@@ -74,7 +74,7 @@ def _use(job: Job) -> UseSpec:
 
 
 class OwnerAgent:
-    """The job's task on the owner's data."""
+    """Holds the server's copy of the model, and evaluates it on the owner's test data."""
 
     def __init__(
         self,

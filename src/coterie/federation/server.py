@@ -60,7 +60,7 @@ class GuestLink(Protocol):
         """Send and receive messages until the wait is over."""
 
     def warnings(self) -> list[str]:
-        """Return warnings about the guests, as far as they are known before the first round."""
+        """Return a warning if the guests are known to have too few records for their privacy."""
 
     def round_fields(self) -> dict[str, Any]:
         """Return the link's fields for a `round` event."""

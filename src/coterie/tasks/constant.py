@@ -64,7 +64,7 @@ def _minimum(start: Tensor, loss: Callable[[Tensor], Tensor]) -> Tensor | None:
 
 
 def isolated(metric: Any) -> Any:
-    """Copy a metric or loss with the state that it may change, including a function's variables."""
+    """Copy a metric or loss, so that scoring a baseline does not change the original's state."""
     if not isinstance(metric, FunctionType):
         return copy.deepcopy(metric)
 

@@ -23,7 +23,9 @@ def _has_usual_score(task: object) -> bool:
 
 
 class Baseline:
-    """A task's baseline. Create it before `model` is trained or restored.
+    """The scores of a trivial predictor, such as a constant or the untrained model.
+
+    Create it before `model` is trained or restored, because it may copy the initial weights.
 
     A task can supply its own with a method `trivial_scores(model)`, which is called once and
     returns a description and metrics, such as `("a random policy", {"return": 22.0})`.
@@ -50,7 +52,10 @@ class Baseline:
         return {name: each for name, each in named if each.requires_grad or not self._has_base}
 
     def scores(self, is_untrained: bool = False) -> BaselineScores:
-        """Return the field `baseline` of an evaluation's event. Call this after the evaluation."""
+        """Return the baseline's name, with its lowest and highest value of each metric.
+
+        Constant predictions are scored during the model's first evaluation, so call this after it.
+        """
         is_supplied = hasattr(self._task, "trivial_scores")
         if not self._own and (self._has_base if is_untrained else is_supplied or self._initial):
             self._own = "", {}

@@ -33,7 +33,7 @@ class Division(NamedTuple):
 
 
 class Plan(BaseModel, frozen=True):
-    """Describes a job's workspace. Paths are in the form that `tree.name_of` returns."""
+    """Describes a job's workspace. Paths are absolute, with forward slashes but no leading one."""
 
     id: str = ""
     kind: Kind

@@ -226,7 +226,7 @@ def _policy_of(task: ReinforcementTask) -> Policy:
 
 
 def _needs_mask_input(task: ReinforcementTask, metrics: Collection[str]) -> bool:
-    """Check whether masks outside the observations are declared, or were used for the score."""
+    """Return whether the policy needs an action mask as a second input beside its observations."""
     players = task.players if isinstance(task, IPPO) else None
     source = Game(task.environment_source) if players else task.environment_source
     if task.spaces.mask_columns is not None or not _policy_of(task).mask_shape[-1]:
