@@ -100,7 +100,7 @@ def cluster(keep: Path | None = None) -> Iterator[Cluster]:
             if keep is not None:
                 ignored = shutil.ignore_patterns("*.key", "*.socket", "state", "spool-*")
                 shutil.rmtree(keep, ignore_errors=True)
-                shutil.copytree(name, keep, ignore=ignored)
+                shutil.copytree(name, keep, symlinks=True, ignore=ignored)
 
 
 def wait_for(find: Callable[[], Found | None], limit_s: float, what: str) -> Found:

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from coterie.config.fields import CallableRef, Flag, JobSection, Positive
+from coterie.config.fields import CallableRef, Flag, JobSection, Positive, omitted_if_none
 from coterie.config.use_spec import UseSpec
 from coterie.errors import JobError
 
@@ -39,6 +39,9 @@ class ImagesSpec(JobSection):
     """The names of the subfolders, in the order of the model's outputs."""
     pretrained: Name | None = None
     """The Hub ID or folder of a transformers or timm model to fine-tune."""
+    freeze_batch_norm: Flag | None = None
+    """Whether the batch normalisation of the `pretrained` model keeps its statistics. A short run
+    then ends much more accurate, and its result does not depend on how agents divide a batch."""
     model: CallableRef | None = None
     """A function that returns your own `torch.nn.Module`, with one output for each class. Without
     `model` and `pretrained`, a small convolutional network is trained."""
@@ -60,10 +63,14 @@ class ImagesSpec(JobSection):
     """Changes to how the trained model reads raw input. By default it reads images as in
     training."""
 
+    _serialize = omitted_if_none("freeze_batch_norm")
+
     @model_validator(mode="after")
     def _check_consistency(self) -> ImagesSpec:
         if self.model is not None and self.pretrained is not None:
             raise JobError("`model` and `pretrained` cannot both be set. Remove one of them.")
+        if self.freeze_batch_norm and self.pretrained is None:
+            raise JobError("`freeze_batch_norm` needs a `pretrained` model. Remove the key.")
         if self.test is not None and self.holdout != ImagesSpec.model_fields["holdout"].default:
             raise JobError("Nothing is held out if `test` is set. Remove `holdout` or `test`.")
         if len(set(self.classes)) < len(self.classes):

@@ -23,6 +23,7 @@ from coterie.config.fields import (
     JobSection,
     Positive,
     Size,
+    omitted_if_none,
     with_short_form,
 )
 from coterie.config.knowledge import KnowledgeSettings, check_separate, check_zero_priority
@@ -161,6 +162,12 @@ class Agents(JobSection):
     remote: NonNegativeInt = 0
     """The number of agents that must join from other machines, with `coterie join`, before the run
     starts."""
+    start_early: Flag | None = None
+    """Whether a run that would take its local agents over two minutes begins before the remote ones
+    are ready. `--invite` turns this on unless `remote` is set."""
+    share_evaluation: Flag | None = None
+    """Whether agents that have joined evaluate a part of the test set, which lets them influence
+    the metrics. `--invite` and pools turn this on."""
     spares: NonNegativeInt = 0
     """The number of extra processes on this machine that stand by to replace failed agents."""
     memory: Size | None = None
@@ -180,6 +187,8 @@ class Agents(JobSection):
     join_timeout_s: Positive = 60.0
     """The seconds to wait for all agents to join before the run fails. Jobs that fine-tune a
     language model wait 900 seconds by default."""
+
+    _serialize = omitted_if_none("start_early", "share_evaluation")
 
     __get_pydantic_json_schema__ = classmethod(
         with_short_form({"anyOf": [{"type": "integer", "minimum": 1}, {"const": "auto"}]})

@@ -19,6 +19,7 @@ from coterie.coordinator.decisions.replanning import (
     log_decision_outcome,
     replan_if_better,
 )
+from coterie.coordinator.early_start import start_early
 from coterie.coordinator.main_process import complete_output
 from coterie.coordinator.rounds.evaluate_and_save import (
     end_epoch,
@@ -75,7 +76,7 @@ GOODBYE_TIMEOUT_S = 3.0
 
 def run_lifecycle(run: Run) -> Steps:
     """Run all stages, or continue the run of a coordinator that was killed."""
-    stages = wait_for_agents, probe_devices, survey_all, form_first_group, make_first_plan
+    stages = gather_agents, survey_all, form_first_group, make_first_plan
     for stage in (reconnect_members,) if run.membership.is_reconnecting else stages:
         if not (run.stop_reason or run.progress.script_end_reason):
             yield from stage(run)
@@ -120,11 +121,17 @@ def train(run: Run, comparisons_due: list[float]) -> Steps:
 # -- before the first round ----------------------------------------------------------------------
 
 
+def gather_agents(run: Run) -> Steps:
+    """Wait until the agents with which training begins are measured."""
+    for stage in () if (yield from start_early(run)) else (wait_for_agents, probe_devices):
+        if not (run.stop_reason or run.progress.script_end_reason):
+            yield from stage(run)
+
+
 def probe_devices(run: Run) -> Steps:
     """Have every agent time its steps at two batch sizes. Slow agents time fewer steps."""
     members = run.membership.members
-    run.measurements.is_probing = True  # agents that connect later do so as well
-    run.send_to_all(run.make_step_probe())
+    run.begin_probing()
 
     def missing() -> list[str]:
         return [name for name, member in members.items() if member.device is None]

@@ -140,7 +140,9 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
         run.outbox.log(events.RunWarning(text=f"{name}: {profile.warning}"))
     figures = {key: value for key, value in asdict(member.device).items() if key in PROBED_FIELDS}
     solo_per_s = measurements.solo_per_s(name)
-    run.outbox.log(events.Measured(member=name, solo_per_s=solo_per_s, **figures))
+    run.outbox.log(
+        events.Measured(member=name, solo_per_s=solo_per_s, seconds=profile.seconds, **figures)
+    )
 
 
 def _fastest_device(run: Run) -> Device | None:

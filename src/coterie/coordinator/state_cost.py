@@ -40,7 +40,7 @@ def has_large_weights(run: Run) -> bool:
 
 def has_large_state(run: Run) -> bool:
     """Return whether an agent's state is large enough to avoid unnecessary transfers."""
-    return _trained_bytes(run) + _frozen_bytes(run) > LARGE_STATE_BYTES
+    return trained_bytes(run) + _frozen_bytes(run) > LARGE_STATE_BYTES
 
 
 def estimate_state_cost(run: Run) -> StateCost:
@@ -54,13 +54,13 @@ def estimate_copy_cost(run: Run) -> StateCost:
     Links to the coordinator are not measured, so they are assumed to match those between the
     agents.
     """
-    trained_bytes = _trained_bytes(run)
+    state_bytes = trained_bytes(run)
     frozen_bytes = _frozen_bytes(run)
     remote = set(run.membership.group.members) - set(run.own_agents or ())
     rates = [link.bytes_per_s for pair, link in run.measurements.links.items() if pair & remote]
-    sent_bytes = trained_bytes * max(1, len(remote)) + lacking_frozen_bytes(run)
+    sent_bytes = state_bytes * max(1, len(remote)) + lacking_frozen_bytes(run)
     return StateCost(
-        pause_s=(trained_bytes + frozen_bytes) / COPY_BYTES_PER_S,
+        pause_s=(state_bytes + frozen_bytes) / COPY_BYTES_PER_S,
         send_s=sent_bytes / min([LOCAL_BYTES_PER_S, *rates]),
     )
 
@@ -130,7 +130,7 @@ def handover_fraction(run: Run, names: Collection[str]) -> float:
     holders = run.membership.up_to_date
     links = run.measurements.links
     rates = [link.bytes_per_s for pair, link in links.items() if pair & lacking and pair & holders]
-    handover_s = len(lacking) * _trained_bytes(run) / min(rates, default=LOCAL_BYTES_PER_S)
+    handover_s = len(lacking) * trained_bytes(run) / min(rates, default=LOCAL_BYTES_PER_S)
     done = run.fraction()
     remaining_s = run.elapsed_s * (1 - done) / done if done else math.inf
     if run.job.until.keys() - set(BUDGETS) or not done:  # assume that the run is half over
@@ -138,7 +138,8 @@ def handover_fraction(run: Run, names: Collection[str]) -> float:
     return handover_s / max(remaining_s, 1e-9)
 
 
-def _trained_bytes(run: Run) -> int:
+def trained_bytes(run: Run) -> int:
+    """Estimate the size of an agent's state without its frozen weights."""
     return BYTES_PER_PARAMETER * run.layout.size if run.layout else 0
 
 

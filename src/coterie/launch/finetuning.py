@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import re
 import textwrap
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
-from coterie.errors import JobError, quoted
+from coterie.errors import CoterieError, JobError, quoted
 from coterie.launch.display.output import WriteOutput, warn_if_newer_run
 from coterie.launch.evaluation.closing import Closing, closing_report
 from coterie.launch.jobs import earlier_run
@@ -22,8 +23,11 @@ from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
 from coterie.llm.post_training.caller_functions import needs_caller
 from coterie.machine.shell_commands import shell_words
+from coterie.runs.folder.run_lock import exclusive_use
+from coterie.runs.log import events
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
+from coterie.runs.recorder import RunRecorder
 
 if TYPE_CHECKING:
     from torch import nn
@@ -180,7 +184,9 @@ class Finetuning:
         from coterie.launch.evaluation.probes import probe_start
 
         assert self.prepared.sample is not None
-        self.before = probe_start(self.job, self.prepared, self.own)
+        # The agents evaluate an adapter's start, but cannot keep a whole model's initial weights.
+        prepared = replace(self.prepared, held_out=()) if self.prepared.spec.lora else self.prepared
+        self.before = probe_start(self.job, prepared, self.own)
         texts = {"prompt": self.prepared.sample.prompt, "before": self.before.response}
         self.write_output(None, _labelled(texts))
 
@@ -201,13 +207,25 @@ class Finetuning:
         return fields
 
     def _compare(self, run_folder: Path) -> tuple[dict[str, Any], list[str]]:
-        from coterie.launch.evaluation.probes import probe_result
+        from coterie.launch.evaluation.probes import probe_result, probe_start
 
         fields: dict[str, Any] = {}
         lines = [""]
         closing = None
         if self.before and (sample := self.prepared.sample):
-            after = probe_result(run_folder, self.prepared, self.job.root, self.own)
+            began_s = time.monotonic()
+            prepared = self.prepared
+            if not self.before.losses and Closing.logged(run_folder):
+                prepared = replace(prepared, held_out=())
+            elif prepared.spec.lora:  # The best weights were scored before this command.
+                self.before = probe_start(self.job, prepared)
+            after = probe_result(run_folder, prepared, self.job.root, self.own)
+            with (
+                suppress(CoterieError, OSError),
+                exclusive_use(run_folder),
+                RunRecorder(run_folder) as run,
+            ):
+                run.log(events.Compared(seconds=time.monotonic() - began_s))
             texts = {"before": self.before.response, "after": after.response}
             fields["sample"] = {"prompt": sample.prompt, **texts, "expected": sample.expected}
             lines = _labelled(fields["sample"])

@@ -45,7 +45,7 @@ class ModuleCommand:
     def start(
         self, server: ForkServer | None, stdin: int = subprocess.DEVNULL
     ) -> subprocess.Popen[bytes] | ForkedProcess:
-        """Start the command without waiting for it. `stdin` is `DEVNULL` or `PIPE`."""
+        """Start the command without waiting. `stdin` is `DEVNULL`, `PIPE` or a descriptor."""
         return self.spawn(stdin) if server is None else ForkedProcess(self, server, stdin)
 
     def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
@@ -118,7 +118,7 @@ class ForkedProcess:
             read_fd, write_fd = os.pipe()
             self.stdin = os.fdopen(write_fd, "wb")
         else:
-            read_fd = os.open(os.devnull, os.O_RDONLY)
+            read_fd = os.dup(stdin) if stdin >= 0 else os.open(os.devnull, os.O_RDONLY)
         self._input = os.fdopen(read_fd, "rb")
         self._connection, theirs = _socket_pair()
         request = [list(command.arguments), dict(command.environment), os.getpid()]

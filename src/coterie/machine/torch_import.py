@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import importlib
 import os
@@ -13,6 +14,7 @@ from pathlib import Path
 KERNEL_SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 TORCH_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 LARGE_BLOCK_BYTES = 31 << 20  # glibc adapts to blocks of up to 32 MiB.
+M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
 RARE_COLLECTION_OBJECTS = 200_000
 
 
@@ -72,3 +74,16 @@ def reuse_freed_memory() -> None:
     spend a fifth of its time on page faults.
     """
     bytes(LARGE_BLOCK_BYTES)
+
+
+def keep_freed_memory() -> None:
+    """Make glibc keep up to 2 GiB of freed memory, unless the user has configured it.
+
+    A large CNN frees its activations in each step, and would spend a quarter of its time on page
+    faults to get them back.
+    """
+    is_configured = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
+    if sys.platform == "linux" and not is_configured:
+        with suppress(AttributeError):  # Other C libraries may lack the function.
+            ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
+            ctypes.CDLL(None).mallopt(M_MMAP_MAX, 0)

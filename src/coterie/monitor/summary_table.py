@@ -58,7 +58,7 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
         + [f"{format_number(num / 1e6)} MB of {method}" for method, num in sent_bytes.items()],
         "guests": _guest_texts(summary),
         "privacy": [f"{k} {v:.3g}" for k, v in numbers_of(summary, "privacy").items()],
-        "speed": [texts.get("ideal_fraction", ""), texts.get("vs_equal", "")],
+        "speed": [_gain_text(summary), texts.get("vs_equal", "")],
         "failures": [texts.get(name, "") for name in failure_keys],
         "plan": [describe_plan(text_of(summary, "strategy"), numbers_of(summary, "shares"))],
         "folder": [text_of(summary, "folder")],
@@ -67,6 +67,11 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
     notes = [("note", text) for text in texts_of(summary, "notes")]
     notes += [("warning", text_of(each, "warning")) for each in summary.get("baseline") or ()]
     return [(heading, line) for heading, line in (*lines.items(), *notes) if line]
+
+
+def _gain_text(summary: Event) -> str:
+    gain = number_of(summary, "speed_up")
+    return f"about {gain:.2f} times as fast as {text_of(summary, 'fastest')} alone" if gain else ""
 
 
 def _guest_texts(summary: Event) -> list[str]:
@@ -135,7 +140,6 @@ def _first_task(summary: Event) -> str:
 
 _VALUE_TEXTS: Mapping[str, Callable[[float], str]] = {
     "seconds": lambda n: f"after {format_duration(n)}",
-    "ideal_fraction": lambda n: f"{n:.0%} of the sum of the agents' own speeds",
     "vs_equal": lambda n: f"{n:.2f}x the speed of equal batch sizes",
     "kills_survived": lambda n: f"{format_number(n)} agent failure{'' if n == 1 else 's'}",
     "handed_over": lambda n: f"{format_number(n)} tasks moved to another agent" if n else "",

@@ -10,9 +10,10 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import combinations
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie.config.task_specs import TEST_LOSS
+from coterie.runs.log import events
 from coterie.runs.log.event_text import aligned, printable
 
 CONFIDENCE = 0.95
@@ -53,6 +54,24 @@ class RecordScores:
     def weights_of(self, metric: str, records: Sequence[int]) -> list[float]:
         """Return how much each of these records counts towards the mean."""
         return [self.weights[metric][n] if metric in self.weights else 1.0 for n in records]
+
+
+class BatchLosses(NamedTuple):
+    """A language model's mean loss on each validation batch, now and, if known, at its start."""
+
+    num_records: int
+    losses: list[float]
+    num_labels: list[int]
+    start_losses: list[float]
+
+    def event(self) -> events.RecordScores:
+        """Return the event that precedes the evaluation's `scores`."""
+        return events.RecordScores(
+            samples=self.num_records,
+            values={TEST_LOSS: self.losses},
+            weights={TEST_LOSS: self.num_labels},
+            start={TEST_LOSS: self.start_losses} if self.start_losses else events.OPTIONAL,
+        )
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,8 @@ from torch import Tensor, nn
 
 from coterie.types import Batch
 
+MAX_COSTS = 1_000_000  # The costs of more samples would not fit into one message.
+
 
 @runtime_checkable
 class Task(Protocol):
@@ -95,6 +97,14 @@ class DivisibleTask(IndexedTask, Protocol):
     @property
     def is_divisible(self) -> bool:
         """Whether the two methods below give the result of `score`."""
+
+    @property
+    def num_test(self) -> int:
+        """The number of test samples."""
+
+    @property
+    def score_batch_size(self) -> int:
+        """The size of the test batches, or 0 if only an evaluation shows it."""
 
     def score_batches(
         self, model: nn.Module, bounds: Sequence[int] = ()

@@ -52,18 +52,19 @@ from coterie.machine.torch_device import best_device, device_free_bytes, used_by
 from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.model_split import Training
 from coterie.runs.signature import InputTensor, Signature
+from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.datasets.samples import read_samples
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.types import Batch
 
-MAX_COSTS = 1_000_000  # more would not fit into one message
 TOKEN_INPUTS = tuple(
     InputTensor(name=name, datatype="INT64", shape=(-1,))
     for name in ("input_ids", "attention_mask")
 )
 
-VALIDATION_BATCH_SIZE = 16
+MAX_VALIDATION_BATCH = 16
+NUM_VALIDATION_BATCHES = 64  # Their losses give the uncertainty of a comparison.
 
 
 class LanguageModel:
@@ -80,6 +81,7 @@ class LanguageModel:
         self.spec = spec
         self.root = root
         self.limiter = RowLimiter()
+        self.batch_losses: list[tuple[float, int]] = []  # the last evaluation's sums and labels
         data = load_data(", ".join(listed(spec.train)), self._read)
         self.train, self._validation = data.datasets
         self._summary = data.summary
@@ -220,12 +222,22 @@ class LanguageModel:
         """Whether agents can share an evaluation, which they always can."""
         return True
 
+    @property
+    def num_test(self) -> int:
+        """The number of validation examples."""
+        return len(self._validation)
+
+    @property
+    def score_batch_size(self) -> int:
+        """The number of examples in a validation batch."""
+        return min(MAX_VALIDATION_BATCH, self.num_test // NUM_VALIDATION_BATCHES or 1)
+
     def score_batches(
         self, model: nn.Module, bounds: Sequence[int] = ()
     ) -> Iterator[tuple[int, Any]]:
         """Yield each validation batch's size with its summed loss and its number of labels."""
-        num = len(self._validation)
-        for start, stop in pairwise(bounds or (*range(0, num, VALIDATION_BATCH_SIZE), num)):
+        num = self.num_test
+        for start, stop in pairwise(bounds or (*range(0, num, self.score_batch_size), num)):
             examples = read_samples(self._validation, range(start, stop))
             loss_sum = with_less_memory(
                 partial(self._loss_sum, model, examples), self.limiter.reduce
@@ -237,7 +249,8 @@ class LanguageModel:
 
     def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
         """Compute the mean loss from the outputs of `score_batches`."""
-        losses, counts = zip(*outputs, strict=True)
+        self.batch_losses = [(float(loss), int(count)) for loss, count in outputs]
+        losses, counts = zip(*self.batch_losses, strict=True)
         return {TEST_LOSS: math.fsum(losses) / sum(counts)}
 
     def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:

@@ -18,6 +18,7 @@ from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, load_image_processor
 from coterie.data.pretrained.whole_model import head_weights, load_model
 from coterie.errors import JobError
+from coterie.machine.torch_internals import BatchNorm
 from coterie.tasks.building.references import instantiate, resolve
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.optimizers import IS_HEAD
@@ -37,7 +38,11 @@ def build_image_model(spec: ImagesSpec, root: str, is_pretrained: bool = True) -
     if spec.pretrained is None:
         return small_network(spec.shape, len(spec.classes))
     source = locate_model(spec.pretrained, root, with_weights=is_pretrained)
-    return pretrained_classifier(source, spec.classes, is_pretrained)
+    model = pretrained_classifier(source, spec.classes, is_pretrained)
+    for layer in model.train().modules() if spec.freeze_batch_norm else ():
+        if isinstance(layer, BatchNorm):
+            layer.eval()
+    return model
 
 
 def small_network(shape: Sequence[int], num_classes: int) -> nn.Sequential:

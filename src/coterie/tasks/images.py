@@ -180,7 +180,7 @@ def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
     """Build the task that a job describes, or raise JobError if its folders do not fit it."""
     data = load_data(f"{spec.train} for {name}", functools.partial(_read_folders, spec, root))
     train, test = zip(data.datasets, data.summary["labels"], strict=True)
-    return ImagesTask(
+    task = ImagesTask(
         name,
         functools.partial(build_image_model, spec, root),
         ImageSet(*train, data.summary["digest"], spec, augments=True),
@@ -188,6 +188,7 @@ def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
         functools.partial(_cross_entropy, num_classes=len(spec.classes)),
         metrics={metric: METRICS[metric] for metric in (*spec.scores, TRIVIAL_ACCURACY)},
     )
+    return task.with_small_test_batches() if spec.pretrained else task
 
 
 def _cross_entropy(logits_BK: Tensor, labels_B: Tensor, num_classes: int) -> Tensor:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise, starmap
 from statistics import fmean
-from typing import Any, ClassVar, Protocol, TypedDict, Unpack, runtime_checkable
+from typing import Any, ClassVar, Protocol, Self, TypedDict, Unpack, runtime_checkable
 
 import torch
 import torch.nn.functional as F
@@ -42,6 +42,7 @@ from coterie.tasks.outputs import extract_predictions, own_loss, predict_by_name
 from coterie.types import Batch
 
 MAX_BASELINE_VALUES = 1 << 26  # Test sets with more predicted values get no baseline.
+NUM_SMALL_BATCHES, MAX_SMALL_BATCH = 24, 32
 Criterion = Callable[[Any, Any], Tensor]
 Predict = Callable[[nn.Module, Any], tuple[Any, Any]]
 
@@ -154,6 +155,7 @@ class Supervised(DatasetTask):
     get_weight: Callable[[Any], float] | None
     # The scores of constant predictions. The next evaluation measures them if this is None.
     constant_scores: Sequence[Mapping[str, float]] | None = ()
+    score_batch_size: int = 0
 
     # Written out, because the argument `loss` cannot be a field beside the method `loss`.
     def __init__(
@@ -193,6 +195,16 @@ class Supervised(DatasetTask):
     @property
     def num_train(self) -> int:
         return len(self.train)
+
+    @property
+    def num_test(self) -> int:
+        return len(self.test)
+
+    def with_small_test_batches(self) -> Self:
+        """Fix the test batches of a slow model, so that agents can divide every evaluation."""
+        size = min(MAX_SMALL_BATCH, math.ceil(self.num_test / NUM_SMALL_BATCHES))
+        self._set_fields(score_batch_size=size)
+        return self
 
     @property
     def is_pipeline_safe(self) -> bool:
@@ -273,7 +285,8 @@ class Supervised(DatasetTask):
         self, model: nn.Module, bounds: Sequence[int] = ()
     ) -> Iterator[tuple[int, Any]]:
         """Yield each test batch's size with its summed loss, its weight and the metrics' inputs."""
-        test = ScoreBatches(self.test, self.collate)
+        sizes = [self.score_batch_size] * 2 if self.score_batch_size else []
+        test = ScoreBatches(self.test, self.collate, *sizes)
         keras_parts = KerasParts(model)
         ranges = starmap(range, pairwise(bounds))
         selected = ((len(rows), gather(self.test, rows, self.collate)) for rows in ranges)
@@ -296,9 +309,19 @@ class Supervised(DatasetTask):
                 num_left -= outputs[0].numel() + 4 * outputs[1].numel()
             yield num, (loss_sum, weight, arguments)
         if seen:  # This precedes the model's metrics, so files that they write describe the model.
-            self._set_fields(constant_scores=(found := list[dict[str, float]]()))
-            with suppress(Exception), seeded_rng(0), warnings.catch_warnings(action="ignore"):
-                found.extend(self._score_constants(seen, *last) if num_left > 0 else ())
+            self._keep_constants(self._score_constants(seen, *last) if num_left > 0 else ())
+
+    def score_constants(self, outputs: Sequence[Any]) -> None:
+        """Measure `constant_scores` from the outputs of a first evaluation that was divided."""
+        if self.constant_scores is None and self.score_batch_size:
+            seen = [(found.shape, targets, weight) for _, weight, (found, targets) in outputs]
+            loss_sum, weight, (last, _) = outputs[-1]
+            self._keep_constants(self._score_constants(seen, last, loss_sum / weight))
+
+    def _keep_constants(self, scores: Iterable[dict[str, float]]) -> None:
+        self._set_fields(constant_scores=(found := list[dict[str, float]]()))
+        with suppress(Exception), seeded_rng(0), warnings.catch_warnings(action="ignore"):
+            found.extend(scores)
 
     def _score_constants(
         self, seen: Sequence[Any], last: Tensor, last_loss: float

@@ -24,6 +24,7 @@ from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, without_warnings
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
+from coterie.tasks.text_groups import encode_texts
 
 WORD_DROPOUT, NOISE_STD = 0.1, 0.4  # Both keep a network from memorising rows by their rare words.
 
@@ -95,15 +96,7 @@ class TableFeatures(nn.Module):
         return torch.where(codes_BF == MISSING, missing_F, features_BF)
 
     def _encode(self, tokens_BT: Tensor) -> Tensor:
-        """Return the mean of the encoder's outputs."""
-        # Trimming the padding would wait for a GPU, and an export cannot trace it.
-        if tokens_BT.is_cpu and not torch.compiler.is_compiling():
-            is_used_T = (tokens_BT >= 0).any(0)
-            tokens_BT = tokens_BT[:, : max(is_used_T.nonzero().flatten().tolist(), default=0) + 1]
-        mask_BT = (tokens_BT >= 0).long()
-        outputs = self.encoder(input_ids=tokens_BT.clamp(min=0), attention_mask=mask_BT)
-        total_BE: Tensor = (outputs.last_hidden_state * mask_BT[..., None]).sum(1)
-        return total_BE / mask_BT.sum(1, True).clamp(min=1)
+        return encode_texts(self.encoder, tokens_BT)
 
 
 @lru_cache(maxsize=16)

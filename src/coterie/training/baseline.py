@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
 from torch import nn
 
 from coterie.machine.torch_device import fork_random_state
+from coterie.runs.comparison import BatchLosses
 from coterie.runs.verdict import BASE_MODEL, CONSTANT, UNTRAINED, BaselineScores
 from coterie.tasks.datasets.passes import seeded_rng
 from coterie.tasks.supervised import Supervised
@@ -41,10 +43,12 @@ class Baseline:
         for part in self._parts.values():
             vars(part).setdefault("constant_scores", None)
         self._has_base = kind == "language_model" and task.spec.evaluate_start
+        self._start_losses: list[float] = []
         self._initial = {}
         tensors = self._tensors() if self._has_base or kind in UNTRAINED_KINDS else {}
         with suppress(ValueError):  # Lazy modules have no values yet.
-            if sum(each.numel() for each in tensors.values()) <= MAX_COPIED_VALUES:
+            is_adapter = self._has_base and task.spec.lora
+            if is_adapter or sum(each.numel() for each in tensors.values()) <= MAX_COPIED_VALUES:
                 self._initial = {k: v.detach().to("cpu", copy=True) for k, v in tensors.items()}
 
     def _tensors(self) -> dict[str, torch.Tensor]:
@@ -69,16 +73,40 @@ class Baseline:
                 values.setdefault(prefix + metric, []).append(scores[metric])
         return {name: {k: sorted({min(v), max(v)}) for k, v in values.items()}} if values else {}
 
-    @torch.no_grad()
     def _start(self) -> tuple[str, dict[str, float]]:
-        tensors = self._tensors()
+        losses = getattr(self._task, "batch_losses", None)
+        with self.initial_weights():
+            scores = self._task.score(self._model)
+        scores.pop("alignment", None)  # It is best for features that are all alike.
+        if self._has_base:
+            self.set_base_scores(scores)
+            self._task.batch_losses = losses
+        return BASE_MODEL if self._has_base else UNTRAINED, scores
+
+    def set_base_scores(self, scores: dict[str, float]) -> None:
+        """Take a language model's latest evaluation as that of its initial weights."""
+        self._own = BASE_MODEL, scores
+        self._start_losses = [loss / max(1, num) for loss, num in self._task.batch_losses]
+
+    def batch_losses(self) -> BatchLosses | None:
+        """Return a language model's latest losses, if its run compares them with its start."""
+        if not self._has_base:
+            return None
+        batches = self._task.batch_losses
+        losses = [loss / max(1, num) for loss, num in batches]
+        weights = [num for _, num in batches]
+        return BatchLosses(self._task.num_test, losses, weights, self._start_losses)
+
+    @contextmanager
+    def initial_weights(self) -> Iterator[None]:
+        """Load the initial weights temporarily, if they were copied."""
+        tensors = {name: each.detach() for name, each in self._tensors().items()}
         trained = {name: tensors[name].to("cpu", copy=True) for name in self._initial}
         try:
-            for name in trained:
-                tensors[name].copy_(self._initial.pop(name))
-            scores = self._task.score(self._model)
+            for name, values in self._initial.items():
+                tensors[name].copy_(values)
+            with torch.no_grad():
+                yield
         finally:
             for name, values in trained.items():
                 tensors[name].copy_(values)
-        scores.pop("alignment", None)  # It is best for features that are all alike.
-        return BASE_MODEL if self._has_base else UNTRAINED, scores

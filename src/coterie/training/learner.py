@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from coterie.errors import NonFiniteError
 from coterie.machine.less_memory import with_less_memory
 from coterie.machine.libraries import loaded_libraries
+from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.precision import slow_dtype, slow_dtype_warning
 from coterie.machine.torch_device import (
     device_for,
@@ -27,16 +28,19 @@ from coterie.machine.torch_device import (
     fork_random_state,
     saved_random_state,
 )
+from coterie.machine.torch_import import keep_freed_memory
 from coterie.machine.torch_internals import has_gradient_hooks
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
     AccumulatingTask,
+    DivisibleTask,
     IndexedTask,
     MultiSourceTask,
     RemarkingTask,
     ShrinkingTask,
     as_weighted,
 )
+from coterie.tasks.building.table_task import EncodedTableTask
 from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.datasets.columns import row_order_checksum
 from coterie.tasks.datasets.data_signature import describe_data
@@ -44,6 +48,7 @@ from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.keras import KerasParts, mean_weight
+from coterie.tasks.supervised import Supervised
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
@@ -75,6 +80,7 @@ from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import TaskReady
 from coterie.types import Batch, Layout
 
+AMPLE_BYTES = 8 << 30  # of free memory, in which fragmentation does no harm
 TRIAL_COPIES = 8  # of the trained weights, for a trial's gradients, state and activations
 
 
@@ -112,6 +118,10 @@ class ModelLearner:
             self.model = model.to(setup.device)
         self.setup = setup
         self.task = setup.task
+        is_pretrained = isinstance(self.task, Supervised) and self.task.score_batch_size
+        is_unlimited = is_pretrained and not own_limit_bytes()
+        if is_unlimited and setup.device == "cpu" and device_free_bytes("cpu") > AMPLE_BYTES:
+            keep_freed_memory()
         self.baseline = Baseline(self.task, self.model)
         self.progress = Progress(batch=setup.batch, until=setup.until)
         self.hooks = hooks_of(setup.task, self.model, self.progress)
@@ -163,7 +173,11 @@ class ModelLearner:
 
     def ready(self) -> TaskReady:
         """Build the message with what the coordinator must know before it sends orders."""
+        task = self.task
+        divisible = task if isinstance(task, DivisibleTask) and task.is_divisible else None
         return TaskReady(
+            num_test=divisible.num_test if divisible else 0,
+            score_batch_size=divisible.score_batch_size if divisible else 0,
             names=self._first_layout.names,
             shapes=self._first_layout.shapes,
             num_train=self.sample_order.num_train,
@@ -210,7 +224,15 @@ class ModelLearner:
     @property
     def sample_costs(self) -> tuple[int, ...]:
         """The relative work for each training sample, or () if it is not known to vary."""
-        return self.task.sample_costs if isinstance(self.task, LanguageModel) else ()
+        task = self.task
+        is_grouped = isinstance(task, EncodedTableTask) and self.setup.device == "cpu"
+        return task.sample_costs if is_grouped or isinstance(task, LanguageModel) else ()  # type: ignore[attr-defined]
+
+    def padding_fraction(self, batches: Sequence[Sequence[int]]) -> float:
+        """Return how much of the work on these batches is known to go into padding."""
+        if not isinstance(self.task, EncodedTableTask):
+            return 0.0
+        return self.task.padding_fraction(batches, is_grouped=self.setup.device == "cpu")
 
     def excess_cost(self, indices: Iterable[int]) -> float:
         """Return how much more work some samples are than average ones, in average samples."""
@@ -527,6 +549,7 @@ class ModelLearner:
         """Step a copy, which loads modules and kernels that no measurement should include."""
         # A language model has run while it was checked, and a slow type would delay its warning.
         is_cold = not isinstance(self.task, LanguageModel) and self.allows_trials
+        is_cold &= not is_large(self.layout.size)  # Its trial begins with a warm-up anyway.
         if is_cold and slow_dtype(self.model) is None:
             self.scratch_copy().step(indices)
 

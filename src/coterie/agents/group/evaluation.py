@@ -7,8 +7,8 @@ first agent evaluates a helper's batches itself if the helper failed or has a di
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -17,39 +17,73 @@ from torch import Tensor
 
 from coterie.agents.group.member import GroupMember
 from coterie.agents.runtime import effects
+from coterie.errors import PeerUnreachable
 from coterie.machine.torch_internals import tree_leaves
 from coterie.machine.torch_modules import eval_mode
 from coterie.tasks.base import DivisibleTask
+from coterie.tasks.supervised import Supervised
 from coterie.training.model_digest import model_digest
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control.messages import Evaluate, ScoreBatchInfo
 
-Evaluation = tuple[dict[str, float], ScoreBatchInfo | None]
+MAX_PART_BYTES = 1 << 28  # The coordinator does not divide outputs that come near this.
+
+Evaluation = dict[str, Any]  # fields of `Scores`
 
 
 def evaluate(member: GroupMember, order: Evaluate) -> effects.EffectGenerator[Evaluation | None]:
-    """Return the metrics and how their batches can be divided, or None on a helper."""
-    num_simulated = member.learner.task.num_train // 4
+    """Return the metrics and how they were computed, or None on a helper."""
     if not order.bounds:
+        num_simulated = member.learner.task.num_train // 4
         result: Evaluation = yield effects.ComputeMetrics(partial(_alone, member), (num_simulated,))
         return result
+    start = (yield from _divided(member, order, is_start=True)) if order.includes_start else None
+    if start:
+        member.learner.baseline.set_base_scores(start["metrics"])
+    latest = yield from _divided(member, order, is_start=False)
+    return (
+        latest | {"alone_s": latest["alone_s"] + start["alone_s"]} if latest and start else latest
+    )
+
+
+def _divided(
+    member: GroupMember, order: Evaluate, is_start: bool
+) -> effects.EffectGenerator[Evaluation | None]:
     (first, *helpers), own = order.bounds, order.bounds[member.name]
-    num_simulated = num_simulated * (own[-1] - own[0]) // order.bounds[helpers[-1]][-1]
+    fraction = (own[-1] - own[0]) / order.bounds[helpers[-1]][-1]
+    simulated = (int(fraction * member.learner.task.num_train / 4),)
+
+    def compute(part: Callable[..., Any], name: str) -> effects.ComputeMetrics:
+        return effects.ComputeMetrics(
+            partial(part, member, order.bounds[name], is_start), simulated
+        )
+
     if member.name != first:
-        data = yield effects.ComputeMetrics(partial(_packed_part, member, own), (num_simulated,))
+        data = yield compute(_packed_part, member.name)
         yield effects.SendTensor(first, torch.tensor([len(data)]))
         yield effects.SendTensor(first, torch.frombuffer(bytearray(data), dtype=torch.uint8))
         return None
-    digest, outputs = yield effects.ComputeMetrics(partial(_part, member, own), (num_simulated,))
+    began_s = yield effects.Now()
+    digest, outputs = yield compute(_part, first)
+    alone_s = ((yield effects.Now()) - began_s) / fraction
+    parts: dict[str, Any] = {}
     for helper in helpers:
-        size = yield effects.ReceiveTensor(helper, torch.zeros(1, dtype=torch.int64))
-        data = yield effects.ReceiveTensor(helper, torch.empty(int(size), dtype=torch.uint8))
-        other_digest, other = unpack_state(data.numpy().tobytes())
-        if digest is None or other_digest != digest:
-            repeat = partial(_part, member, order.bounds[helper])
-            _, other = yield effects.ComputeMetrics(repeat, (num_simulated,))
-        outputs += other
-    return (yield effects.ComputeMetrics(partial(_combine, member, outputs), ())), None
+        size = int((yield effects.ReceiveTensor(helper, torch.zeros(1, dtype=torch.int64))))
+        if not 0 < size <= MAX_PART_BYTES:
+            raise PeerUnreachable(helper)
+        data = yield effects.ReceiveTensor(helper, torch.empty(size, dtype=torch.uint8))
+        with suppress(Exception):
+            other_digest, other = unpack_state(data.numpy().tobytes())
+            is_complete = len(other) == len(order.bounds[helper]) - 1
+            parts |= {helper: other} if is_complete and other_digest == digest and digest else {}
+    while True:  # A helper's malformed outputs must not end the run.
+        joined = [*outputs]
+        for helper in helpers:
+            joined += parts.get(helper) or (yield compute(_part, helper))[1]
+        combine = partial(_combine, member, joined, may_fail=bool(parts))
+        if (metrics := (yield effects.ComputeMetrics(combine, ()))) is not None:
+            return {"metrics": metrics, "alone_s": alone_s, "helpers": tuple(parts)}
+        parts = {}
 
 
 def _alone(member: GroupMember) -> Evaluation:
@@ -60,7 +94,7 @@ def _alone(member: GroupMember) -> Evaluation:
     sizes_bytes = list[int]()
     if not (isinstance(task, DivisibleTask) and task.is_divisible):
         with _global_model(member):
-            return learner.score(), None
+            return {"metrics": learner.score()}
 
     def outputs() -> Iterator[Any]:
         for num, output in task.score_batches(learner.model):
@@ -70,28 +104,37 @@ def _alone(member: GroupMember) -> Evaluation:
 
     with _global_model(member), eval_mode(learner.model):
         metrics = task.combine_scores(outputs())
-    return metrics, ScoreBatchInfo(bounds=tuple(bounds), output_bytes=sum(sizes_bytes))
+    return {"metrics": metrics, "batches": ScoreBatchInfo(tuple(bounds), sum(sizes_bytes))}
 
 
-def _part(member: GroupMember, bounds: tuple[int, ...]) -> tuple[int | None, list[Any]]:
+def _part(
+    member: GroupMember, bounds: tuple[int, ...], is_start: bool
+) -> tuple[int | None, list[Any]]:
     """Return a digest of the model, and its outputs for the batches between these indices."""
     task = member.learner.task
     model = member.learner.model
     assert isinstance(task, DivisibleTask)
-    with _global_model(member), eval_mode(model):
+    weights = member.learner.baseline.initial_weights() if is_start else nullcontext()
+    with _global_model(member), weights, eval_mode(model):
         return model_digest(model), [output for _, output in task.score_batches(model, bounds)]
 
 
-def _packed_part(member: GroupMember, bounds: tuple[int, ...]) -> bytes:
+def _packed_part(member: GroupMember, bounds: tuple[int, ...], is_start: bool) -> bytes:
     with suppress(Exception):  # The first agent repeats the batches, and reports a real error.
-        return pack_state(_part(member, bounds))
+        if len(data := pack_state(_part(member, bounds, is_start))) <= MAX_PART_BYTES:
+            return data
     return pack_state((None, []))
 
 
-def _combine(member: GroupMember, outputs: list[Any]) -> dict[str, float]:
-    assert isinstance(member.learner.task, DivisibleTask)
-    with torch.no_grad():
-        return member.learner.task.combine_scores(outputs)
+def _combine(member: GroupMember, outputs: list[Any], may_fail: bool) -> dict[str, float] | None:
+    task = member.learner.task
+    assert isinstance(task, DivisibleTask)
+    with torch.no_grad(), suppress(*[Exception] * may_fail):
+        metrics = task.combine_scores(outputs)
+        if isinstance(task, Supervised):
+            task.score_constants(outputs)
+        return metrics
+    return None
 
 
 @contextmanager

@@ -379,6 +379,7 @@ class GroupMember:
         compute_s -= waited_s
         work.exchange_s += waited_s
         work.compute_s += compute_s
+        self.pending_report.padding_s += compute_s * self.learner.padding_fraction(batches)
         if num_samples := sum(map(len, batches)):
             self.pending_report.add_compute_time(num_samples, len(batches), compute_s, now_s)
 

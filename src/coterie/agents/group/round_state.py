@@ -260,6 +260,7 @@ class PendingReport:
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
     excess_cost: float = 0.0  # see RoundReport
+    padding_s: float = 0.0
     trained: dict[str, tuple[Span, ...]] | None = None  # see RoundReport
     _timing_began_s: float = 0.0  # of the latest timing
     _timing_ended_s: float = 0.0
@@ -356,6 +357,7 @@ class PendingReport:
             realign_s=self.realign_s,
             norms=self.norms.read() if self.norms else None,
             trained=self.trained,
+            padding_s=max(0.0, self.padding_s),
             excess_cost=self.excess_cost,
             compute_timings=tuple((n, k, max(0.0, s)) for n, k, s in self._latest_timings()),
             cores=get_granted_cores(),

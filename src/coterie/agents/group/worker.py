@@ -145,10 +145,12 @@ class Worker(GroupMember):
                 self.batch_in_progress = max(order.batch_sizes)
                 free_bytes = self.hello.memory_bytes if self.hello else math.inf
                 is_awaited = yield effects.WatchMessages(EndProbe)
+                began_s = yield effects.Now()
                 profile = yield from self.profile_steps(self.learner, order, free_bytes, is_awaited)
                 _free_scratch_copy(self.layout)
-                cores = {"cores": self.get_granted_cores()}
-                yield effects.SendMessage(profile.model_copy(update=cores))
+                seconds = (yield effects.Now()) - began_s
+                more = {"cores": self.get_granted_cores(), "seconds": seconds}
+                yield effects.SendMessage(profile.model_copy(update=more))
             case EndProbe() | Welcome():
                 pass  # The probe has ended already, or the welcome was repeated.
             case Membership():
@@ -197,12 +199,13 @@ class Worker(GroupMember):
         except Aborted:
             yield from wait_for_membership(self)
             return
-        metrics, batches = evaluation
-        seconds = (yield effects.Now()) - began_s
-        score = _score_if_best(metrics, order.wanted)
-        scores = {"metrics": metrics, "seconds": seconds, "has_best_weights": score is not None}
-        scores["baseline"] = yield effects.ComputeMetrics(self.learner.baseline.scores, ())
-        yield effects.SendMessage(Scores(round=self.committed_round, batches=batches, **scores))
+        baseline = self.learner.baseline
+        if order.needs_baseline:
+            evaluation["baseline"] = yield effects.ComputeMetrics(baseline.scores, ())
+        score = _score_if_best(evaluation["metrics"], order.wanted)
+        evaluation["seconds"] = (yield effects.Now()) - began_s
+        evaluation |= {"has_best_weights": score is not None, "round": self.committed_round}
+        yield effects.SendMessage(Scores(batch_losses=baseline.batch_losses(), **evaluation))
         if score is not None:
             weights = self.learner.weight_views(self.constrained_params())
             weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)

@@ -196,6 +196,8 @@ class _Trial:
             if not _is_warm_up_enough(self._learner, warm_up_s, effort):
                 timings = yield from _time_long_steps(scratch, batches, saved, self._is_awaited)
                 self.is_cut_short = self._is_awaited()
+            elif warm_up_s < MAX_REPEATED_S:  # The first pass can take twice as long as later ones.
+                timings = yield from _time_micro_batch(scratch, self._draw(1))
             timings = timings or [(self.small, first_s)]
         for size in () if is_slow else sizes:
             timings += yield from _time_steps(scratch, self._draw(size), saved, probe.seconds)
@@ -314,6 +316,15 @@ def _start_optimizer(learner: ModelLearner) -> effects.EffectGenerator[float]:
     began_s = yield effects.Now()
     yield effects.Compute(learner.optimizer.step, ())
     return float((yield effects.Now()) - began_s)
+
+
+def _time_micro_batch(
+    learner: ModelLearner, indices: list[int]
+) -> effects.EffectGenerator[list[tuple[int, float]]]:
+    """Return the times of steps on one and two samples, which share the optimizer's time."""
+    _, sample_s = yield from _timed(partial(learner.backward, indices), 1)
+    _, fixed_s = (0, 0) if learner.needs_closure else (yield from _timed(learner.optimizer.step, 0))
+    return [(size, fixed_s + size * sample_s) for size in (1, 2)]
 
 
 def _time_long_steps(

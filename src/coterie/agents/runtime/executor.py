@@ -8,13 +8,15 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
 from coterie.machine.addresses import host_of, peer_endpoint, time_dials
-from coterie.machine.torch_device import device_time_s
+from coterie.machine.resources import granted_cores
+from coterie.machine.torch_device import best_device, device_time_s
 from coterie.transport.control.channel import ControlClient, Inbox
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import (
@@ -202,6 +204,11 @@ class AgentEffectExecutor:
         self._rest_s = rest_s
         self._reported_cpu_s = time.process_time()
         self._collective_ended_s = 0.0
+        # With more cores or a GPU, other threads hardly delay a step, and most of them compute it.
+        self._has_one_core = (
+            granted_cores() <= 1 == torch.get_num_threads() and best_device() == "cpu"
+        )
+        self._sync_s = 0.0
 
     def __call__(self, effect: effects.Effect) -> Any:
         """Carry out an effect, and raise Aborted if a collective operation is aborted."""
@@ -245,7 +252,10 @@ class AgentEffectExecutor:
         if not isinstance(message, RoundReport):
             return message
         before_s, self._reported_cpu_s = self._reported_cpu_s, time.process_time()
-        return message.model_copy(update={"cpu_s": self._reported_cpu_s - before_s})
+        sync_s, self._sync_s = self._sync_s, 0.0
+        return message.model_copy(
+            update={"cpu_s": self._reported_cpu_s - before_s, "sync_s": sync_s}
+        )
 
     def _communicate(self, effect: effects.Effect) -> Any:
         match effect:
@@ -326,10 +336,15 @@ class AgentEffectExecutor:
         sums = self._transports.p2p_transport.stream_all_reduce()
         is_complete = True
         began_s = time.perf_counter()
+        process_s, thread_s = time.process_time(), time.thread_time()
         try:
             value = self._compute(lambda: run(sums.add))
         finally:  # others have begun the same sums, even if this agent's computation failed
             computed_s = time.perf_counter() - began_s  # `_compute` has waited for the device
+            process_s, thread_s = time.process_time() - process_s, time.thread_time() - thread_s
+            # A script computes in another thread, whose time is not that of the exchange.
+            if self._has_one_core and process_s > thread_s > process_s / 2:
+                self._sync_s += computed_s * (1 - thread_s / process_s)
             try:
                 sums.finish()
             except Aborted:

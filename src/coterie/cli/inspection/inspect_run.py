@@ -35,12 +35,13 @@ def explain(
     """Explain why a run chose its strategy and batch sizes.
 
     For each plan, this shows the measurements, the alternatives, and how well the prediction held.
-    For separate tasks, it lists the knowledge updates.
+    A table shows how each agent spent its time. For separate tasks, it lists the knowledge updates.
     """
     with command_output(as_json) as write_output:
         from coterie.monitor import agent_report, knowledge_report
         from coterie.planner import explain as decision_report
         from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
+        from coterie.runs.time_account import UNREAD_KINDS, TimeAccount
 
         folder = find_run(run, runs)
         events = list(StoredEvents(folder / EVENTS_FILE, FREQUENT_KINDS))
@@ -61,6 +62,10 @@ def explain(
                 lines += [*([""] if lines else []), *decision_report.describe_ranks(placements)]
         if learned:
             report["learned"] = learned
+        account = TimeAccount(StoredEvents(folder / EVENTS_FILE, UNREAD_KINDS))
+        if table := account.describe():
+            report["time"] = {"total_s": account.total_s, "agents": account.by_agent()}
+            lines += ["", *table]
         write_output(report, lines or ["This run has not made a plan yet."])
 
 

@@ -37,8 +37,10 @@ from coterie.errors import JobError
 from coterie.launch.display.screens import showing_run
 from coterie.launch.finetuning import Finetuning, write_job
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
+from coterie.launch.start.command_clock import timing_command
 from coterie.launch.start.early_imports import fork_server, split_standby
 from coterie.machine.keep_awake import keep_awake
+from coterie.machine.resources import granted_cores
 from coterie.machine.terminal import outliving_terminal
 from coterie.machine.torch_import import rare_collections
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -223,6 +225,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             # A stage with a limit must not hold libraries that it may not need.
             return split_standby(0 if self.memory else self.agents)
         has_processes = (self.agents or 0) > 1 or (self.invite and self.agents != 0)
+        has_processes &= granted_cores() > 1  # Otherwise, its imports would delay the invitation.
         return fork_server("language_model") if has_processes else nullcontext()
 
 
@@ -295,7 +298,12 @@ def finetune(
         coterie finetune models/base --guests north,south --invite
     """
     data = data or []
-    with command_output(as_json) as write_output, options.early_processes(data), keep_awake():
+    with (
+        command_output(as_json) as write_output,
+        timing_command(),
+        options.early_processes(data),
+        keep_awake(),
+    ):
         if options.dry_run and (options.resume or options.resume_from or options.dashboard):
             raise JobError(
                 "--dry-run starts no run to resume or to show. Remove one of the options."

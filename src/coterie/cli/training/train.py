@@ -41,6 +41,7 @@ from coterie.errors import JobError
 from coterie.launch.display.joining import showing_how_to_join
 from coterie.launch.display.screens import showing_run
 from coterie.launch.jobs.run_settings import RunSettings
+from coterie.launch.start.command_clock import timing_command
 from coterie.launch.start.early_imports import fork_server, fork_server_for, fork_server_for_file
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.pod import is_pod_command
@@ -246,7 +247,7 @@ def train(
         coterie train job.yaml --agents 3 --strategy 'local-sgd(8)'
         coterie train job.yaml --resume --epochs 30
     """
-    with command_output(as_json) as write_output, ExitStack() as stack:
+    with command_output(as_json) as write_output, timing_command(), ExitStack() as stack:
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
         stack.enter_context(fork_server_for_file(paths[0], overrides))
         job, path = load_job_or_data(paths, options, overrides, write_output, stack)

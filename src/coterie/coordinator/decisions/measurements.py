@@ -62,6 +62,10 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
     if report.num_steps > 0 and report.compute_s > 0 and all(map(math.isfinite, times_s)):
         work_fields = {"last_round", "num_samples", "num_steps", "compute_s", "exchange_s"}
         work_fields |= set() if report.cpu_s is None else {"cpu_s"}
+        work_fields |= {
+            key for key in ("padding_s", "sync_s") if 0 < getattr(report, key) < report.compute_s
+        }
+        work_fields |= {"excess_cost"} if _relative_cost(report) != 1 else set()
         run.outbox.log(events.Work(member=name, **report.model_dump(include=work_fields)))
         # Most of a report's steps came before the change of cores that it reports.
         if not (update_core_grant(run, name, report.cores) or _is_storing(run, name)):
@@ -91,11 +95,15 @@ def _overlaps_checkpoint(run: Run, report: RoundReport) -> bool:
     return saved_round > 0 and report.first_round == saved_round + 1
 
 
+def _relative_cost(report: RoundReport) -> float:
+    cost = 1 + report.excess_cost / max(1, report.num_samples)
+    return cost if MIN_COST < cost < 1 / MIN_COST else 1.0
+
+
 def _record_timings(run: Run, name: str, report: RoundReport) -> None:
     batch = max(1, round(report.num_samples / report.num_steps))
     # An agent that was given long samples is not slow, so times are those of average samples.
-    cost = 1 + report.excess_cost / max(1, report.num_samples)
-    cost = cost if MIN_COST < cost < 1 / MIN_COST else 1.0
+    cost = _relative_cost(report)
     step_s = report.compute_s / report.num_steps / cost
     timings = [
         (max(1, round(num / steps)), seconds / steps / cost)
@@ -248,15 +256,14 @@ def has_sudden_change(run: Run) -> bool:
 def awaits_more_jumps(run: Run) -> bool:
     """Return whether one agent's step time has jumped, and another's is about to.
 
-    A script's first estimates are guesses, so they all jump in the same round. Replanning after the
-    first of these reports would wrongly take work away from its sender.
+    Wrong first estimates all jump in the same round. Replanning after the first of these reports
+    would wrongly move work to or from its sender.
     """
-    if run.job.script is None:
-        return False
     members = run.membership.members
     timings = run.measurements.member_timings
     jumped = _jumped_members(run.membership, run.measurements)
     others = (timings.keys() & members.keys()) - jumped
+    others = {name for name in others if run.job.script or not members[name].step_time_model}
     return any(timings[name].num_reports < MIN_REPORTS for name in jumped) and any(
         members[name].device and is_last_an_outlier(members[name], timings[name]) for name in others
     )

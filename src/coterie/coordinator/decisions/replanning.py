@@ -296,7 +296,7 @@ def is_everyone_working(run: Run) -> bool:
     planning = run.planning
     members = run.membership.members
     planned = planning.left_out | (planning.plan.shares.keys() if planning.plan else set())
-    return len(members) == run.num_agents and members.keys() == planned
+    return len(members) >= run.num_agents and members.keys() == planned
 
 
 def log_decision_outcome(run: Run) -> None:
@@ -349,7 +349,7 @@ def check_plan(run: Run) -> None:
     if run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)
-    if _would_gain(run, planning.plan):
+    if would_gain(run, planning.plan):
         planning.replan_cause = "measured speeds changed"
 
 
@@ -365,7 +365,7 @@ def best_option(run: Run, world: World) -> Option:
     return apply_trial_results(run.measurements, decision, run.now_s).chosen
 
 
-def _would_gain(run: Run, plan: Option) -> bool:
+def would_gain(run: Run, plan: Option) -> bool:
     """Return whether the best option is now clearly better than the plan."""
     world = plannable_world(run)
     layout = run.layout

@@ -1,7 +1,7 @@
 """Divides the samples of a step so that agents finish together, although samples differ in cost.
 
 A slow agent that draws the longest text of a batch would delay all others. Agents therefore swap
-samples within a step. The batch and the shares stay the same, and so does the summed gradient.
+samples within a round. The batch and the shares stay the same, and so does a summed gradient.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from dataclasses import replace
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import LeasedBlock
 from coterie.leases import Lease, epoch_order, merge_spans
+from coterie.planner.candidates import has_equal_steps
 
 MAX_SWAPS = 32  # in one step; the first few bring most of the gain
+MAX_LOCAL_SAMPLES = 1024  # The costs of a longer round even out by themselves.
 
 Sample = tuple[int, int]  # a cost and a position
 
@@ -25,7 +27,13 @@ def balance_block(run: Run, block: LeasedBlock) -> LeasedBlock:
     strategy = run.planning.strategy
     ledger = run.progress.ledger
     assert strategy is not None
-    if strategy.has_local_steps or run.job.deterministic or block.parts:
+    is_fixed = has_equal_steps(strategy) and not strategy.is_timed
+    is_short = strategy.steps_per_sync * run.job.batch <= MAX_LOCAL_SAMPLES
+    if (
+        (strategy.has_local_steps and not (is_fixed and is_short))
+        or run.job.deterministic
+        or block.parts
+    ):
         return block
     rounds = [ledger.issued[n].leases for n in range(block.first_round, block.last_round + 1)]
     members = [run.membership.members.get(name) for name in rounds[0]]

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from coterie.config.best_metric import WantedWeights, best_metric_of
+from coterie.config.language_model import LanguageModelSpec
 from coterie.coordinator.decisions.measurements import update_estimates
 from coterie.coordinator.decisions.replanning import check_plan
 from coterie.coordinator.rounds.frozen_weights import send_files
@@ -31,11 +32,13 @@ from coterie.coordinator.state_cost import (
     chunk_sizes_bytes,
     estimate_copy_cost,
     estimate_state_cost,
+    has_large_state,
     has_large_weights,
     lacking_frozen_bytes,
     weights_helpers,
 )
 from coterie.coordinator.waits import Steps, Wait
+from coterie.planner.cost.communication import BACKWARD_FRACTION
 from coterie.planner.cost.goodput import equal_shares_for
 from coterie.planner.partition.evaluation import divide_evaluation
 from coterie.runs.checkpoints.checkpoint import describe_layout
@@ -44,13 +47,13 @@ from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failure
 from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.file_offers import OfferWeights
-from coterie.world import World
 
 MAX_EVALUATION_FRACTION = 0.02  # the largest share of time for evaluations within an epoch
 EVALUATION_INTERVAL_S = 60.0  # between evaluations within an epoch
 # Skip such an evaluation if the epoch ends within this part of the interval.
 NEAR_END_FRACTION = 0.25
 MAX_SENDING_FRACTION = 0.25  # the largest share of time in which checkpoints occupy the links
+MAX_DIVIDED_BATCHES = 100_000  # Their bounds have to fit into one message.
 COMPARISON_S = 2.5  # baselines are measured briefly and repeatedly, because speeds vary
 
 
@@ -124,9 +127,18 @@ def is_evaluation_due(run: Run) -> bool:
     if run.job.has_patience:  # Timed evaluations would make a slower machine stop sooner.
         return False
     since_s = run.now_s - run.results.last_scored_s
-    cost_s = run.results.scores.seconds if run.results.scores else 0.0
+    if since_s < EVALUATION_INTERVAL_S:
+        return False
+    cost_s = run.results.scores.seconds if run.results.scores else _guess_evaluation_s(run)
     interval_s = max(EVALUATION_INTERVAL_S, cost_s / MAX_EVALUATION_FRACTION)
     return since_s >= interval_s and _until_epoch_scores_s(run) > NEAR_END_FRACTION * interval_s
+
+
+def _guess_evaluation_s(run: Run) -> float:
+    """Predict the time of the first evaluation on the fastest agent."""
+    members = run.membership.members.values()
+    times_s = (m.ready.num_test * m.device.per_sample_s for m in members if m.ready and m.device)
+    return (1 - BACKWARD_FRACTION) * min(times_s, default=0.0)
 
 
 def _until_epoch_scores_s(run: Run) -> float:
@@ -190,10 +202,14 @@ def _request_scores(run: Run) -> Wait:
     old_scores = run.results.scores
     # Rounds of asynchronous members cannot be compared.
     min_round = 0 if run.planning.is_asynchronous else run.progress.ledger.next_round - 1
+    task = run.job.task
+    has_start = isinstance(task, LanguageModelSpec) and task.evaluate_start and task.lora
     order = messages.Evaluate(
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
-        bounds=_divide_evaluation(run, world, evaluator),
+        bounds=_divide_evaluation(run, evaluator),
+        includes_start=bool(has_start and not results.baseline),
+        needs_baseline=not results.baseline,
         holds_best=can_best_wait(run),
         held_frozen=results.held_frozen,
         chunk_bytes=chunk_sizes_bytes(run, [evaluator])[evaluator],
@@ -210,24 +226,34 @@ def _request_scores(run: Run) -> Wait:
         lambda: run.membership.is_aborted or is_done(),
         "an agent to evaluate the model",
         lambda: evaluators,
-        expected_s=2 * old_scores.seconds if old_scores else 0.0,
+        expected_s=2 * old_scores.seconds if old_scores else 3 * _guess_evaluation_s(run),
         is_group_work=True,
     )
 
 
-def _divide_evaluation(run: Run, world: World, first: str) -> dict[str, tuple[int, ...]]:
+def _divide_evaluation(run: Run, first: str) -> dict[str, tuple[int, ...]]:
     """Return each agent's test batches, or nothing if one agent should evaluate all of them."""
     scores = run.results.undivided_scores
     strategy = run.planning.strategy
-    if scores is None or scores.batches is None or strategy is None or run.job.deterministic:
+    ready = run.membership.members[first].ready
+    if ready is None or strategy is None or run.job.deterministic:
         return {}
     if run.membership.server.is_used or not strategy.exchange.has_consensus:
         return {}
     # The first agent would repeat the batches of a helper whose weights differ in any bit.
     drifted = run.membership.checks.drifted
-    helpers = {d.name for d in world.devices if d.data_s is None and not drifted & {d.name, first}}
-    names = tuple(d.name for d in world.devices if d.name == first or d.name in helpers)
-    return divide_evaluation(world.subset(names), *scores.batches, scores.seconds)
+    agents = run.job.agents
+    trusts_all = agents.in_pool if agents.share_evaluation is None else agents.share_evaluation
+    trusted = (
+        name for name in run.membership.group.members if trusts_all or run.speaks_for_all(name)
+    )
+    world = run.world.subset((first, *(name for name in trusted if not drifted & {name, first})))
+    if scores and scores.batches:
+        return divide_evaluation(world, first, *scores.batches, scores.seconds)
+    if not 0 < ready.num_test <= MAX_DIVIDED_BATCHES * ready.score_batch_size:
+        return {}
+    bounds = (*range(0, ready.num_test, ready.score_batch_size), ready.num_test)
+    return divide_evaluation(world, first, bounds, 0, _guess_evaluation_s(run))
 
 
 def is_save_due(run: Run) -> bool:
@@ -266,11 +292,12 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
         run.is_save_requested = False
     group = run.membership.group
     after_round = run.progress.ledger.next_round - 1
-    meta = checkpoint_meta(run, after_round)
     sender = _model_sender(run)
+    savers = _saving_members(run, sender)
+    meta = checkpoint_meta(run, after_round) | {"members": savers}
     run.progress.checkpoint_ledger = run.progress.ledger.copy()
     run.results.partial_checkpoint = PartialCheckpoint(
-        len(group.members) + 1,
+        len(savers) + 1,
         meta,
         is_standby=is_standby,
         began_s=run.now_s,
@@ -281,13 +308,15 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
     chunk_bytes = chunk_sizes_bytes(run, group.members)
     # Every state contains the trained weights, but not the frozen ones.
     helpers = weights_helpers(run, sender) if lacking_frozen_bytes(run) else []
-    for name in group.members:
+    for name in sorted(set(group.members) - set(savers)):
+        run.outbox.send(name, messages.FinishSync(group_version=group.version))
+    for name in savers:
         request = messages.SendState(
             group_version=group.version,
             ticket=after_round,
             includes_model=name == sender,
             offers_weights=name in helpers,
-            lists_pieces=not all(map(run.is_local, group.members)),
+            lists_pieces=not all(map(run.is_local, savers)),
             next_epoch=next_epoch,
             epoch_loss=run.progress.epoch_loss,
             epoch_scores=run.epoch_scores,
@@ -295,6 +324,24 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
             chunk_bytes=chunk_bytes[name],
         )
         run.outbox.send(name, request)
+
+
+def _saving_members(run: Run, sender: str) -> list[str]:
+    """Return the agents whose states a checkpoint holds.
+
+    Under the local steps that `auto` has chosen, each agent's optimizer differs, and uploading a
+    large one takes long. An agent without a saved state resumes from another's, as a newcomer does.
+    """
+    members = run.membership.group.members
+    strategy = run.planning.strategy
+    ready = agent.ready if (agent := run.membership.members.get(sender)) else None
+    is_plain = ready and not (ready.needs_closure or ready.fixed_rounds or ready.sources)
+    is_free = run.job.strategy == "auto" and not (run.job.script or run.planning.is_asynchronous)
+    differs = strategy and strategy.has_local_steps and strategy.worker_grouping is None
+    is_shared = differs and strategy and strategy.exchange.has_consensus
+    if is_plain and is_free and is_shared and run.is_local(sender) and has_large_state(run):
+        return [*filter(run.is_local, members)]
+    return [*members]
 
 
 def _model_sender(run: Run) -> str:
@@ -398,10 +445,14 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     if not run.planning.is_asynchronous:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
-    figures["baseline"] = scores.baseline or events.OPTIONAL
+    figures |= scores.model_dump(include={"helpers", "alone_s"}) if scores.helpers else {}
+    results.baseline = scores.baseline or results.baseline
+    figures["baseline"] = results.baseline or events.OPTIONAL
     figures["steps"] = run.progress.ledger.num_steps
     num_epochs = run.progress.ledger.num_whole_epochs_learned
     run.patience[""].add(figures["steps"], scores.metrics)
+    if scores.batch_losses:
+        run.outbox.log(scores.batch_losses.event())
     run.outbox.log(events.Scores(**figures, epochs=num_epochs, member=name))
     if scores.has_best_weights:
         best = best_metric_of(

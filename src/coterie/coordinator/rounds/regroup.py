@@ -12,7 +12,8 @@ from typing import NoReturn
 
 from coterie.coordinator.decisions.measurements import is_routine_probe_due
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
-from coterie.coordinator.decisions.replanning import decide_plan
+from coterie.coordinator.decisions.preferences import MIN_CHANGE_GAIN
+from coterie.coordinator.decisions.replanning import decide_plan, would_gain
 from coterie.coordinator.main_process import follow_group, resting_agents
 from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
@@ -23,6 +24,7 @@ from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import ROUTINE_PROBE_INTERVAL_S, SYNC_COST_PRIOR
 from coterie.coordinator.state.run_report import log_final, log_ledger
 from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state_cost import handover_fraction, has_large_state
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, TrainingError
 from coterie.runs.log import events
@@ -262,7 +264,16 @@ def admit_newcomers(run: Run) -> Steps:
     membership = run.membership
     arriving = newcomers(run)
     run.planning.left_out.update(arriving)
-    yield from _replan_with(run, arriving)
+    plan = run.planning.plan
+    is_costly = has_large_state(run) and handover_fraction(run, arriving) > MIN_CHANGE_GAIN
+    is_needed = run.planning.waiting_reason or run.job.agents.use_all or run.job.strategy != "auto"
+    if plan and is_costly and not (is_needed or run.job.deterministic or would_gain(run, plan)):
+        text = (
+            f"Sending the training state to {' and '.join(arriving)} would cost more than it gains."
+        )
+        run.outbox.log(events.Note(text=text))
+    else:
+        yield from _replan_with(run, arriving)
     for name in sorted(membership.missing & run.planning.left_out):
         membership.missing.discard(name)
         membership.num_rejoined += 1

@@ -37,6 +37,7 @@ TIMED_BLOCK_S = 2.0  # Agents balance timed rounds by themselves, but only withi
 MIN_TIMED_ROUNDS = 3  # in a block
 LOOKAHEAD_S = 0.15  # the next block is issued this long before the current one ends
 ALONE_LOOKAHEAD_S = 0.5  # a single agent has no shares to correct
+LONG_ROUND_S = 1.0  # Such a round is not issued ahead while an agent is about to join.
 FIRST_ROUND_S = 5.0  # a shortened first round lets reports correct the shares
 MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that round
 LEDGER_INTERVAL_S = 300.0  # The log needs its blocks only from a logged ledger on.
@@ -222,8 +223,18 @@ def _awaited_round(run: Run, first_round: int) -> int:
     """Return the round that triggers the next block, which precedes a one-round block."""
     last_round = run.progress.ledger.next_round - 1
     if first_round >= last_round:
-        return first_round - 1
+        return last_round if _is_change_expected(run) else first_round - 1
     return _report_round(run, first_round, last_round)
+
+
+def _is_change_expected(run: Run) -> bool:
+    """Return whether a long round that is issued ahead would probably have an outdated plan."""
+    plan, strategy = run.planning.plan, run.planning.strategy
+    assert plan is not None
+    assert strategy is not None
+    if plan.round_s < LONG_ROUND_S or strategy.overlap or strategy.is_timed or run.job.script:
+        return False
+    return bool(run.membership.members.keys() - plan.shares.keys() - run.planning.left_out)
 
 
 def _report_round(run: Run, first_round: int, last_round: int) -> int:

@@ -156,6 +156,7 @@ class RunResults:
         self.evaluator = ""  # the agent that computed them
         self.num_scored_samples: int | None = None  # those trained when they were requested
         self.undivided_scores: Scores | None = None  # the last ones that describe their batches
+        self.baseline: dict[str, dict[str, list[float]]] = {}
         self.last_scored_s = 0.0
         self.last_scored_epoch = 0
         self.partial_checkpoint: PartialCheckpoint | None = None

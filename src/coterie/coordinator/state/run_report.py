@@ -9,6 +9,7 @@ from typing import Any
 
 from coterie.coordinator.state.planning import PlanningState
 from coterie.coordinator.state.run_state import Run
+from coterie.planner.cost.goodput import solo_samples_per_s
 from coterie.runs.log import events
 from coterie.sync.parser import with_current_names
 from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Option, World
@@ -49,7 +50,18 @@ def _ideal_per_s(run: Run, names: Iterable[str]) -> float | None:
 
     The result is None for a user's script, because its loop is never timed on one agent alone.
     """
-    return None if run.job.script else sum(map(run.measurements.solo_per_s, names))
+    return None if run.job.script else sum(_solo_per_s(run, name) for name in names)
+
+
+def _solo_per_s(run: Run, name: str) -> float:
+    """Return the planner's estimate once real steps have corrected the first, cold timing."""
+    member = run.membership.members.get(name)
+    device = member.device if member else None
+    planned = (each for d in run.planning.decisions[-1:] for each in d.world.devices)
+    device = device or next((each for each in planned if each.name == name), None)
+    if device is None or "solo" in run.job.baselines:
+        return run.measurements.solo_per_s(name)
+    return solo_samples_per_s(device, run.job.batch)
 
 
 def _measured_vs_equal(run: Run) -> float | None:
@@ -103,7 +115,7 @@ def summary(run: Run) -> events.Summary:
 
 def _all_agents_decision(planning: PlanningState, num_agents: int) -> Decision | None:
     """Return the last decision that could choose among all agents, or else the first one."""
-    full = [d for d in planning.decisions if len(d.world.devices) == num_agents]
+    full = [d for d in planning.decisions if len(d.world.devices) >= num_agents]
     return next(iter([*full[-1:], *planning.decisions]), None)
 
 

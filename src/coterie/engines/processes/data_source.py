@@ -7,36 +7,44 @@ no agent runs on this machine.
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 import threading
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from coterie.config.job import Job
 from coterie.errors import TrainingError
 from coterie.machine.child_process import (
+    NO_PID,
     RestartCounter,
     describe_exit,
     kill_and_wait,
     start_process,
 )
+from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand, agent_environment
+from coterie.machine.signals import SIGKILL
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE, read_message, write_message
 
 LOG_FILE = "data-source.log"
+POLL_S = 0.05
 LOADING_S = 1.0  # An agent is told this often that the source is still loading.
 
 
 class DataSourceProcess:
     """The data source of a run, which is restarted if it dies."""
 
-    def __init__(self, run_folder: Path) -> None:
+    def __init__(self, run_folder: Path, fork_server: ForkServer | None = None) -> None:
+        self._fork_server = fork_server
         self._run_folder = run_folder
-        self._popen: subprocess.Popen[bytes] | None = None
+        self._popen: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._starts = RestartCounter(time.monotonic(), num_starts=0)
         self._has_loaded = threading.Event()
+        self._lock = threading.RLock()
         self._failure = ""
         self._is_closed = False
 
@@ -48,23 +56,42 @@ class DataSourceProcess:
         broker.provide(SAMPLES_SERVICE, self.respond)
 
     def _start(self) -> None:
-        command = [sys.executable, "-m", "coterie.launch.processes.data_source"]
-        command += [str(self._run_folder / "job.yaml"), str(os.getpid())]
+        words = ["coterie.launch.processes.data_source", str(self._run_folder / "job.yaml")]
+        words.append(str(os.getpid()))
         # Local agents use the same hash seed, which decides the order of sets.
-        env = {"PYTHONHASHSEED": "0", **os.environ, "OMP_NUM_THREADS": "1"}
-        with (self._run_folder / LOG_FILE).open("ab") as log:
-            self._popen = popen = start_process(
-                command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
-            )
+        env = {**agent_environment(), "OMP_NUM_THREADS": "1"}
+        log_path = self._run_folder / LOG_FILE
+        popen: subprocess.Popen[bytes] | ForkedProcess
+        self._pipes: tuple[Any, Any]
+        if self._fork_server is None:
+            with log_path.open("ab") as log:
+                command = [sys.executable, "-m", *words]
+                popen = start_process(
+                    command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+                )
+            self._pipes = popen.stdin, popen.stdout
+        else:  # A forked process prints to its log, so it responds through its input.
+            ours, theirs = socket.socketpair()
+            with ours, theirs:
+                module = ModuleCommand([*words, "socket"], env, log_path)
+                popen = module.start(self._fork_server, theirs.fileno())
+                self._pipes = ours.makefile("wb"), ours.makefile("rb")
+        self._popen = popen
         self._starts.record_start(time.monotonic())
         self._has_loaded.clear()
 
         def await_loading() -> None:
-            assert popen.stdout is not None
-            read_message(popen.stdout)
+            while not self._has_started(popen):
+                time.sleep(POLL_S)
+            with suppress(OSError):
+                read_message(self._pipes[1])
             self._has_loaded.set()
 
         threading.Thread(target=await_loading, daemon=True).start()
+
+    def _has_started(self, popen: subprocess.Popen[bytes] | ForkedProcess) -> bool:
+        with self._lock:  # Polling starts a new interpreter if the fork server has refused.
+            return popen.pid != NO_PID or popen.poll() is not None
 
     def respond(self, agent: str, request: bytes) -> bytes:
         """Return the source's response, or an empty one if the agent should ask again."""
@@ -77,19 +104,19 @@ class DataSourceProcess:
         if not self._has_loaded.wait(LOADING_S):
             return b""
         popen = self._popen
-        assert popen is not None and popen.stdin and popen.stdout  # noqa: PT018
+        assert popen is not None
         with suppress(OSError):
-            write_message(popen.stdin, request)
-            if response := read_message(popen.stdout):
+            write_message(self._pipes[0], request)
+            if response := read_message(self._pipes[1]):
                 self._starts.record_progress()
                 return response
-        with suppress(OSError), popen:  # This closes its pipes.
+        with suppress(OSError), self._pipes[0], self._pipes[1], self._lock:
             kill_and_wait(popen)
         self._popen = None
         if not self._starts.record_exit(time.monotonic()):
             self._failure = (
                 "The process that reads the shared data failed several times in a row "
-                f"({describe_exit(popen.wait())}). See {LOG_FILE} in the run's folder."
+                f"({describe_exit(popen.poll() or -SIGKILL)}). See {LOG_FILE} in the run's folder."
             )
         return b""
 
@@ -97,4 +124,5 @@ class DataSourceProcess:
         """End the process."""
         self._is_closed = True
         if (popen := self._popen) is not None:
-            kill_and_wait(popen)
+            with self._lock:
+                kill_and_wait(popen)

@@ -29,9 +29,11 @@ class Closing(NamedTuple):
         since_s = comparable_since_s(run)
         by_step = {}
         latest = None
+        start: dict[str, Any] = {}  # Only the agent that evaluated first knows it.
         for event in StoredEvents(run / EVENTS_FILE):
             if event["kind"] == "record_scores" and event["time_s"] >= since_s:
-                latest = event
+                start = {"start": event["start"]} if "start" in event else start
+                latest = start | event
             elif event["kind"] == "scores":
                 by_step[event.get("steps")] = latest
                 latest = None

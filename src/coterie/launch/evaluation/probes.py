@@ -29,7 +29,7 @@ SAMPLE_TOKENS = 48
 
 
 class Probe(NamedTuple):
-    """A model's response to the sample, and its losses unless they could not be computed."""
+    """A model's response to the sample, and its losses if they were wanted and are finite."""
 
     response: str
     losses: RecordScores | None
@@ -85,7 +85,7 @@ def _probe(model: Any, prepared: FinetuningJob, root: str) -> Probe:
         losses = example_losses(model, prepared.held_out, job_vision(prepared.spec, root))
     except (CoterieError, RuntimeError):  # Training does not depend on them.
         losses = None
-    is_finite = losses is not None and all(map(math.isfinite, losses.means().values()))
+    is_finite = losses and all(map(math.isfinite, losses.means().values()))
     return Probe(_respond(model, prepared), losses if is_finite else None)
 
 

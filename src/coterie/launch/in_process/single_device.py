@@ -14,6 +14,7 @@ from coterie.agents.runtime.raised_error import describe_raised, with_fitting_ba
 from coterie.config.job import Job
 from coterie.coordinator.message_handlers import failure_text
 from coterie.coordinator.progress_watch import train_watched
+from coterie.launch.start.command_clock import command_age_s
 from coterie.machine.torch_device import best_device
 from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.runs.checkpoints import checkpoint
@@ -56,6 +57,7 @@ class SingleDeviceRun:
         self._steps_of_others = 0  # steps that other agents took before a resume
         self._last_saved_step = 0
         self._is_saved = False  # whether nothing has changed since the last checkpoint
+        self._compute_s = self._padding_s = self._baseline_s = 0.0
         show = self.run.show
         self._callbacks = show if isinstance(show, KerasCallbacks) else KerasCallbacks([])
 
@@ -93,6 +95,7 @@ class SingleDeviceRun:
         with repeatable(self.job.deterministic):
             if not self.num_steps:
                 self.learner.baseline.scores(is_untrained=True)
+                self._baseline_s = run.elapsed_s
             while not self._stop_reason():
                 self._train_epoch()
         is_scored = self._record.is_evaluated or run.is_interrupted
@@ -128,7 +131,10 @@ class SingleDeviceRun:
         for index, batch in enumerate(self._stream.batches(record.data_epoch, lease)):
             self._is_saved = False
             self._callbacks.begin_batch(index)
+            began_s = time.perf_counter()
             loss = learner.step(batch)
+            self._compute_s += (step_s := time.perf_counter() - began_s)
+            self._padding_s += step_s * learner.padding_fraction([batch])
             record.add_step(self.num_steps, len(batch), loss)
             self._callbacks.end_batch(index, record.epoch_loss)
             self._between_steps()
@@ -178,10 +184,11 @@ class SingleDeviceRun:
         except BaseException:  # keep the training progress after a faulty metric or Ctrl-C
             self._save()
             raise
-        duration_s = time.monotonic() - began_s
-        self.run.log(
-            self._record.add_evaluation(metrics, duration_s, self.learner.baseline.scores())
-        )
+        baseline = self.learner.baseline.scores()
+        duration_s, self._baseline_s = time.monotonic() - began_s + self._baseline_s, 0.0
+        if losses := self.learner.baseline.batch_losses():
+            self.run.log(losses.event())
+        self.run.log(self._record.add_evaluation(metrics, duration_s, baseline))
         if best := self.run.new_best(metrics, self.num_steps, self._record.epochs_done):
             parts = tensor_parts(self.learner.weight_views(), best.to_metadata())
             self.run.save_best(copy_parts(parts))
@@ -210,7 +217,8 @@ class SingleDeviceRun:
     def _log_start(self, warning: str) -> None:
         run = self.run
         job = self.job
-        run.start(self._record.start_event(STRATEGY_TEXT), self._resumed, warning)
+        start = replace(self._record.start_event(STRATEGY_TEXT), prepared_s=command_age_s())
+        run.start(start, self._resumed, warning)
         meta = self._resumed.meta if self._resumed else {}
         if changed := checkpoint.changed_order_warning(self.learner.order_digest, meta):
             run.warn(changed)
@@ -228,6 +236,8 @@ class SingleDeviceRun:
     def _summary(self, cpu_s: float) -> events.Summary:
         return replace(
             self._record.summary(self.run.elapsed_s, STRATEGY_TEXT, {AGENT_NAME: self.job.batch}),
+            compute_s=self._compute_s,
+            padding_s=self._padding_s,
             steps_per_cpu_s=self._record.num_samples / cpu_s,
             memory_bytes=psutil.Process().memory_info().rss,
         )

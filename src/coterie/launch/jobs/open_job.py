@@ -50,6 +50,8 @@ def inviting_job(job: Job, overrides: Sequence[str], has_local_agents: bool = Tr
         agents |= {"local": 0, "speeds": None, "spares": 0}
     num_local = max(1, len(visible_gpus())) if agents["local"] == "auto" else agents["local"]
     num_stages = getattr(job.task, "stages", None) or 1
+    agents.setdefault("start_early", not agents["remote"])
+    agents.setdefault("share_evaluation", True)
     agents["remote"] = max(1, agents["remote"], num_stages - num_local)
     if not is_overridden("agents.ship", overrides):
         agents["ship"] = agents["ship"] or can_ship(job)

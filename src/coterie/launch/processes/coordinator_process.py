@@ -50,6 +50,7 @@ from coterie.launch.processes.script_exits import (
     show_late_output,
     warn_of_late_errors,
 )
+from coterie.launch.start.command_clock import command_age_s
 from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
 from coterie.machine.child_process import (
     EXIT_INTERRUPTED,
@@ -84,6 +85,7 @@ from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
 from coterie.runs.log.event_text import Event, printable
 from coterie.runs.log.process_logs import trim_logs
 from coterie.runs.recorder import RunRecorder
+from coterie.runs.time_account import UNREAD_KINDS, TimeAccount
 from coterie.runs.trained_time import earlier_training_s
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.transport.control.admission import Admission
@@ -137,7 +139,7 @@ class CoordinatorProcess:
         self._parameter_server = ServerProcess(
             run_folder, endpoint, launcher_pid, fork_server=fork_server
         )
-        self._data_source = DataSourceProcess(run_folder)
+        self._data_source = DataSourceProcess(run_folder, None if self.job.script else fork_server)
         self._connections = AgentConnections(
             self._control_server, self.coordinator.run, self._recorder.log
         )
@@ -266,6 +268,7 @@ class CoordinatorProcess:
         run = self.coordinator.run
         endpoint = self._control_server.endpoint
         start = _start_event(run, self._run_folder, endpoint, self._resume is not None)
+        start.prepared_s = 0.0 if run.is_auto_resumed else command_age_s()
         if self.job.agents.remote:
             start.offers = self._offer.describe()
         self._recorder.start(start, self._resume, self.skipped_warning)
@@ -487,6 +490,10 @@ class CoordinatorProcess:
         counts = audit(chain(stored, self._recorder.unwritten_events()))
         results = summary(self.coordinator.run)
         results.notes = summary_notes(self.coordinator.run) or events.OPTIONAL
+        if self.job.script is None:  # A script's own code between the steps is not timed.
+            account = TimeAccount(StoredEvents(self._run_folder / EVENTS_FILE, UNREAD_KINDS))
+            if alone := account.alone():
+                results.fastest, results.speed_up = alone[0], alone[1] / account.total_s
         return replace(results, samples_lost=counts.num_lost, samples_repeated=counts.num_repeated)
 
 

@@ -1,7 +1,7 @@
 """The process that loads a job's data and responds to requests for its samples.
 
 It runs as `python -m coterie.launch.processes.data_source JOB_FILE PID`, where PID is the
-coordinator.
+coordinator. With a third argument, its input is a socket, which also carries the responses.
 """
 
 from __future__ import annotations
@@ -84,12 +84,14 @@ def _run_script(job: Job, server: SourceServer) -> None:
         runpy.run_path(str(path), run_name="__main__")
 
 
-def main(job_file: str, coordinator_pid: str) -> None:
+def main(job_file: str, coordinator_pid: str, has_socket: str = "") -> None:
     """Load the data, and serve it until the coordinator ends."""
     die_with_parent(int(coordinator_pid))
     for number in (signal.SIGINT, signal.SIGTERM):  # Agents need samples for their last steps.
         signal.signal(number, lambda *_: None)
-    server = SourceServer(os.fdopen(take_input(), "rb"), os.fdopen(take_output(), "wb"))
+    requests = take_input()
+    responses = os.dup(requests) if has_socket else take_output()
+    server = SourceServer(os.fdopen(requests, "rb"), os.fdopen(responses, "wb"))
     torch.set_flush_denormal(True)  # as agents do
     inherit_backup_models()
     job = load_job(job_file)

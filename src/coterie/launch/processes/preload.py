@@ -19,10 +19,11 @@ AGENT_MODULES = (
     "coterie.machine.throttle",
     "numpy.random",
 )
-LANGUAGE_MODEL_NAMES = (
-    *("transformers:AutoModelForCausalLM", "transformers:AutoTokenizer"),
-    *("transformers:PreTrainedModel", "coterie.tasks.fine_tuning:", "peft:"),
-)
+PRETRAINED_NAMES = ("transformers:AutoTokenizer", "transformers:PreTrainedModel")
+WORKLOAD_NAMES = {
+    "pretrained": PRETRAINED_NAMES,
+    "language_model": ("transformers:AutoModelForCausalLM", *PRETRAINED_NAMES, "peft:"),
+}
 # PyTorch's data loaders routinely fork processes that have imported these libraries. Lightning is
 # left out because its import draws random numbers.
 LIBRARIES = frozenset(
@@ -71,10 +72,9 @@ def preload(workload: str, source: Path | str, *overrides: str) -> str:
         return ""
     if workload == "job_file":
         workload, source = workload_of(load_job(Path(source), overrides))
-    if workload == "language_model":
-        with suppress(ModuleNotFoundError):  # Only LoRA needs PEFT.
-            for name in LANGUAGE_MODEL_NAMES:
-                pkgutil.resolve_name(name)
+    with suppress(ModuleNotFoundError):  # Only LoRA needs PEFT.
+        for name in WORKLOAD_NAMES.get(workload, ()):
+            pkgutil.resolve_name(name)
     if not (path := Path(source)).is_file():
         return ""
     if workload == "script":

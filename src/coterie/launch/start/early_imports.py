@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from coterie.config.job import Job
 
 FORK_VARIABLE = "COTERIE_FORK"
-Workload = Literal["script", "task", "language_model", "job_file"]
+Workload = Literal["script", "task", "language_model", "pretrained", "job_file"]
 # With -P, files in the user's folder cannot shadow the libraries that a model needs.
 SPLIT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.split.split_process")
 
@@ -86,6 +86,8 @@ def workload_of(job: Job) -> tuple[Workload, Path | str]:
     own = [name for name in modules if name.partition(".")[0] not in ("torch", "coterie")]
     if isinstance(job.task, LanguageModelSpec) and not own:
         return "language_model", ""
+    if getattr(job.task, "pretrained", None) and not own:
+        return "pretrained", ""
     # Of several modules, any one might prepare the environment for the imports of the others.
     return "task", Path(job.root, f"{own[0]}.py") if len(own) == 1 else ""
 

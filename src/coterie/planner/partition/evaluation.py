@@ -12,21 +12,27 @@ MAX_TIME_FRACTION = 0.8  # of the time that one agent needs
 
 
 def divide_evaluation(
-    world: World, bounds: Sequence[int], output_bytes: int, alone_s: float
+    world: World, first: str, bounds: Sequence[int], output_bytes: int, alone_s: float
 ) -> dict[str, tuple[int, ...]]:
-    """Return the bounds of each agent's batches, fastest agent first, or nothing if it works alone.
+    """Return the bounds of each agent's batches, `first` first, or nothing if it works alone.
 
     >>> from coterie.world import Device, Link
     >>> world = World((Device("a", 0, 2), Device("b", 0, 1)), (Link("a", "b", 0, 1e6),), 8, 99)
-    >>> divide_evaluation(world, (0, 10, 20, 30), output_bytes=1_000, alone_s=1.0)
+    >>> divide_evaluation(world, "b", (0, 10, 20, 30), output_bytes=1_000, alone_s=1.0)
     {'b': (0, 10, 20), 'a': (20, 30)}
-    >>> divide_evaluation(world, (0, 10, 20, 30), output_bytes=1_000_000, alone_s=1.0)
+    >>> divide_evaluation(world, "b", (0, 10, 20, 30), output_bytes=1_000_000, alone_s=1.0)
     {}
     """
-    devices = sorted(world.devices, key=lambda device: (device.per_sample_s, device.name))
-    speeds = [device.samples_per_s(world.batch) for device in devices]
-    if len(bounds) < 3 or output_bytes > MAX_OUTPUT_BYTES or not world.links:
+    if len(bounds) < 3 or output_bytes > MAX_OUTPUT_BYTES or not (world.links and alone_s):
         return {}
+    devices = sorted(world.devices, key=lambda d: (d.name != first, d.per_sample_s, d.name))
+    latency_s = max(link.latency_s for link in world.links)
+    # The speeds are in test sets per second. An agent without the data waits for each batch.
+    speeds = []
+    for device in devices:
+        compute_s = alone_s * device.step_s(world.batch) / devices[0].step_s(world.batch)
+        fetch_s = device.data_s * bounds[-1] + 2 * latency_s * len(bounds) if device.data_s else 0
+        speeds.append(1 / (compute_s + fetch_s))
     parts = {}
     start = 0
     slowest_s = 0.0
@@ -35,11 +41,11 @@ def divide_evaluation(
         _, stop = min((abs(bounds[at] - wanted), at) for at in range(1, len(bounds)))
         if stop > start:
             fraction = (bounds[stop] - bounds[start]) / bounds[-1]
-            slowest_s = max(slowest_s, fraction * alone_s * speeds[0] / speed)
+            slowest_s = max(slowest_s, fraction / speed)
             parts[device.name] = tuple(bounds[start : stop + 1])
             start = stop
     sent_bytes = output_bytes * (1 - parts[devices[0].name][-1] / bounds[-1])
     transfer_s = sent_bytes / min(link.bytes_per_s for link in world.links)
-    delay_s = FIRST_SYNC_OVERHEAD_S + 4 * max(link.latency_s for link in world.links)  # two trips
+    delay_s = FIRST_SYNC_OVERHEAD_S + 4 * latency_s  # two trips
     divided_s = slowest_s + transfer_s + (len(parts) - 1) * delay_s
     return parts if divided_s < MAX_TIME_FRACTION * alone_s else {}

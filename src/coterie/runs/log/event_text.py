@@ -396,6 +396,7 @@ _LABELS: Mapping[str, str] = {
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "noise", "kept", "quarantine", "quorum"),
     *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
+    "note",
     *("approximate", "backup", "main_process", "main_process_stays", "mode", "ranks", "roles"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {

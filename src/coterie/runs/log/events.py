@@ -85,6 +85,8 @@ class Run(Record, kind="run"):
     """The version of the model, in the log of a server."""
     url: str = OPTIONAL
     """The address of the server, in the log of a server."""
+    prepared_s: float = OPTIONAL
+    """The time from the start of `coterie train` or `coterie finetune` until this event."""
     format_version: int = OPTIONAL
     """The version of the run folder's format, from version 5 on."""
 
@@ -165,6 +167,14 @@ class Summary(Record, kind="summary"):
     """The samples per second of CPU time on a single device."""
     memory_bytes: int = OPTIONAL
     """The resident memory of a single device's process."""
+    compute_s: float = OPTIONAL
+    """The time of all steps on a single device."""
+    padding_s: float = OPTIONAL
+    """The part of that time that went into padding."""
+    speed_up: float = OPTIONAL
+    """The estimated time of the whole command on the agent `fastest`, divided by the real time."""
+    fastest: str = OPTIONAL
+    """The agent that would have been fastest alone."""
     ideal_fraction: float | None = OPTIONAL
     """The speed divided by the sum of the agents' standalone speeds."""
     vs_equal: float | None = OPTIONAL
@@ -309,6 +319,10 @@ class Scores(Record, kind="scores"):
     """The number of complete epochs."""
     seconds: float = OPTIONAL
     """The duration of the evaluation."""
+    helpers: Sequence[str] = OPTIONAL
+    """The agents that evaluated some of the batches."""
+    alone_s: float = OPTIONAL
+    """The estimated duration without them."""
     baseline: Mapping[str, Any] = OPTIONAL
     """The name of the trivial baseline, with its lowest and highest value of each metric."""
 
@@ -323,7 +337,21 @@ class RecordScores(Record, kind="record_scores"):
     weights: Mapping[str, Sequence[float]]
     """The number of tokens behind each value, for the metrics that are means over tokens."""
     start: Mapping[str, Sequence[float | None]] = OPTIONAL
-    """In DPO, the values of the model from which the run has started."""
+    """The values of the model from which the run has started, unless step 0 has its own event."""
+
+
+class Compared(Record, kind="compared"):
+    """After the run has stopped, `coterie finetune` has compared the result with its start."""
+
+    seconds: float
+    """The time that this took."""
+
+
+class Note(Record, kind="note"):
+    """The run explains what it does."""
+
+    text: str
+    """The explanation."""
 
 
 class Responses(Record, kind="responses"):
@@ -743,6 +771,8 @@ class Measured(Record, kind="measured"):
     """Its memory."""
     spare_bytes: float | None
     """The memory that is left for batches."""
+    seconds: float = OPTIONAL
+    """The time that the measurement took."""
 
 
 class LinkMeasured(Record, kind="link"):
@@ -797,6 +827,12 @@ class Work(Record, kind="work"):
     """The time spent synchronising."""
     cpu_s: float = OPTIONAL
     """The CPU time of its process."""
+    padding_s: float = OPTIONAL
+    """The part of `compute_s` that went into the padding of a table's texts."""
+    sync_s: float = OPTIONAL
+    """The part of `compute_s` in which an exchange occupied the agent's only core."""
+    excess_cost: float = OPTIONAL
+    """The samples' work beyond that of average ones, in average samples."""
 
 
 class Pace(Record, kind="pace"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.column_spec import is_compact
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import without_marks
+from coterie.data.features.table_codes import num_tokens
 from coterie.data.features.table_encoding import (
     encode_labelled,
     known_values,
@@ -29,6 +30,7 @@ from coterie.data.tables.csv_table import CsvTable
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError
 from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
+from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.optimizers import IS_HEAD
@@ -36,7 +38,9 @@ from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.table_features import TableFeatures, load_encoder
 from coterie.tasks.tabular import METRICS
+from coterie.tasks.text_groups import padded_tokens, text_lengths
 
+TEXT_TOKENS = 12  # A text also pays for some padding, and for a part of its pass.
 REMEDY = "Correct the file, or add the value to the job file."
 
 
@@ -56,6 +60,21 @@ class Rescaled(nn.Module):
 
 class EncodedTableTask(Supervised):
     """Supervised learning on the encoded rows of a table."""
+
+    # For each column that an encoder reads, its limit and the tokens of each training row.
+    text_lengths: Sequence[tuple[int, Sequence[int]]] = ()
+
+    @functools.cached_property
+    def sample_costs(self) -> tuple[int, ...]:
+        """The relative work for each row, or () without an encoder."""
+        rows = zip(*(lengths for _, lengths in self.text_lengths), strict=True)
+        return tuple(TEXT_TOKENS * len(row) + sum(row) for row in rows)
+
+    def padding_fraction(self, batches: Sequence[Sequence[int]], is_grouped: bool) -> float:
+        """Return how much of the encoder's work on these batches goes into padding."""
+        parts = [(n, [own[i] for i in batch]) for n, own in self.text_lengths for batch in batches]
+        total = sum(padded_tokens(own) if is_grouped else n * len(own) for n, own in parts)
+        return 1 - sum(sum(own) for _, own in parts) / total if total else 0.0
 
     @functools.cached_property
     def examples_digest(self) -> str:
@@ -108,7 +127,8 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
 
     def read() -> LoadedData:
         datasets = read_datasets(spec, root)
-        return LoadedData(datasets, {"digest": _digest(datasets[0])})
+        lengths = _text_lengths(spec, datasets[0].tensors[0])
+        return LoadedData(datasets, {"digest": _digest(datasets[0]), "lengths": lengths})
 
     data = load_data(f"{spec.train} for {name}", read)
     train, test = data.datasets
@@ -116,7 +136,17 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
         name, spec, root, train, test, TRIVIAL_ACCURACY if spec.classes else TRIVIAL_RMSE
     )
     vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
-    return task
+    vars(task)["text_lengths"] = data.summary["lengths"]
+    return task.with_small_test_batches() if spec.pretrained else task
+
+
+def _text_lengths(spec: TableSpec, codes_BW: Tensor) -> list[tuple[int, list[int]]]:
+    if not spec.pretrained or len(codes_BW) > MAX_COSTS:
+        return []
+    widths = [*map(num_tokens, spec.inputs)]
+    _, *parts = torch.split(codes_BW, [codes_BW.shape[1] - sum(widths), *widths], dim=1)
+    pairs = zip(spec.inputs, parts, strict=True)
+    return [(part.shape[1], text_lengths(part)) for column, part in pairs if column.kind == "text"]
 
 
 def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:

@@ -17,6 +17,7 @@ from coterie.config.best_metric import WantedWeights
 from coterie.config.trackers import TrackerName
 from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block, cut_timed_block
 from coterie.machine.activity_meter import Activity
+from coterie.runs.comparison import BatchLosses
 from coterie.runs.signature import Signature
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.file_offers import FileOffer, OfferClosed, OfferWeights, PieceRequest
@@ -138,6 +139,8 @@ class TaskReady(WireMessage):
     signature: Signature = Signature()  # stored for prediction, export and serving
     data: DataFingerprint | None = None  # set for a script's training data
     sample_costs: tuple[Count, ...] = ()  # the relative work for each sample, if it varies
+    num_test: Count = 0  # if agents can divide the test samples
+    score_batch_size: Count = 0  # if it is known before the first evaluation
     max_steps: Count = 0  # after which a script's loop ends, if that is known
     counts_steps: bool = False  # whether a framework passes through every step on every agent
     needs_common_steps: bool = False  # whether the agents exchange values within each step
@@ -188,6 +191,7 @@ class StepProfile(WireMessage):
     warning: str = ""  # why the measurement may be inaccurate
     frozen_digest: str = ""  # a digest of the frozen weights, if they are large
     frozen_bytes: Count = 0
+    seconds: NonNegative = 0.0  # that the measurement took
     data_s: NonNegative | None = None  # see RoundReport
 
 
@@ -251,6 +255,8 @@ class RoundReport(WireMessage):
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
     cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
     learning_rate: float | None = None  # the first parameter group's rate
+    padding_s: NonNegative = 0.0  # the part of `compute_s` that went into padding
+    sync_s: NonNegative = 0.0  # the part of `compute_s` in which an exchange took the only core
     excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
     data_s: NonNegative | None = None  # to receive a sample; the other times do not include it
     trained: dict[str, tuple[Span, ...]] | None = None  # each agent's positions in a timed round
@@ -300,6 +306,9 @@ class Scores(WireMessage):
     seconds: NonNegative
     batches: ScoreBatchInfo | None = None  # if this agent evaluated all of them
     baseline: dict[str, dict[str, list[float]]] = Field(default_factory=dict)
+    alone_s: NonNegative = 0.0  # that this agent would have needed, if it had helpers
+    helpers: tuple[str, ...] = ()
+    batch_losses: BatchLosses | None = None
     has_best_weights: bool = False  # If true, the weights follow as a file.
 
 
@@ -552,6 +561,8 @@ class Evaluate(WireMessage):
     wanted: WantedWeights | None = None
     # The bounds of each agent's test batches, if they are divided. The first agent responds.
     bounds: dict[str, tuple[int, ...]] = Field(default_factory=dict)
+    includes_start: bool = False  # whether the initial weights are evaluated on these batches too
+    needs_baseline: bool = True
     holds_best: bool = False  # whether to hold the weights until the next SendState or Membership
     held_frozen: str = ""  # see SendState
     chunk_bytes: ChunkBytes = CHUNK_BYTES

@@ -1,0 +1,64 @@
+"""Decides whether a run begins on its own agents, before the invited machines are ready."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator
+
+from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state_cost import trained_bytes
+from coterie.coordinator.waits import Wait
+from coterie.runs.log import events
+
+MIN_ALONE_S = 120.0  # A shorter run could end before anyone has typed its code.
+SLOW_LINK_BYTES_PER_S = 12.5e6
+
+
+def start_early(run: Run) -> Generator[Wait, None, bool]:
+    """Measure the run's own agents, and return whether they should begin without the others."""
+    job = run.job
+    members = run.membership.members
+    own = run.own_agents or ()
+    needs_others = job.deterministic or job.backup_on or job.baselines or job.agents.use_all
+    is_free = job.script is None and job.strategy == "auto" and not needs_others
+    if not (job.agents.start_early and own and is_free and job.until.keys() & {"epochs", "steps"}):
+        return False
+
+    def lacking(field: str) -> list[str]:
+        return [name for name in own if getattr(members.get(name), field, None) is None]
+
+    def wait_for(field: str, reason: str) -> Wait:
+        return Wait(
+            lambda: bool(run.stop_reason) or not lacking(field),
+            reason,
+            lambda: lacking(field),
+            timeout_s=job.agents.patience_s,
+        )
+
+    yield wait_for("ready", "agents to build the task")
+    run.begin_probing()
+    yield wait_for("device", "agents to time their steps")
+    able = [each for each in run.world.devices if each.name in own and each.max_batch >= job.batch]
+    step_s = min((each.step_s(job.batch) for each in able), default=0.0)
+    if "minutes" in job.until or _num_steps_left(run) * step_s < MIN_ALONE_S:
+        return False
+
+    def loading() -> list[str]:
+        return [name for name, member in members.items() if member.device is None]
+
+    # An agent that comes later waits for a step, and then stops all while it receives their state.
+    until_s = run.now_s + max(step_s, trained_bytes(run) / SLOW_LINK_BYTES_PER_S)
+    yield Wait(
+        lambda: bool(run.stop_reason) or not loading() or run.now_s >= until_s,
+        "agents to build the task",
+        loading,
+    )
+    if len(run.world.devices) < run.num_agents and not run.stop_reason:
+        run.outbox.log(events.Note(text="Training begins now, and other machines can still join."))
+    return not lacking("device")
+
+
+def _num_steps_left(run: Run) -> float:
+    until, done = run.job.until, run.done()
+    epochs, steps = (until.get(key, math.inf) - done[key] for key in ("epochs", "steps"))
+    return min(steps, epochs * run.progress.ledger.num_train / run.job.batch)

@@ -1,0 +1,84 @@
+"""Runs an encoder on groups of texts of similar length, so that it computes little padding.
+
+Shape suffixes: B is the number of texts, T of tokens, and E the width of an embedding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+PASS_TOKENS = 48  # On a CPU, one more pass over the weights costs about as much as these tokens.
+
+
+def length_groups(lengths: Sequence[int]) -> list[list[int]]:
+    """Return the indices of each group, with its longest text last, at the lowest total cost.
+
+    >>> length_groups([200, 5, 9, 190]), length_groups([9, 5])
+    ([[1, 2], [3, 0]], [[1, 0]])
+    """
+    order = sorted(range(len(lengths)), key=lengths.__getitem__)
+    stops = {lengths[index]: stop for stop, index in enumerate(order, 1)}
+    best = {0: (0, 0)}  # the cost of the shortest texts, and where their last group starts
+    for length, stop in stops.items():
+        best[stop] = min(
+            (c + PASS_TOKENS + length * (stop - at), at) for at, (c, _) in best.items()
+        )
+    groups = []
+    while order:
+        start = best[len(order)][1]
+        groups.append(order[start:])
+        del order[start:]
+    return groups[::-1]
+
+
+def padded_tokens(lengths: Sequence[int]) -> int:
+    """Return the number of tokens that a CPU computes for these texts, including the padding."""
+    return sum(len(group) * lengths[group[-1]] for group in length_groups(lengths))
+
+
+def text_lengths(tokens_BT: Tensor) -> list[int]:
+    """Return the length of each text without its padding, which is negative, but at least 1."""
+    ends_BT = (tokens_BT >= 0) * torch.arange(1, tokens_BT.shape[1] + 1, dtype=torch.int32)
+    return ends_BT.amax(1).clamp(min=1).tolist()
+
+
+def encode_texts(encoder: Any, tokens_BT: Tensor) -> Tensor:
+    """Return the mean of the encoder's outputs for each text."""
+    # Reading the lengths would wait for a GPU, and an export cannot trace it.
+    if not tokens_BT.is_cpu or torch.compiler.is_compiling() or not len(tokens_BT):
+        return _mean_output(encoder, tokens_BT)
+    lengths = text_lengths(tokens_BT)
+    groups = length_groups(lengths)
+    parts = [tokens_BT[group, : lengths[group[-1]]] for group in groups]
+    with _one_lookup(encoder.get_input_embeddings(), [each.clamp(min=0) for each in parts]):
+        means_BE = torch.cat([_mean_output(encoder, each) for each in parts])
+    return means_BE[torch.tensor([index for group in groups for index in group]).argsort()]
+
+
+def _mean_output(encoder: Any, tokens_BT: Tensor) -> Tensor:
+    mask_BT = (tokens_BT >= 0).long()
+    outputs = encoder(input_ids=tokens_BT.clamp(min=0), attention_mask=mask_BT)
+    total_BE: Tensor = (outputs.last_hidden_state * mask_BT[..., None]).sum(1)
+    return total_BE / mask_BT.sum(1, True).clamp(min=1)
+
+
+@contextmanager
+def _one_lookup(embedding: object, parts: Sequence[Tensor]) -> Iterator[None]:
+    """Embed all groups at once, because each lookup has a gradient of the whole table's size."""
+    if len(parts) == 1 or type(embedding) is not nn.Embedding or not embedding.training:
+        yield
+        return
+    rows = embedding(torch.cat([each.flatten() for each in parts]))
+    found = [*zip(parts, rows.split([each.numel() for each in parts]), strict=True)]
+
+    def reuse(module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+        same = (own for tokens, own in found if inputs and torch.equal(tokens, inputs[0]))
+        return next(same, output).view_as(output).clone()  # Some models add to it in place.
+
+    with embedding.register_forward_hook(reuse):
+        yield
