@@ -32,6 +32,7 @@ BENCHMARKS = {
         f"--torchft-manager 3 --torchft-ddp 0 --torchrun-ddp 3 {PEERS}"
     ),
     "training.small_models": "--turns 2",
+    "training.speed_up": "",
     "training.start": "",
     "training.large_state": "",
 }

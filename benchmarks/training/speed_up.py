@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import csv
+import os
 import shutil
 import time
 from collections import Counter
@@ -23,7 +24,7 @@ from statistics import median
 from benchmarks.common.data import data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, ratio, select
 from benchmarks.common.shakespeare import SOURCE
-from benchmarks.testbed import Host, IsolatedBed, isolated_bed
+from benchmarks.testbed import Host, IsolatedBed, Program, isolated_bed
 from benchmarks.training.language_model import GSM8K
 from coterie.runs.log.event_log import read
 
@@ -62,7 +63,7 @@ class Workload:
     size: int
 
 
-CHATS = "finetune {} chats.jsonl --steps 32"
+CHATS = "finetune {} chats.jsonl --steps 24"
 SPEECHES = "train speeches.csv --label speaker --model {} --epochs 3"
 CLOTHES = "train clothes --model {} --epochs 3"
 WORKLOADS = {
@@ -96,14 +97,21 @@ def install(bed: IsolatedBed, host: str, workload: Workload) -> None:
     workload.write_data(bed.folder(host), workload.size)
 
 
+def start(bed: IsolatedBed, name: str, line: str) -> Program:
+    """Pin a command to its host's core, because a quota alone lets it move and lose its caches."""
+    earlier = [*bed.hosts.values()][: [*bed.hosts].index(name)]
+    core = sorted(os.sched_getaffinity(0))[int(sum(host.cores for host in earlier))]
+    return bed.start(name, f"taskset -c {core} {line}")
+
+
 def time_command(
     bed: IsolatedBed, names: Sequence[str], workload: Workload, turn: int, keep: Path | None
 ) -> Row:
     first, *others = names
     line = f"coterie {workload.command.format(workload.model)} --name run --seed {turn}"
     began_s = time.monotonic()
-    programs = [run := bed.start(first, line + " --invite" * bool(others))]
-    programs += [bed.start(name, f"coterie join {run.unused_code()}") for name in others]
+    programs = [run := start(bed, first, line + " --invite" * bool(others))]
+    programs += [start(bed, name, f"coterie join {run.unused_code()}") for name in others]
     if run.process.wait():
         raise SystemExit(run.text())
     whole_s = time.monotonic() - began_s

@@ -295,7 +295,7 @@ def test_the_summary_of_the_demo_fits_on_one_screen() -> None:
         **{"kind": "summary", "seconds": 126, "folder": folder, "best": [best]},
         **{"metrics": {"accuracy": 0.9917, "test_loss": 0.02355}, "strategy": STRATEGY},
         **{"shares": {"agent-0": 135, "agent-1": 77, "agent-2": 44}, "pause_s": 0.0277},
-        **{"ideal_fraction": 0.91, "vs_equal": 1.38, "kills_survived": 1, "rejoined": 1},
+        **{"speed_up": 1.5, "fastest": "a", "vs_equal": 1.38, "kills_survived": 1, "rejoined": 1},
         **{"samples_lost": 0, "samples_repeated": 0, "reasons": ["A long reason. " * 9] * 5},
         "load_code": ["import it", "model = it.model()", f"model.load_state_dict({weights})"],
     }
@@ -303,7 +303,13 @@ def test_the_summary_of_the_demo_fits_on_one_screen() -> None:
     text = text_of(state_of(run, *EVENTS[1:-1], summary))
     lines = [*text.splitlines(), *load_lines(summary)]
     assert sum(max(1, math.ceil(len(line) / 80)) for line in lines) < 24  # One is for the prompt.
-    for figure in ("91% of", "1.38x", "1 rejoined", "0 samples lost", "135, 77 and 44"):
+    for figure in (
+        "1.50 times as fast as a alone",
+        "1.38x",
+        "1 rejoined",
+        "0 samples lost",
+        "135, 77 and 44",
+    ):
         assert figure in " ".join(text.split())
 
 

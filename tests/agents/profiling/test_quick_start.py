@@ -54,7 +54,7 @@ def test_the_next_run_computes_only_one_small_batch():
 def test_a_language_model_computes_one_sample_unless_its_record_holds():
     mine = learner()
     mine.accumulating_task = mine.task
-    assert [probe(mine, sample_s)[1] for sample_s in (0.3, 0.3, 0.15)] == [[1], [], [1]]
+    assert [probe(mine, sample_s)[1] for sample_s in (0.3, 0.3, 0.15)] == [[1, 1], [], [1, 1]]
 
 
 def language_learner(num_tokens, dtype=torch.float32):

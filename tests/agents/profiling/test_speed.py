@@ -53,14 +53,14 @@ def test_a_long_step_is_not_repeated_if_it_fits_the_small_one() -> None:
     assert computed == [2, 2, 8]  # the first is the warm-up
 
 
-def test_a_slow_task_with_micro_batches_is_timed_on_one_sample() -> None:
+def test_a_slow_task_with_micro_batches_is_timed_on_one_warm_sample() -> None:
     mine, computed = learner(), []
     mine.accumulating_task = mine.task
     probed = run_on_virtual_clock(
         probe_steps(mine, ProbeSteps(batch_sizes=(2, 8), seconds=0.6)),
-        lambda b: computed.extend(b) or 4.0 * sum(b),
+        lambda b: computed.extend(b) or (4.0 if computed[1:] else 9.0) * sum(b) or 0.5,
     )
-    assert (computed, probed.timings) == ([1], ((1, 4.0),))
+    assert (sum(computed), probed.timings) == (2, ((1, 4.5), (2, 8.5)))
 
 
 def test_a_long_step_that_is_slow_for_once_does_not_count() -> None:

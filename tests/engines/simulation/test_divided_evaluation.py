@@ -10,12 +10,13 @@ from safetensors.torch import load
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.agents.group import evaluation
 from coterie.coordinator.coordinator import restore_run
 from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
 from coterie.tasks.supervised import Supervised
 from tests.support.simulate import simulate
-from tests.support.simulated_jobs import INPUTS, TARGETS, job, setup, world
+from tests.support.simulated_jobs import INPUTS, TARGETS, job, setup, supervised, world
 from tests.support.timed_rounds import of_kind
 
 TEST_INPUTS = torch.randn(2_500, 4, generator=torch.Generator().manual_seed(3))
@@ -108,6 +109,34 @@ def test_a_joined_agent_has_no_part_in_the_metrics_while_an_own_agent_trains(mon
     monkeypatch.setattr(Supervised, "score_batches", record)
     assert {event["member"] for event in evaluations()} == {"b"}
     assert len(models) == 1
+
+
+def shared_evaluation(monkeypatch, **agents):
+    """Return the only `scores` event of a run whose faster agent has joined by itself."""
+    monkeypatch.setattr(Run, "is_remote", lambda run, name: name == "a")
+    task = supervised(lambda: nn.Linear(4, 3)).with_small_test_batches()
+    given = job(until={"epochs": 1}, agents={"use_all": True, **agents})
+    [scores] = of_kind(simulate(given, setup(task=task), world("ab")), "scores")
+    return scores
+
+
+@pytest.mark.parametrize("key", ["share_evaluation", "in_pool"])
+def test_an_invited_agent_helps_with_the_first_evaluation(monkeypatch, key):
+    alone = shared_evaluation(monkeypatch, **{key: True, "share_evaluation": False})
+    divided = shared_evaluation(monkeypatch, **{key: True})
+    assert (divided["member"], [*divided["helpers"]], alone.get("helpers")) == ("b", ["a"], None)
+    assert (divided["metrics"], divided["baseline"]) == (alone["metrics"], alone["baseline"])
+
+
+@pytest.mark.parametrize(
+    "damage", [lambda part: "text", lambda p: (p[0], p[1][1:]), lambda p: (p[0], [1] * len(p[1]))]
+)
+def test_malformed_outputs_of_a_helper_are_computed_again(monkeypatch, damage):
+    pack = evaluation.pack_state
+    monkeypatch.setattr(evaluation, "pack_state", lambda part: pack(damage(part)))
+    scores = shared_evaluation(monkeypatch, share_evaluation=True)
+    assert "helpers" not in scores
+    assert scores["metrics"] == shared_evaluation(monkeypatch)["metrics"]
 
 
 @pytest.mark.parametrize("until", [{"epochs": 2}, {"steps": 24}])

@@ -37,17 +37,17 @@ def evaluate(member: GroupMember, order: Evaluate) -> effects.EffectGenerator[Ev
         num_simulated = member.learner.task.num_train // 4
         result: Evaluation = yield effects.ComputeMetrics(partial(_alone, member), (num_simulated,))
         return result
-    start = (yield from _divided(member, order, is_start=True)) if order.includes_start else None
-    if start:
+    digest = yield effects.ComputeMetrics(partial(_digest, member), ())
+    divided = partial(_divided, member, order, digest)
+    if start := order.includes_start and (yield from divided(is_start=True)):
         member.learner.baseline.set_base_scores(start["metrics"])
-    latest = yield from _divided(member, order, is_start=False)
-    return (
-        latest | {"alone_s": latest["alone_s"] + start["alone_s"]} if latest and start else latest
-    )
+    if (latest := (yield from divided(is_start=False))) and start:
+        latest["alone_s"] += start["alone_s"]
+    return latest
 
 
 def _divided(
-    member: GroupMember, order: Evaluate, is_start: bool
+    member: GroupMember, order: Evaluate, digest: int | None, is_start: bool
 ) -> effects.EffectGenerator[Evaluation | None]:
     (first, *helpers), own = order.bounds, order.bounds[member.name]
     fraction = (own[-1] - own[0]) / order.bounds[helpers[-1]][-1]
@@ -59,12 +59,12 @@ def _divided(
         )
 
     if member.name != first:
-        data = yield compute(_packed_part, member.name)
+        data = yield compute(partial(_packed_part, digest), member.name)
         yield effects.SendTensor(first, torch.tensor([len(data)]))
         yield effects.SendTensor(first, torch.frombuffer(bytearray(data), dtype=torch.uint8))
         return None
     began_s = yield effects.Now()
-    digest, outputs = yield compute(_part, first)
+    outputs = yield compute(_part, first)
     alone_s = ((yield effects.Now()) - began_s) / fraction
     parts: dict[str, Any] = {}
     for helper in helpers:
@@ -79,7 +79,7 @@ def _divided(
     while True:  # A helper's malformed outputs must not end the run.
         joined = [*outputs]
         for helper in helpers:
-            joined += parts.get(helper) or (yield compute(_part, helper))[1]
+            joined += parts.get(helper) or (yield compute(_part, helper))
         combine = partial(_combine, member, joined, may_fail=bool(parts))
         if (metrics := (yield effects.ComputeMetrics(combine, ()))) is not None:
             return {"metrics": metrics, "alone_s": alone_s, "helpers": tuple(parts)}
@@ -107,21 +107,27 @@ def _alone(member: GroupMember) -> Evaluation:
     return {"metrics": metrics, "batches": ScoreBatchInfo(tuple(bounds), sum(sizes_bytes))}
 
 
-def _part(
-    member: GroupMember, bounds: tuple[int, ...], is_start: bool
-) -> tuple[int | None, list[Any]]:
-    """Return a digest of the model, and its outputs for the batches between these indices."""
+def _digest(member: GroupMember) -> int | None:
+    with suppress(Exception), _global_model(member), eval_mode(member.learner.model):
+        return model_digest(member.learner.model)
+    return None
+
+
+def _part(member: GroupMember, bounds: tuple[int, ...], is_start: bool) -> list[Any]:
+    """Return the outputs of the model, or of its start, for the batches between these indices."""
     task = member.learner.task
     model = member.learner.model
     assert isinstance(task, DivisibleTask)
     weights = member.learner.baseline.initial_weights() if is_start else nullcontext()
     with _global_model(member), weights, eval_mode(model):
-        return model_digest(model), [output for _, output in task.score_batches(model, bounds)]
+        return [output for _, output in task.score_batches(model, bounds)]
 
 
-def _packed_part(member: GroupMember, bounds: tuple[int, ...], is_start: bool) -> bytes:
+def _packed_part(
+    digest: int | None, member: GroupMember, bounds: tuple[int, ...], is_start: bool
+) -> bytes:
     with suppress(Exception):  # The first agent repeats the batches, and reports a real error.
-        if len(data := pack_state(_part(member, bounds, is_start))) <= MAX_PART_BYTES:
+        if len(data := pack_state((digest, _part(member, bounds, is_start)))) <= MAX_PART_BYTES:
             return data
     return pack_state((None, []))
 

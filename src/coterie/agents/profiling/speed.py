@@ -20,6 +20,7 @@ from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
 from coterie.tasks.fine_tuning import LanguageModel
+from coterie.tasks.images import ImagesTask
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import sample_order_of
 from coterie.transport.control.messages import ProbeSteps, StepProfile
@@ -193,11 +194,11 @@ class _Trial:
         if is_slow:
             batches = [self._draw(size) for size in _affordable_sizes(sizes, sample_s)]
             first_s = warm_up_s + (yield from _start_optimizer(scratch))
-            if not _is_warm_up_enough(self._learner, warm_up_s, effort):
+            if _is_small_batch_enough(self._learner, warm_up_s, effort):
+                timings = yield from _time_small_batch(scratch, self._draw(self.small))
+            else:
                 timings = yield from _time_long_steps(scratch, batches, saved, self._is_awaited)
                 self.is_cut_short = self._is_awaited()
-            elif warm_up_s < MAX_REPEATED_S:  # The first pass can take twice as long as later ones.
-                timings = yield from _time_micro_batch(scratch, self._draw(1))
             timings = timings or [(self.small, first_s)]
         for size in () if is_slow else sizes:
             timings += yield from _time_steps(scratch, self._draw(size), saved, probe.seconds)
@@ -263,12 +264,14 @@ def _is_slow(
     return MIN_STEPS * sample_s * sum(sizes) > effort.max_probe_s + len(sizes) * seconds
 
 
-def _is_warm_up_enough(learner: ModelLearner, warm_up_s: float, effort: Effort) -> bool:
-    """Return whether a slow step consists of micro-batches, so that one sample predicts its time.
+def _is_small_batch_enough(learner: ModelLearner, warm_up_s: float, effort: Effort) -> bool:
+    """Return whether a small batch predicts the time of a slow step.
 
-    Only the faster agents would finish further steps, and the slowest would look slower than it is.
+    It does for steps that consist of micro-batches, and for images that each keep a CPU busy. The
+    warm-up does not, because it can take twice as long as later passes.
     """
-    return learner.accumulating_task is not None and warm_up_s > effort.max_sample_s
+    has_images = isinstance(learner.task, ImagesTask) and learner.setup.device == "cpu"
+    return (has_images or learner.accumulating_task is not None) and warm_up_s > effort.max_sample_s
 
 
 def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
@@ -318,13 +321,13 @@ def _start_optimizer(learner: ModelLearner) -> effects.EffectGenerator[float]:
     return float((yield effects.Now()) - began_s)
 
 
-def _time_micro_batch(
+def _time_small_batch(
     learner: ModelLearner, indices: list[int]
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Return the times of steps on one and two samples, which share the optimizer's time."""
-    _, sample_s = yield from _timed(partial(learner.backward, indices), 1)
+    """Time a pass and the optimizer apart, and return steps on these and twice as many samples."""
+    _, pass_s = yield from _timed(partial(learner.backward, indices), len(indices))
     _, fixed_s = (0, 0) if learner.needs_closure else (yield from _timed(learner.optimizer.step, 0))
-    return [(size, fixed_s + size * sample_s) for size in (1, 2)]
+    return [(num * len(indices), fixed_s + num * pass_s) for num in (1, 2)]
 
 
 def _time_long_steps(

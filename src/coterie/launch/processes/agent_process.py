@@ -8,7 +8,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Callable
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -60,6 +60,7 @@ from coterie.errors import (
 )
 from coterie.launch.processes.agent_presence import AgentPresence
 from coterie.launch.processes.full_disk import is_disk_full, wait_for_space
+from coterie.launch.start.early_imports import import_workload, workload_of
 from coterie.machine.addresses import address_towards, format_host_port
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.keep_awake import keep_awake
@@ -70,7 +71,7 @@ from coterie.machine.parent_process import ProcessWatchdog
 from coterie.machine.pod import report_termination
 from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device
-from coterie.machine.torch_import import reuse_freed_memory
+from coterie.machine.torch_import import rare_collections, reuse_freed_memory
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.runs.log.event_text import printable
 from coterie.scripts.agent_folder import AgentFolder
@@ -485,6 +486,9 @@ def _receive_files(client: ControlClient, num_files: int) -> dict[str, bytes]:
 
 def _build_learner(job: Job) -> ModelLearner:
     check_memory_limit(job, own_limit_bytes())
+    if is_remote_agent():  # The first machine may still be reading the data that comes next.
+        with rare_collections(), suppress(Exception):  # Building the task reports a real problem.
+            import_workload(workload_of(job)[0])
     with repeatable(job.deterministic):  # cuBLAS reads its setting at the first step
         with seeded_rng(job.seed % 2**64):  # so that all agents split their data alike
             setup = setup_from_job(job, best_device())

@@ -8,7 +8,6 @@ import pkgutil
 import random
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from coterie.machine.fork_server import serve
@@ -19,11 +18,6 @@ AGENT_MODULES = (
     "coterie.machine.throttle",
     "numpy.random",
 )
-PRETRAINED_NAMES = ("transformers:AutoTokenizer", "transformers:PreTrainedModel")
-WORKLOAD_NAMES = {
-    "pretrained": PRETRAINED_NAMES,
-    "language_model": ("transformers:AutoModelForCausalLM", *PRETRAINED_NAMES, "peft:"),
-}
 # PyTorch's data loaders routinely fork processes that have imported these libraries. Lightning is
 # left out because its import draws random numbers.
 LIBRARIES = frozenset(
@@ -61,7 +55,7 @@ def leading_imports(source: str | bytes) -> Iterator[str]:
 def preload(workload: str, source: Path | str, *overrides: str) -> str:
     """Import what the agents need, and return why they must not be forked, or ""."""
     from coterie.config.job import load_job
-    from coterie.launch.start.early_imports import workload_of
+    from coterie.launch.start.early_imports import import_workload, workload_of
     from coterie.machine.devices import may_use_gpu
     from coterie.machine.torch_internals import defer_compiler
 
@@ -72,9 +66,7 @@ def preload(workload: str, source: Path | str, *overrides: str) -> str:
         return ""
     if workload == "job_file":
         workload, source = workload_of(load_job(Path(source), overrides))
-    with suppress(ModuleNotFoundError):  # Only LoRA needs PEFT.
-        for name in WORKLOAD_NAMES.get(workload, ()):
-            pkgutil.resolve_name(name)
+    import_workload(workload)
     if not (path := Path(source)).is_file():
         return ""
     if workload == "script":

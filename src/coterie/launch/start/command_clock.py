@@ -12,8 +12,8 @@ VARIABLE = "COTERIE_BEGAN_UNIX_S"
 
 @contextmanager
 def timing_command() -> Iterator[None]:
-    """Count the command's age from now."""
-    os.environ[VARIABLE] = str(time.time())
+    """Count the command's age from the start of its imports."""
+    os.environ[VARIABLE] = str(time.time() - time.process_time())
     try:
         yield
     finally:

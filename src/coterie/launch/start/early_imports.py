@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pkgutil
 import re
 import subprocess
 import sys
@@ -22,6 +23,11 @@ FORK_VARIABLE = "COTERIE_FORK"
 Workload = Literal["script", "task", "language_model", "pretrained", "job_file"]
 # With -P, files in the user's folder cannot shadow the libraries that a model needs.
 SPLIT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.split.split_process")
+PRETRAINED_NAMES = ("transformers:AutoTokenizer", "transformers:PreTrainedModel")
+WORKLOAD_NAMES = {
+    "pretrained": PRETRAINED_NAMES,
+    "language_model": ("transformers:AutoModelForCausalLM", *PRETRAINED_NAMES, "peft:"),
+}
 
 _NUM_AGENTS = re.compile(r"\b(?:agents|local)[:=] *(\d+)")
 _running: ContextVar[ForkServer | None] = ContextVar("fork_server", default=None)
@@ -90,6 +96,13 @@ def workload_of(job: Job) -> tuple[Workload, Path | str]:
         return "pretrained", ""
     # Of several modules, any one might prepare the environment for the imports of the others.
     return "task", Path(job.root, f"{own[0]}.py") if len(own) == 1 else ""
+
+
+def import_workload(workload: str) -> None:
+    """Import the libraries of a pretrained model, if the workload has one."""
+    with suppress(ModuleNotFoundError):  # Only LoRA needs PEFT.
+        for name in WORKLOAD_NAMES.get(workload, ()):
+            pkgutil.resolve_name(name)
 
 
 @contextmanager

@@ -1,0 +1,79 @@
+"""Runs that invite machines: when they begin, whom they admit, and whose states they save."""
+
+import pytest
+
+from coterie.transport.control import messages
+
+AGENTS = {"local": 1, "remote": 1, "start_early": True, "join_timeout_s": 1e5}
+LARGE = (20_000_000,)
+
+
+def inviting(harness, shape=(10,), **settings):
+    usual = {"agents": AGENTS, "strategy": "auto", "until": {"steps": 300}}
+    h = harness(2, **usual | settings)
+    h.default_sample_s = 2.0 / h.run.job.batch
+    h.run.own_agents = h.names[:1]
+    join(h, h.names[0], shape)
+    return h
+
+
+def join(h, name, shape=(10,)):
+    h.send_hello(name)
+    h.send(name, h.task_ready(shape))
+
+
+def test_a_long_run_begins_alone_and_uses_a_machine_that_comes_later(harness):
+    h = inviting(harness)
+    h.run_until(lambda: h.run.progress.ledger.num_steps > 2)
+    h.connect(h.names[1]).run_until(lambda: len(h.run.planning.plan.shares) == 2)
+    assert len(h.messages_of(messages.ProbeSteps)) == 2
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"until": {"steps": 5}},
+        {"until": {"steps": 300, "minutes": 10}},
+        {"strategy": "all-reduce"},
+        {"agents": AGENTS | {"use_all": True}},
+        {"agents": AGENTS | {"start_early": False}},
+    ],
+)
+def test_other_runs_wait_for_the_invited_machine(harness, settings):
+    h = inviting(harness, **settings)
+    h.run_until(lambda: h.now_s > 20)
+    assert not h.run.has_begun
+    h.connect(h.names[1]).run_until(lambda: h.run.has_begun)
+    assert len(h.messages_of(messages.ProbeSteps)) == 2
+
+
+def test_a_machine_that_loads_for_long_does_not_hold_up_the_run(harness):
+    h = inviting(harness)
+    h.send_hello(h.names[1])
+    h.run_until(lambda: h.run.has_begun)
+    assert h.now_s < 20
+
+
+def test_an_agent_that_is_ready_later_than_the_required_ones_is_measured_once(harness):
+    h = harness(2)
+    h.send_hello("late")
+    h.connect().send("late", h.task_ready())
+    assert len(h.messages_of(messages.ProbeSteps, to="late")) == 1
+
+
+def test_a_large_state_is_not_sent_to_a_machine_that_joins_near_the_end(harness):
+    h = inviting(harness, LARGE, until={"steps": 80})
+    h.bytes_per_s[frozenset(h.names)] = 1e7
+    h.run_until(lambda: h.run.progress.ledger.num_steps > 65)
+    join(h, h.names[1], LARGE)
+    assert h.run_to_end().memberships == [h.names[:1]]
+    assert h.names[1] in h.events_of("note")[-1]["text"]
+
+
+@pytest.mark.parametrize(("strategy", "num_states"), [("auto", 1), ("local-sgd(8)", 2)])
+def test_auto_does_not_upload_the_large_optimizers_of_local_steps(harness, strategy, num_states):
+    h = inviting(harness, LARGE, strategy=strategy, until={"steps": 80})
+    h.bytes_per_s[frozenset(h.names)] = 1e7
+    join(h, h.names[1], LARGE)
+    assert h.run_to_end().memberships[-1] == h.names
+    assert sum(name.startswith("state/") for name in h.checkpoints[-1].files) == num_states

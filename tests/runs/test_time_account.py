@@ -1,0 +1,50 @@
+"""The account of a run's time, and the estimate of its gain."""
+
+from pathlib import Path
+
+import pytest
+
+from coterie.runs.log.event_log import read
+from coterie.runs.time_account import TimeAccount
+from tests.support.simulate import simulate
+from tests.support.simulated_jobs import job, setup, world
+
+STORED = sorted(Path(__file__).parents[1].glob("compat/**/events.jsonl"))
+
+
+def events_of(names, strategy="all-reduce"):
+    given = job(strategy=strategy, batch=20, until={"epochs": 20}, agents={"use_all": True})
+    return simulate(given, setup(), world(names)).events
+
+
+@pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(3)"])
+def test_the_estimate_for_the_fastest_agent_matches_its_own_run(strategy):
+    alone = TimeAccount(events_of("a"))
+    assert alone.alone() is None
+    parts = alone.by_agent()["a"]
+    expected_s = pytest.approx(parts["computing"] + parts["evaluation"], rel=0.03)
+    assert TimeAccount(events_of("abc", strategy)).alone() == ("a", expected_s)
+
+
+def test_the_parts_of_each_agent_add_up_to_the_whole_command():
+    work = {"kind": "work", "time_s": 30, "last_round": 1, "num_steps": 1}
+    account = TimeAccount(
+        [
+            work | {"time_s": 1, "member": "before the resume", "compute_s": 1, "exchange_s": 0},
+            {"kind": "run", "time_s": 10, "prepared_s": 4},
+            *({"kind": "agent", "time_s": 12, "member": n, "state": "ready"} for n in "ab"),
+            {"kind": "measured", "time_s": 14, "member": "a", "seconds": 2},
+            work | {"member": "a", "compute_s": 10, "padding_s": 1, "exchange_s": 6},
+            work | {"member": "b", "compute_s": 14, "exchange_s": 2},
+            {"kind": "scores", "time_s": 33, "member": "b", "helpers": ["a"], "seconds": 3},
+            {"kind": "checkpoint", "time_s": 34, "pause_s": 0.5},
+            {"kind": "summary", "time_s": 34},
+            {"kind": "compared", "time_s": 39, "seconds": 5},
+        ]
+    )
+    assert [*account.by_agent()["a"].values()] == [6, 2, 9, 1, 2, 4, 3, 1, 5]
+    assert [sum(each.values()) for each in account.by_agent().values()] == [33, 33]
+
+
+def test_the_logs_of_earlier_releases_have_an_account_or_none():
+    assert {bool(TimeAccount(read(path)).describe()) for path in STORED} == {True, False}
