@@ -10,9 +10,8 @@ LARGE = (20_000_000,)
 
 def inviting(harness, shape=(10,), **settings):
     usual = {"agents": AGENTS, "strategy": "auto", "until": {"steps": 300}}
-    h = harness(2, **usual | settings)
-    h.default_sample_s = 2.0 / h.run.job.batch
-    h.run.own_agents = h.names[:1]
+    h = harness(2, own_agents=("a",), **usual | settings)
+    h.sample_s = dict.fromkeys(h.names, 2.0 / h.run.job.batch)
     join(h, h.names[0], shape)
     return h
 
@@ -70,7 +69,7 @@ def test_a_large_state_is_not_sent_to_a_machine_that_joins_near_the_end(harness)
     assert h.names[1] in h.events_of("note")[-1]["text"]
 
 
-@pytest.mark.parametrize(("strategy", "num_states"), [("auto", 1), ("local-sgd(8)", 2)])
+@pytest.mark.parametrize(("strategy", "num_states"), [("auto", 1), ("local-sgd(16)", 2)])
 def test_auto_does_not_upload_the_large_optimizers_of_local_steps(harness, strategy, num_states):
     h = inviting(harness, LARGE, strategy=strategy, until={"steps": 80})
     h.bytes_per_s[frozenset(h.names)] = 1e7

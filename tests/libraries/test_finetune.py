@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 
 from coterie.config.job import load_job
+from coterie.runs.log.event_log import read
+from coterie.runs.time_account import TimeAccount
+from coterie.training.job_setup import setup_from_job
 from tests.support.llm.chats import byte_tokenizer, transformers
 from tests.support.llm.finetuning import base_model as base_model
 from tests.support.llm.finetuning import finetune
+from tests.support.simulate import simulate
+from tests.support.simulated_jobs import world
+from tests.support.timed_rounds import of_kind
 
 
 def test_a_base_model_learns_to_respond_and_to_stop():
@@ -44,6 +51,26 @@ def test_a_harmful_run_stops_early_and_says_so(placement):
     assert (summary["epochs"], "no better than the base model" in screen) == (2, True)
     before, _ = summary["comparison"]["models"].values()
     assert summary["baseline"][0]["value"] == pytest.approx(before["test_loss"], abs=1e-3)
+
+
+def test_an_adapter_is_compared_without_further_passes_over_the_data(monkeypatch):
+    monkeypatch.setattr("coterie.llm.training.loss.mean_loss", lambda *_, **__: 1 / 0)
+    summary, _ = finetune("--steps=2", "--agents=1")
+    assert summary["comparison"]["models"]["after"] == pytest.approx(summary["metrics"])
+    account = TimeAccount(read(Path(summary["folder"], "events.jsonl"))).by_agent()["agent-0"]
+    assert all(account[part] for part in ("start", "computing", "evaluation", "comparison"))
+
+
+def test_agents_divide_the_evaluation_of_an_adapter_and_of_its_start():
+    options = "--dry-run --steps=2 --validation=0.3 --strategy=all-reduce --set agents.use_all=true"
+    job = load_job(finetune(*options.split())[0]["job"])
+    result = simulate(job, setup_from_job(job, "cpu"), world("ab"))
+    [scores], [records] = (of_kind(result, kind) for kind in ("scores", "record_scores"))
+    assert scores["helpers"]
+    trained = result.workers["b"].learner
+    for key, model in (("values", trained.model), ("start", trained.task.build())):
+        mean = fmean(records[key]["test_loss"], records["weights"]["test_loss"])
+        assert mean == pytest.approx(trained.task.score(model)["test_loss"])
 
 
 def test_a_finished_lora_run_continues_with_more_steps():

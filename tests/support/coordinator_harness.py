@@ -51,7 +51,11 @@ class CoordinatorHarness:
     """
 
     def __init__(
-        self, num_agents: int = 3, resume: ResumeState | None = None, **settings: Any
+        self,
+        num_agents: int = 3,
+        resume: ResumeState | None = None,
+        own_agents: tuple[str, ...] | None = None,
+        **settings: Any,
     ) -> None:
         self.coordinator = Coordinator(make_job(num_agents, **settings), num_agents, resume)
         self.run = self.coordinator.run
@@ -93,6 +97,7 @@ class CoordinatorHarness:
         self.last_complete_version = 0  # the newest group that all its members have joined
         self.provisional_rounds: set[int] = set()
         self._call(lambda c: setattr(c.run.measurements, "first_sync_overhead_s", 0.0))
+        self._call(lambda c: setattr(c.run, "own_agents", own_agents))
         self._call(lambda c: c.start(0.0))
 
     # -- inputs -------------------------------------------------------------------------------

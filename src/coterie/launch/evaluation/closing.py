@@ -32,8 +32,8 @@ class Closing(NamedTuple):
         start: dict[str, Any] = {}  # Only the agent that evaluated first knows it.
         for event in StoredEvents(run / EVENTS_FILE):
             if event["kind"] == "record_scores" and event["time_s"] >= since_s:
-                start = {"start": event["start"]} if "start" in event else start
-                latest = start | event
+                start = event if "start" in event else start
+                latest = start | event if start.get("weights") == event["weights"] else event
             elif event["kind"] == "scores":
                 by_step[event.get("steps")] = latest
                 latest = None
