@@ -40,8 +40,8 @@ class ImagesSpec(JobSection):
     pretrained: Name | None = None
     """The Hub ID or folder of a transformers or timm model to fine-tune."""
     freeze_batch_norm: Flag | None = None
-    """Whether the batch normalisation of the `pretrained` model keeps its statistics. A short run
-    then ends much more accurate, and its result does not depend on how agents divide a batch."""
+    """Whether the batch normalisation of the `pretrained` model keeps its statistics. The result
+    then does not depend on how agents divide a batch. It needs a lower learning rate."""
     model: CallableRef | None = None
     """A function that returns your own `torch.nn.Module`, with one output for each class. Without
     `model` and `pretrained`, a small convolutional network is trained."""

@@ -70,8 +70,10 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
 
 
 def _gain_text(summary: Event) -> str:
-    gain = number_of(summary, "speed_up")
-    return f"about {gain:.2f} times as fast as {text_of(summary, 'fastest')} alone" if gain else ""
+    if not (gain := number_of(summary, "speed_up")):
+        return ""
+    advice = " (`coterie explain` shows why)" if gain < 1 else ""
+    return f"about {gain:.2f} times as fast as {text_of(summary, 'fastest')} alone{advice}"
 
 
 def _guest_texts(summary: Event) -> list[str]:

@@ -18,7 +18,7 @@ Event = dict[str, Any]
 UNREAD_KINDS = frozenset({"block", "books", "committed", "memory", "pace", "progress", "said"})
 PARTS = (
     *("start", "measuring", "computing", "padding", "exchange", "waiting"),
-    *("evaluation", "saving", "comparison"),
+    *("evaluation", "saving", "comparison", "absent"),
 )
 
 
@@ -41,6 +41,7 @@ class TimeAccount:
         self._evaluations: dict[int, Event] = {}  # the first one after each epoch
         self._last_evaluation: Event = {}
         self._devices: dict[str, Device] = {}
+        self._lost_s: dict[str, float] = {}
         self._batch = 0
         self._has_pipelines = False
 
@@ -50,6 +51,10 @@ class TimeAccount:
         match event["kind"]:
             case "agent" if event["state"] == "ready":
                 self._sums[name].setdefault("start", self._now_s - self._began_s)
+            case "agent" if event["state"] in ("lost", "suspected") and name in self._sums:
+                self._lost_s.setdefault(name, self._now_s)
+            case "agent" if event["state"] in ("returned", "rejoined") and name in self._lost_s:
+                self._sums[name]["absent"] += self._now_s - self._lost_s.pop(name)
             case "measured":
                 self._sums[name]["measuring"] += event.get("seconds", 0.0)
             case "decision" if world := event.get("world"):
@@ -102,6 +107,9 @@ class TimeAccount:
                 "saving": self._closing_s + self._pauses_s * bool(sums["compute_s"]),
                 "comparison": self._compared_s,
             }
+            if name in self._lost_s:
+                parts["absent"] += self._now_s - self._lost_s[name]
+                parts["saving"] = parts["comparison"] = 0.0
             parts["waiting"] = max(0.0, self.total_s - math.fsum(parts.values()))
         return accounts if any(each["computing"] for each in accounts.values()) else {}
 

@@ -32,7 +32,6 @@ HOLDOUT = 0.2
 MAX_HELD_OUT = 5000
 MAX_SIDE_PIXELS = 64  # for the small network, which should train in minutes on a CPU
 FINE_TUNING_ADAMW = "coterie.tasks.optimizers:fine_tuning_adamw"
-FEW_IMAGES = 1000  # Their steps are too few for batch normalisation to learn new statistics.
 FINAL_RATE = 0.05  # the learning rate of the last epoch, relative to the first
 
 
@@ -60,7 +59,7 @@ def image_job(
         task["test"], test = relative_path(test_folder, root), _list_and_warn(test_folder)
         class_numbers(test, classes, test_folder)
     # The model comes first, because a wrong name should not wait for all images to be read.
-    model_keys, optimizer = _choose_model(model, classes, root, len(train))
+    model_keys, optimizer = _choose_model(model, classes, root)
     facts = check_images([*train, *test])
     warn(folder, note_doubtful([*train, *test], facts, is_distinct=test_folder is None))
     task |= {"classes": classes, **_fit(facts), **model_keys, "jitter": 0.1, "flip": False}
@@ -99,7 +98,7 @@ def relative_path(path: Path, root: Path) -> str:
 
 
 def _choose_model(
-    model: str, classes: Sequence[str], root: Path, num_train: int
+    model: str, classes: Sequence[str], root: Path
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the keys of the task that describe a model, and its optimizer."""
     if not model or (":" in model and "/" not in model and not Path(model).is_dir()):
@@ -111,11 +110,9 @@ def _choose_model(
     # Batch normalisation tolerates steps that would destroy the features of a transformer.
     is_tolerant = any(isinstance(layer, BatchNorm) for layer in layers)
     rates = {"lr": 5e-4, "head_lr": 5e-3} if is_tolerant else {"lr": 2e-5, "head_lr": 1e-3}
-    frozen = {"freeze_batch_norm": True} if is_tolerant and num_train < FEW_IMAGES else {}
-    rates |= {"lr": 1e-4} if frozen else {}
     name = relative_path(Path(model), root) if Path(model).is_dir() else source
     adamw = {"call": FINE_TUNING_ADAMW, "with": rates}
-    return {"pretrained": name, **frozen, **pretrained_input(source)}, adamw
+    return {"pretrained": name, **pretrained_input(source)}, adamw
 
 
 def _fit(facts: Sequence[ImageFacts]) -> dict[str, Any]:

@@ -7,13 +7,13 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-VARIABLE = "COTERIE_BEGAN_UNIX_S"
+VARIABLE = "COTERIE_BEGAN_S"
 
 
 @contextmanager
 def timing_command() -> Iterator[None]:
     """Count the command's age from the start of its imports."""
-    os.environ[VARIABLE] = str(time.time() - time.process_time())
+    os.environ[VARIABLE] = str(time.monotonic() - time.process_time())
     try:
         yield
     finally:
@@ -22,5 +22,5 @@ def timing_command() -> Iterator[None]:
 
 def command_age_s() -> float:
     """Return the time since the command has started, or 0 if it is not timed."""
-    now_s = time.time()
+    now_s = time.monotonic()
     return max(0.0, now_s - float(os.environ.get(VARIABLE, now_s)))
