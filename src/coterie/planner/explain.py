@@ -142,8 +142,9 @@ def _decision_lines(decision: Event) -> Iterator[str]:
     inputs = decision.get("inputs") or {}
     noise = decision.get("noise") or {}
     chosen = decision["chosen"]
-    is_alone = len(inputs.get("devices") or ()) == 1  # No strategy can then save any time.
-    rejected = () if is_alone else decision.get("rejected") or ()
+    rejected = decision.get("rejected") or ()
+    if len(shares := chosen.get("shares") or ()) == 1:  # Other strategies would read the same.
+        rejected = [each for each in rejected if each.get("shares") != shares]
     yield f"Decision {decision['number']}: {decision['cause'] or 'no cause was recorded'}."
     yield from _section("Observed before", decision.get("before"))
     strategy = str(chosen.get("strategy"))

@@ -290,15 +290,20 @@ def _sendable(examples: Sequence[Example]) -> Any:
     return _WithImageFiles(examples) if any("images" in each for each in examples) else examples
 
 
+def _digest(examples: Sequence[Example]) -> str:
+    digest = hashlib.sha256()
+    for example in examples:
+        digest.update(example["input_ids"].tobytes() + example["labels"].tobytes())
+        digest.update(example.get("images_digest", "").encode())
+    return digest.hexdigest()
+
+
 def _summarize(examples: ChatExamples) -> dict[str, Any]:
     """Compute everything that needs all examples, for agents that receive only some of them."""
     train = examples.train
-    digest = hashlib.sha256()
-    for example in train:
-        digest.update(example["input_ids"].tobytes() + example["labels"].tobytes())
-        digest.update(example.get("images_digest", "").encode())
     return {
-        "digest": digest.hexdigest(),
+        "digest": _digest(train),
+        "test_digest": _digest(examples.validation),
         "lengths": [len(each["input_ids"]) for each in train] if len(train) <= MAX_COSTS else [],
         "num_tokens": examples.num_tokens,
         "has_images": any("images" in each for each in (*train, *examples.validation)),

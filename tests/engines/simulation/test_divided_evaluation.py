@@ -111,11 +111,11 @@ def test_a_joined_agent_has_no_part_in_the_metrics_while_an_own_agent_trains(mon
     assert len(models) == 1
 
 
-def shared_evaluation(monkeypatch, **agents):
+def shared_evaluation(monkeypatch, share_data=True, **agents):
     """Return the only `scores` event of a run whose faster agent has joined by itself."""
     monkeypatch.setattr(Run, "is_remote", lambda run, name: name == "a")
     task = supervised(lambda: nn.Linear(4, 3)).with_small_test_batches()
-    given = job(until={"epochs": 1}, agents={"use_all": True, **agents})
+    given = job(until={"epochs": 1}, share_data=share_data, agents={"use_all": True, **agents})
     [scores] = of_kind(simulate(given, setup(task=task), world("ab")), "scores")
     return scores
 
@@ -126,6 +126,10 @@ def test_an_invited_agent_helps_with_the_first_evaluation(monkeypatch, key):
     divided = shared_evaluation(monkeypatch, **{key: True})
     assert (divided["member"], [*divided["helpers"]], alone.get("helpers")) == ("b", ["a"], None)
     assert (divided["metrics"], divided["baseline"]) == (alone["metrics"], alone["baseline"])
+
+
+def test_an_agent_whose_test_set_was_not_compared_does_not_help(monkeypatch):
+    assert "helpers" not in shared_evaluation(monkeypatch, share_data=False, share_evaluation=True)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from typing import NoReturn
 
@@ -264,10 +265,7 @@ def admit_newcomers(run: Run) -> Steps:
     membership = run.membership
     arriving = newcomers(run)
     run.planning.left_out.update(arriving)
-    plan = run.planning.plan
-    is_costly = has_large_state(run) and handover_fraction(run, arriving) > MIN_CHANGE_GAIN
-    is_needed = run.planning.waiting_reason or run.job.agents.use_all or run.job.strategy != "auto"
-    if plan and is_costly and not (is_needed or run.job.deterministic or would_gain(run, plan)):
+    if _is_too_late(run, arriving):
         text = (
             f"Sending the training state to {' and '.join(arriving)} would cost more than it gains."
         )
@@ -278,6 +276,17 @@ def admit_newcomers(run: Run) -> Steps:
         membership.missing.discard(name)
         membership.num_rejoined += 1
         run.outbox.log(events.Agent(member=name, state="rejoined", reason="it stands by"))
+
+
+def _is_too_late(run: Run, arriving: list[str]) -> bool:
+    """Return whether newcomers would not make up for the time that their state takes to send."""
+    job, plan = run.job, run.planning.plan
+    is_free = job.strategy == "auto" and not (job.agents.use_all or job.deterministic)
+    is_costly = has_large_state(run) and handover_fraction(run, arriving) > MIN_CHANGE_GAIN
+    if plan and is_free and is_costly and not run.planning.waiting_reason:
+        with suppress(JobError):  # Replanning rejects newcomers that make a plan impossible.
+            return not would_gain(run, plan)
+    return False
 
 
 def _replan_with(run: Run, arriving: list[str]) -> Steps:

@@ -128,7 +128,8 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
     def read() -> LoadedData:
         datasets = read_datasets(spec, root)
         lengths = _text_lengths(spec, datasets[0].tensors[0])
-        return LoadedData(datasets, {"digest": _digest(datasets[0]), "lengths": lengths})
+        digests = {"digest": _digest(datasets[0]), "test_digest": _digest(datasets[1])}
+        return LoadedData(datasets, {**digests, "lengths": lengths})
 
     data = load_data(f"{spec.train} for {name}", read)
     train, test = data.datasets
