@@ -167,7 +167,8 @@ class Agents(JobSection):
     are ready. `--invite` turns this on unless `remote` is set."""
     share_evaluation: Flag | None = None
     """Whether agents that have joined evaluate a part of the test set, which lets them influence
-    the metrics. `--invite` and pools turn this on. It needs `share_data`."""
+    the metrics. `--invite` and pools turn this on. It needs `share_data`, and a built-in task
+    with a pretrained model."""
     spares: NonNegativeInt = 0
     """The number of extra processes on this machine that stand by to replace failed agents."""
     memory: Size | None = None

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+ROWS_AT_ONCE = 4096  # Counting the tokens of a whole table must not copy it.
 PASS_TOKENS = 48  # On a CPU, one more pass over the weights costs about as much as these tokens.
 
 
@@ -42,9 +43,10 @@ def padded_tokens(lengths: Sequence[int]) -> int:
 
 
 def text_lengths(tokens_BT: Tensor) -> list[int]:
-    """Return the length of each text without its padding, which is negative, but at least 1."""
-    ends_BT = (tokens_BT >= 0) * torch.arange(1, tokens_BT.shape[1] + 1, dtype=torch.int32)
-    return ends_BT.amax(1).clamp(min=1).tolist()
+    """Return the length of each text. Negative IDs are padding, and an empty text counts as 1."""
+    ends_T = torch.arange(1, tokens_BT.shape[1] + 1, dtype=torch.int32)
+    parts = [((each >= 0) * ends_T).amax(1) for each in torch.split(tokens_BT, ROWS_AT_ONCE)]
+    return torch.cat(parts).clamp(min=1).tolist()
 
 
 def encode_texts(encoder: Any, tokens_BT: Tensor) -> Tensor:
@@ -69,7 +71,7 @@ def _mean_output(encoder: Any, tokens_BT: Tensor) -> Tensor:
 
 @contextmanager
 def _one_lookup(embedding: object, parts: Sequence[Tensor]) -> Iterator[None]:
-    """Embed all groups at once, because each lookup has a gradient of the whole table's size."""
+    """Embed all groups in one call, because each call allocates a dense weight gradient."""
     if len(parts) == 1 or type(embedding) is not nn.Embedding or not embedding.training:
         yield
         return

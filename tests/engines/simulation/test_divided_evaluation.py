@@ -128,6 +128,16 @@ def test_an_invited_agent_helps_with_the_first_evaluation(monkeypatch, key):
     assert (divided["metrics"], divided["baseline"]) == (alone["metrics"], alone["baseline"])
 
 
+def test_an_invited_agent_does_not_evaluate_a_users_own_dataset(monkeypatch):
+    monkeypatch.setattr(Run, "is_remote", lambda run, name: name == "a")
+    test = TensorDataset(TEST_INPUTS, TEST_INPUTS[:, :3].argmax(1))
+    train = TensorDataset(INPUTS, TARGETS)
+    task = Supervised("t", nn.Linear(4, 3), train, test, metrics={"accuracy": ordered_median})
+    given = job(share_data=True, agents={"use_all": True, "share_evaluation": True})
+    scores = of_kind(simulate(given, setup(task=task), world("ab")), "scores")
+    assert {"helpers" in each for each in scores} == {False}
+
+
 def test_an_agent_whose_test_set_was_not_compared_does_not_help(monkeypatch):
     assert "helpers" not in shared_evaluation(monkeypatch, share_data=False, share_evaluation=True)
 

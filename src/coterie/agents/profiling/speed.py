@@ -324,7 +324,7 @@ def _start_optimizer(learner: ModelLearner) -> effects.EffectGenerator[float]:
 def _time_small_batch(
     learner: ModelLearner, indices: list[int]
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Time a pass and the optimizer apart, and return steps on these and twice as many samples."""
+    """Time one gradient and one optimizer step, and extrapolate to twice the batch size."""
     _, pass_s = yield from _timed(partial(learner.backward, indices), len(indices))
     _, fixed_s = (0, 0) if learner.needs_closure else (yield from _timed(learner.optimizer.step, 0))
     return [(num * len(indices), fixed_s + num * pass_s) for num in (1, 2)]

@@ -244,7 +244,8 @@ def _divide_evaluation(run: Run, first: str) -> dict[str, tuple[int, ...]]:
     drifted = run.membership.checks.drifted
     agents = run.job.agents
     trusts_all = agents.in_pool if agents.share_evaluation is None else agents.share_evaluation
-    trusts_all &= bool(run.job.share_data)  # Only then is their test set compared with ours.
+    # Another machine's copy of a user's own dataset is compared with ours only on some samples.
+    trusts_all &= bool(run.job.share_data and ready.score_batch_size)
     trusted = (
         name for name in run.membership.group.members if trusts_all or run.speaks_for_all(name)
     )

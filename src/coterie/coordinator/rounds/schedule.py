@@ -228,7 +228,7 @@ def _awaited_round(run: Run, first_round: int) -> int:
 
 
 def _is_change_expected(run: Run) -> bool:
-    """Return whether a long round that is issued ahead would probably have an outdated plan."""
+    """Return whether rounds are long and an agent is joining, so none should be issued early."""
     plan, strategy = run.planning.plan, run.planning.strategy
     assert plan is not None
     assert strategy is not None

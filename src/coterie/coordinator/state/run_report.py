@@ -54,7 +54,7 @@ def _ideal_per_s(run: Run, names: Iterable[str]) -> float | None:
 
 
 def _solo_per_s(run: Run, name: str) -> float:
-    """Return the planner's estimate once real steps have corrected the first, cold timing."""
+    """Estimate the samples per second that an agent would reach if it trained alone."""
     member = run.membership.members.get(name)
     device = member.device if member else None
     planned = (each for d in run.planning.decisions[-1:] for each in d.world.devices)

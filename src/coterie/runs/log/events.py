@@ -170,9 +170,9 @@ class Summary(Record, kind="summary"):
     compute_s: float = OPTIONAL
     """The time of all steps on a single device."""
     padding_s: float = OPTIONAL
-    """The part of that time that went into padding."""
+    """The part of `compute_s` that was spent on padding tokens."""
     speed_up: float = OPTIONAL
-    """The estimated time of the whole command on the agent `fastest`, divided by the real time."""
+    """The estimated speed-up of the whole command over running it on `fastest` alone."""
     fastest: str = OPTIONAL
     """The agent that would have been fastest alone."""
     ideal_fraction: float | None = OPTIONAL
@@ -322,7 +322,7 @@ class Scores(Record, kind="scores"):
     helpers: Sequence[str] = OPTIONAL
     """The agents that evaluated some of the batches."""
     alone_s: float = OPTIONAL
-    """The estimated duration without them."""
+    """The estimated duration of the evaluation on `member` alone."""
     baseline: Mapping[str, Any] = OPTIONAL
     """The name of the trivial baseline, with its lowest and highest value of each metric."""
 
@@ -344,11 +344,11 @@ class Compared(Record, kind="compared"):
     """After the run has stopped, `coterie finetune` has compared the result with its start."""
 
     seconds: float
-    """The time that this took."""
+    """The duration of the comparison."""
 
 
 class Note(Record, kind="note"):
-    """The run explains what it does."""
+    """The coordinator tells the user about a choice, such as starting without other machines."""
 
     text: str
     """The explanation."""
