@@ -89,7 +89,8 @@ def test_shutdown_finishes_requests_but_not_cancelled_or_stalled_ones():
         wait_until(lambda: figures.num_waiting_rows == 1)
         server.should_exit = True
         ready = channel.unary_unary(PATHS["ServerReady"])
-        wait_until(lambda: ready.future(b"").code() != grpc.StatusCode.OK)
+        # gRPC holds a call that arrives just as the shutdown begins, until the server has ended.
+        wait_until(lambda: ready.future(b"", timeout=1).code() != grpc.StatusCode.OK)
         threading.Timer(0.15, model.may_end.set).start()  # longer than a client may be silent
         response = MESSAGES["InferResponse"].FromString(first.result())
         assert response.raw_output_contents == [np.float32([3, -3]).tobytes()]
