@@ -63,15 +63,15 @@ class Workload:
     size: int
 
 
-CHATS = "finetune {} chats.jsonl --steps 24"
+CHATS = "finetune {} chats.jsonl --steps "
 SPEECHES = "train speeches.csv --label speaker --model {} --epochs 3"
 CLOTHES = "train clothes --model {} --epochs 3"
 WORKLOADS = {
-    "SmolLM2": Workload("HuggingFaceTB/SmolLM2-135M-Instruct", CHATS, write_chats, 800),
+    "SmolLM2": Workload("HuggingFaceTB/SmolLM2-135M-Instruct", CHATS + "24", write_chats, 800),
     "MiniLM": Workload("sentence-transformers/all-MiniLM-L6-v2", SPEECHES, write_speeches, 12),
     "ResNet-50": Workload("microsoft/resnet-50", CLOTHES, write_clothes, 300),
     # Coterie was not tuned on this model.
-    "DistilGPT2": Workload("distilbert/distilgpt2", CHATS, write_chats, 800),
+    "DistilGPT2": Workload("distilbert/distilgpt2", CHATS + "90", write_chats, 800),
 }
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from coterie.runs.time_account import TimeAccount
 from coterie.transport.control import messages
 
 AGENTS = {"local": 1, "remote": 1, "start_early": True, "join_timeout_s": 1e5}
@@ -53,6 +54,36 @@ def test_a_machine_that_loads_for_long_does_not_hold_up_the_run(harness):
     assert h.now_s < 20
 
 
+def test_the_wait_for_a_loading_machine_does_not_grow_with_the_model(harness):
+    h = inviting(harness, (200_000_000,))
+    h.send_hello(h.names[1])
+    h.run_until(lambda: h.run.has_begun)
+    assert h.now_s < 60
+
+
+def test_a_link_is_measured_again_after_another_machine_has_downloaded_the_model(harness):
+    h = inviting(harness, (2_500_000,))
+    h.send_hello("late")
+    h.bytes_per_s[frozenset(h.names)] = 1e3
+    join(h, h.names[1], (2_500_000,))
+    h.run_until(lambda: h.run.progress.ledger.num_steps > 2)
+    assert len(h.run.planning.plan.shares) == 1
+    h.bytes_per_s[frozenset(h.names)] = 1e9
+    h.kill("late")
+    h.run_until(lambda: len(h.run.planning.plan.shares) == 2)
+
+
+@pytest.mark.parametrize(("costs", "num_agents"), [((4, 4), 1), ((2, 6), 2)])
+def test_a_slow_machine_helps_if_it_can_take_the_short_samples(harness, costs, num_agents):
+    h = harness(2, strategy="auto", batch=8, exact=True)
+    h.sample_s = {"a": 1.0, "b": 9.0}
+    for name in h.names:
+        h.send_hello(name)
+        h.send(name, h.task_ready().model_copy(update={"sample_costs": costs * (h.num_train // 2)}))
+    h.run_until(lambda: h.run.has_begun)
+    assert len(h.run.planning.plan.shares) == num_agents
+
+
 def test_an_agent_that_is_ready_later_than_the_required_ones_is_measured_once(harness):
     h = harness(2)
     h.send_hello("late")
@@ -67,6 +98,8 @@ def test_a_large_state_is_not_sent_to_a_machine_that_joins_near_the_end(harness)
     join(h, h.names[1], LARGE)
     assert h.run_to_end().memberships == [h.names[:1]]
     assert h.names[1] in h.events_of("note")[-1]["text"]
+    events = ({"time_s": 0.0} | each for each in h.events)
+    assert TimeAccount(events).alone()[0] == h.names[0]
 
 
 @pytest.mark.parametrize(("strategy", "num_states"), [("auto", 1), ("local-sgd(16)", 2)])

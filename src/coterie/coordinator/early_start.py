@@ -12,6 +12,7 @@ from coterie.runs.log import events
 
 MIN_ALONE_S = 120.0  # A shorter run could end before anyone has typed its code.
 SLOW_LINK_BYTES_PER_S = 12.5e6
+MAX_GRACE_S = 30.0
 
 
 def start_early(run: Run) -> Generator[Wait, None, bool]:
@@ -46,13 +47,17 @@ def start_early(run: Run) -> Generator[Wait, None, bool]:
     def loading() -> list[str]:
         return [name for name, member in members.items() if member.device is None]
 
-    # An agent that comes later waits for a step, and then stops all while it receives their state.
-    until_s = run.now_s + max(step_s, trained_bytes(run) / SLOW_LINK_BYTES_PER_S)
-    yield Wait(
-        lambda: bool(run.stop_reason) or not loading() or run.now_s >= until_s,
-        "agents to build the task",
-        loading,
-    )
+    # An agent that comes later stops all while it receives their state. If it is only timing its
+    # steps, it would also have saved about half of the first step.
+    handover_s = min(MAX_GRACE_S, trained_bytes(run) / SLOW_LINK_BYTES_PER_S)
+    began_s = run.now_s
+
+    def is_over() -> bool:
+        is_near = any(members[name].ready for name in loading())
+        has_waited = run.now_s - began_s >= handover_s + is_near * step_s / 2
+        return bool(run.stop_reason) or not loading() or has_waited
+
+    yield Wait(is_over, "agents to build the task", loading)
     if len(run.world.devices) < run.num_agents and not run.stop_reason:
         run.outbox.log(events.Note(text="Training begins now, and other machines can still join."))
     return not lacking("device")

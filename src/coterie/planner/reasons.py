@@ -10,7 +10,12 @@ from coterie.planner.cost.goodput import ideal_samples_per_s
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.listing import format_names, format_shares
-from coterie.planner.partition.batch_shares import equal_shares, step_s, uniform_batch
+from coterie.planner.partition.batch_shares import (
+    balanced_step_s,
+    equal_shares,
+    step_s,
+    uniform_batch,
+)
 from coterie.planner.partition.pipelines import explain_stages
 from coterie.runs.log.event_text import format_duration
 from coterie.runs.log.plan_text import capitalize, communication_time, relative_speed, strategy_name
@@ -124,10 +129,10 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
             f"take more steps. Their shares of {world.batch} samples are: {listed}."
         )
     equal = equal_shares(world.batch, devices)
+    own_s, equal_s = (balanced_step_s(each, devices, world.share_slack) for each in (shares, equal))
     return (
-        f"With these batch sizes ({listed}), a step takes "
-        f"{format_duration(step_s(shares, devices))}. With equal batch sizes it would take "
-        f"{format_duration(step_s(equal, devices))}."
+        f"With these batch sizes ({listed}), a step takes {format_duration(own_s)}. With equal "
+        f"batch sizes it would take {format_duration(equal_s)}."
     )
 
 

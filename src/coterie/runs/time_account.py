@@ -118,7 +118,7 @@ class TimeAccount:
         steps_s = {name: self._whole_step_s(device) for name, device in self._devices.items()}
         able = [name for name, each in self._devices.items() if each.max_batch >= self._batch]
         num_samples = sum(each["num_samples"] + each["excess_cost"] for each in self._sums.values())
-        if len(steps_s) < 2 or self._has_pipelines or not (able and num_samples):
+        if len(self._sums) < 2 or self._has_pipelines or not (able and num_samples):
             return None
         fastest = min(able, key=steps_s.__getitem__)
         step_s = steps_s[fastest]

@@ -44,6 +44,15 @@ def test_long_steps_are_timed_on_small_batches() -> None:
     assert probe(learner(), (2, 64), seconds=0.6).timings == ((2, 1.0), (8, 2.5))
 
 
+def test_one_slow_small_step_is_not_mistaken_for_overhead():
+    delays_s = [0.25, 0.125]  # of the warm-up and the first timed step
+    probed = run_on_virtual_clock(
+        probe_steps(learner(), ProbeSteps(batch_sizes=(2, 64), seconds=0.6)),
+        lambda b: sum(b) / 8 + (delays_s.pop(0) if b and delays_s else 0),
+    )
+    assert probed.timings[0] == (2, 0.25)
+
+
 def test_a_long_step_is_not_repeated_if_it_fits_the_small_one() -> None:
     computed = []
     run_on_virtual_clock(

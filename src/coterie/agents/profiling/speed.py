@@ -29,6 +29,7 @@ MAX_PROBE_S = 5.0  # if the minimum of steps takes longer, each size is timed on
 MAX_STEP_S = 1.5  # the target for such a single step
 MIN_SIZE_RATIO = 4  # closer batch sizes say little about the time per sample
 MAX_REPEATED_S = 6.0  # longer steps are not repeated, even if they look like outliers
+MAX_SHORT_S = 0.5  # a shorter step on the small batch is always timed twice
 STEP_TOLERANCE = 1.1  # a larger batch may be this much slower per sample
 MIN_STEP_S = 1e-9  # clocks may not resolve shorter steps
 MIN_STEPS = 3
@@ -363,6 +364,8 @@ def _time_long_steps(
         (small, small_s), (large, large_s) = timings[0], timings[-1]
         if STEP_TOLERANCE * small_s * large / small < large_s < MAX_REPEATED_S:
             timings[-1] = min(timings[-1], (yield from time_step(batches[-1])))
+        if small < large and small_s < MAX_SHORT_S:  # Its noise would pass for the step's overhead.
+            timings[0] = min(timings[0], (yield from time_step(batches[0])))
     return timings
 
 

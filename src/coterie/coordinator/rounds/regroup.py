@@ -266,9 +266,7 @@ def admit_newcomers(run: Run) -> Steps:
     arriving = newcomers(run)
     run.planning.left_out.update(arriving)
     if _is_too_late(run, arriving):
-        text = (
-            f"Sending the training state to {' and '.join(arriving)} would cost more than it gains."
-        )
+        text = f"Adding {' and '.join(arriving)} now would not make the run end sooner."
         run.outbox.log(events.Note(text=text))
     else:
         yield from _replan_with(run, arriving)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import replace
 from itertools import combinations
 from typing import Any
@@ -88,7 +89,12 @@ def advance_survey(run: Run) -> None:
     if survey.is_sampling and not survey.dials:
         _sample_links(run)
     if survey.assumed and run.elapsed_s > ASSUMED_FOR_S:
-        _queue_assumed_links(run)
+        survey.assumed -= _queue_again(run, survey.assumed)
+    if survey.contended:
+        loading = _loading(run)
+        free = [pair for pair, names in survey.contended.items() if not names & loading]
+        for pair in _queue_again(run, free):
+            del survey.contended[pair]
     dialing = (name for name, phase in survey.phases.items() if phase == "dialing")
     for name in [] if survey.dials or survey.is_sampling else sorted(dialing):
         survey.phases[name] = "measuring"
@@ -244,16 +250,22 @@ def _dialed_latency_s(run: Run, a: str, b: str) -> float:
     return 0.0 if membership.is_cut_off(a, b) else min(times_s, default=0.0) / 2
 
 
-def _queue_assumed_links(run: Run) -> None:
-    """Measure the assumed links between the agents that are present, while they train."""
+def _loading(run: Run) -> set[str]:
+    """Return the joined agents whose download of the model may be filling this machine's link."""
+    members = run.membership.members
+    return {name for name in members if members[name].ready is None and run.is_remote(name)}
+
+
+def _queue_again(run: Run, pairs: Iterable[frozenset[str]]) -> set[frozenset[str]]:
+    """Measure those of the links whose agents are present while they train, and return them."""
     survey = run.membership.survey
     alive = {name for name in _peers(run) if _is_alive(run, name)}
-    due = {pair for pair in survey.assumed if pair <= alive}
-    survey.assumed -= due
+    due = {pair for pair in pairs if pair <= alive}
     survey.outdated |= due  # An agent that is lost meanwhile measures them when it returns.
     for a, b in sorted(map(sorted, due)):
         if not run.membership.is_cut_off(a, b):
             survey.add(a, b)
+    return due
 
 
 def _unknown_peers(run: Run, name: str) -> list[str]:
@@ -304,6 +316,8 @@ def handle_links(run: Run, name: str, message: messages.LinkMeasurements) -> Non
             survey.server_links[name] = link
         elif peer != name:
             _record_link(run, link)
+            if run.is_remote(name) != run.is_remote(peer) and (loading := _loading(run)):
+                survey.contended[frozenset((name, peer))] = loading
     if survey.partners.get(name) == message.peer:
         survey.release(name)
         if not message.links and message.peer != SERVER and _is_alive(run, message.peer):

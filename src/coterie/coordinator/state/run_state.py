@@ -22,6 +22,7 @@ from coterie.planner.deterministic import (
     check_owner_strategy,
     check_script_strategy,
 )
+from coterie.planner.partition.batch_shares import share_slack
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log import events
@@ -135,6 +136,7 @@ class Run(BaseRun):
             for link in self.measurements.links.values()
             if link.joins(names)
         ]
+        costs = next((m.ready.sample_costs for m in members if m.ready), ())
         return World(
             tuple(sorted(devices, key=lambda d: d.name)),
             tuple(sorted(links, key=lambda k: (k.a, k.b))),
@@ -147,6 +149,7 @@ class Run(BaseRun):
             time_factors=self.measurements.prediction_errors.factors,
             use_all=self.job.agents.use_all,
             num_whole_parts=self.num_whole_parts,
+            share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
         )
 
     @property

@@ -146,12 +146,15 @@ def cohort_of(world: World, shares: Mapping[str, int], has_dynamic_steps: bool =
     members = {name: share for name, share in shares.items() if share > 0}
     subset = world.subset(tuple(members))
     is_alone = len(members) == 1
-    step_time = _uniform_batch_step_s if has_dynamic_steps else batch_shares.step_s
+    if has_dynamic_steps:
+        one_step_s = _uniform_batch_step_s(members, world.devices)
+    else:
+        one_step_s = batch_shares.balanced_step_s(members, world.devices, world.share_slack)
     return Cohort(
         world=subset,
         shares=members,
         batch=sum(members.values()),
-        step_s=step_time(members, world.devices),
+        step_s=one_step_s,
         link_speed=LinkSpeed(0.0, 1.0)
         if is_alone
         else bottleneck_speed(subset.links, len(members)),

@@ -43,10 +43,10 @@ from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.cost.statistical_efficiency import conservative_efficiency
 from coterie.planner.partition.batch_shares import (
+    balanced_shares,
     batch_capacity,
     dynamic_step_shares,
     equal_shares,
-    exact_shares,
     shares_with_all,
     uniform_batch,
     whole_shares,
@@ -195,8 +195,10 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
     world = with_strategy_memory(world, profile_of(strategy, layout))
     if are_shares_even(world, strategy):
         return pipeline_shares(world.batch, tuple(device.name for device in world.devices))
-    share = dynamic_step_shares if strategy.has_dynamic_steps else exact_shares
-    shares = share(world.batch, world.devices)
+    if strategy.has_dynamic_steps:
+        shares = dynamic_step_shares(world.batch, world.devices)
+    else:
+        shares = balanced_shares(world.batch, world.devices, world.share_slack)
     if world.num_whole_parts and strategy.has_common_steps and not world.use_all:
         shares = whole_shares(world.batch, world.num_whole_parts, world.devices)
     needs_all = world.use_all or sum(map(bool, shares.values())) < strategy.min_members

@@ -7,10 +7,15 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from statistics import fmean
 
 from coterie.errors import JobError
 from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.world import Device
+
+MAX_SLACK = 0.5  # Several devices may want the same short sample.
+NUM_SAMPLED_COSTS = 512
+STRIDE = 1_000_003  # A large prime also samples sorted or alternating data evenly.
 
 
 def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
@@ -41,6 +46,48 @@ def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
         shares[device.name] += extra
         missing -= extra
     return shares
+
+
+def balanced_shares(total: int, devices: Sequence[Device], slack: float) -> dict[str, int]:
+    """Compute the best shares if a device can shed `slack` samples of work by taking short ones.
+
+    >>> devices = [Device("a", 0.0, 1.0), Device("b", 0.0, 9.0)]
+    >>> balanced_shares(8, devices, 0.0), balanced_shares(8, devices, 0.4)
+    ({'a': 8, 'b': 0}, {'a': 7, 'b': 1})
+    """
+    if not slack:
+        return exact_shares(total, devices)
+    # Adding the same time to all devices changes no share, and keeps their overheads positive.
+    longest_s = max((d.per_sample_s for d in devices), default=0.0)
+    shifted = [
+        replace(d, overhead_s=d.overhead_s + slack * (longest_s - d.per_sample_s)) for d in devices
+    ]
+    return exact_shares(total, shifted)
+
+
+def balanced_step_s(shares: Mapping[str, int], devices: Sequence[Device], slack: float) -> float:
+    """Return the seconds of a step after the devices have swapped samples to finish together.
+
+    >>> balanced_step_s({"a": 7, "b": 1}, [Device("a", 0.0, 1.0), Device("b", 0.0, 9.0)], 0.125)
+    7.875
+    """
+    unbalanced_s = step_s(shares, devices)
+    if not slack:
+        return unbalanced_s
+    times_s = [(d.step_s(shares[d.name]), d.per_sample_s) for d in devices if shares.get(d.name)]
+    even_s = sum(t / c for t, c in times_s) / sum(1 / c for _, c in times_s)
+    return max(even_s, *(t - slack * c for t, c in times_s))
+
+
+def share_slack(costs: Sequence[int], batch: int) -> float:
+    """Estimate by which fraction the cheapest sample of a batch is below the mean cost.
+
+    >>> share_slack([3, 3, 5, 5], batch=2), share_slack([], batch=2)
+    (0.25, 0.0)
+    """
+    some = sorted(costs[n * STRIDE % len(costs)] for n in range(min(len(costs), NUM_SAMPLED_COSTS)))
+    slack = 1 - some[len(some) // (batch + 1)] / fmean(some) if any(some) else 0.0
+    return min(MAX_SLACK, max(0.0, slack))
 
 
 def whole_shares(total: int, num_parts: int, devices: Sequence[Device]) -> dict[str, int]:
