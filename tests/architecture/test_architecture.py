@@ -242,6 +242,10 @@ def test_help_answers_without_torch() -> None:
     assert loaded == set()
 
 
+def test_submitting_a_job_does_not_import_torch() -> None:
+    assert loaded_after("import coterie.pool.submission")[:2] == (0, set())
+
+
 def test_the_changelog_has_this_version() -> None:
     newest = re.search(r"^## \[(.+?)\]", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert newest is not None

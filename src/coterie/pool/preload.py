@@ -9,6 +9,7 @@ def preload() -> str:
     """Import what a job's process needs. None of it prevents forking."""
     for module in ("cli", "pool.job_process", "pool.queued_run", "pool.hosting"):
         importlib.import_module(f"coterie.{module}")
+    importlib.import_module("torch")
     return ""
 
 

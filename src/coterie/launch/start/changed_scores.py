@@ -22,7 +22,6 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import PrototypesSpec, SeparateSpec
 from coterie.config.user_code import digests, read_modules
 from coterie.data.files.sources import DataSource
-from coterie.data.samples.image_folder import list_labelled
 from coterie.errors import JobError
 from coterie.launch.start.caller_requests import callers_functions
 from coterie.machine.atomic_file import atomic_write
@@ -168,6 +167,8 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
 def _content(data: DataSource) -> object:
     if not data.is_image_folder():
         return data.digest()
+    from coterie.data.samples.image_folder import list_labelled  # It imports torch.
+
     return [(each.name, each.path.stat().st_size) for each in list_labelled(data.path)[0]]
 
 
