@@ -142,7 +142,7 @@ class World:
     allows_timed: bool = True  # whether the job can use rounds that end by the clock
     main_agent: str = ""  # runs a script's main process, so no plan may leave it out for speed
     num_whole_parts: int = 0  # the micro-batches in a step, if they must not be cut
-    share_slack: float = 0.0  # average samples of work that a share sheds by taking short samples
+    share_slack: float = 0.0  # the fraction by which a batch's shortest sample is below average
 
     @cached_property
     def min_spare_bytes(self) -> float:

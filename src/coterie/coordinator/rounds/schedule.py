@@ -228,7 +228,7 @@ def _awaited_round(run: Run, first_round: int) -> int:
 
 
 def _is_change_expected(run: Run) -> bool:
-    """Return whether rounds are long and an agent is joining, so none should be issued early."""
+    """Return whether to schedule long rounds one at a time, because an agent is about to join."""
     plan, strategy = run.planning.plan, run.planning.strategy
     assert plan is not None
     assert strategy is not None

@@ -251,13 +251,13 @@ def _dialed_latency_s(run: Run, a: str, b: str) -> float:
 
 
 def _loading(run: Run) -> set[str]:
-    """Return the joined agents whose download of the model may be filling this machine's link."""
+    """Return the remote agents that may still be downloading the model from this machine."""
     members = run.membership.members
     return {name for name in members if members[name].ready is None and run.is_remote(name)}
 
 
 def _queue_again(run: Run, pairs: Iterable[frozenset[str]]) -> set[frozenset[str]]:
-    """Measure those of the links whose agents are present while they train, and return them."""
+    """Queue a new measurement of each link whose two agents are alive, and return those links."""
     survey = run.membership.survey
     alive = {name for name in _peers(run) if _is_alive(run, name)}
     due = {pair for pair in pairs if pair <= alive}

@@ -49,7 +49,9 @@ def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
 
 
 def balanced_shares(total: int, devices: Sequence[Device], slack: float) -> dict[str, int]:
-    """Compute the best shares if a device can shed `slack` samples of work by taking short ones.
+    """Split a batch among devices, assuming that slow devices get its shortest samples.
+
+    `slack` is the work that a device saves in this way, as a fraction of an average sample.
 
     >>> devices = [Device("a", 0.0, 1.0), Device("b", 0.0, 9.0)]
     >>> balanced_shares(8, devices, 0.0), balanced_shares(8, devices, 0.4)
@@ -66,7 +68,7 @@ def balanced_shares(total: int, devices: Sequence[Device], slack: float) -> dict
 
 
 def balanced_step_s(shares: Mapping[str, int], devices: Sequence[Device], slack: float) -> float:
-    """Return the seconds of a step after the devices have swapped samples to finish together.
+    """Predict the duration of a step in which slow devices get the shortest samples.
 
     >>> balanced_step_s({"a": 7, "b": 1}, [Device("a", 0.0, 1.0), Device("b", 0.0, 9.0)], 0.125)
     7.875
@@ -80,7 +82,7 @@ def balanced_step_s(shares: Mapping[str, int], devices: Sequence[Device], slack:
 
 
 def share_slack(costs: Sequence[int], batch: int) -> float:
-    """Estimate by which fraction the cheapest sample of a batch is below the mean cost.
+    """Estimate how much shorter than average a batch's shortest sample is, as a fraction.
 
     >>> share_slack([3, 3, 5, 5], batch=2), share_slack([], batch=2)
     (0.25, 0.0)

@@ -14,7 +14,9 @@ MAX_TIME_FRACTION = 0.8  # of the time that one agent needs
 def divide_evaluation(
     world: World, first: str, bounds: Sequence[int], output_bytes: int, alone_s: float
 ) -> dict[str, tuple[int, ...]]:
-    """Return the bounds of each agent's batches, or nothing if `first` should evaluate alone.
+    """Assign test batches to agents, as the sample indices at which the batches start and end.
+
+    The result is empty if the agent `first` should evaluate alone.
 
     >>> from coterie.world import Device, Link
     >>> world = World((Device("a", 0, 2), Device("b", 0, 1)), (Link("a", "b", 0, 1e6),), 8, 99)
