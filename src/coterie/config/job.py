@@ -67,7 +67,8 @@ __all__ = [
 
 NonNegativeInt = Annotated[int, Field(strict=True, ge=0)]
 Finite = Annotated[float, Field(strict=True, allow_inf_nan=False)]
-Launcher = Literal["unknown", "python", "maybe-torchrun", "torchrun"]
+# A script has ranks as `inference` until it prepares to train. `training` keeps it from going back.
+Launcher = Literal["unknown", "python", "maybe-torchrun", "torchrun", "inference", "training"]
 RestoreFrom = Literal["auto", "script", "coterie"]
 
 
@@ -413,7 +414,8 @@ class Job(JobSection):
     @property
     def has_ranks(self) -> bool:
         """Whether the job's script gets the variables and the process group of torchrun."""
-        return self.script is not None and self.script.launcher in ("maybe-torchrun", "torchrun")
+        launchers = "maybe-torchrun", "torchrun", "inference"
+        return self.script is not None and self.script.launcher in launchers
 
     @property
     def has_real_ranks(self) -> bool:

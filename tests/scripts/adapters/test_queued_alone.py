@@ -48,3 +48,10 @@ def test_its_run_folder_stays_if_it_fails_before_training(tmp_path):
     with pytest.raises(CoterieError), open_run_folder(job, tmp_path, None) as folder:
         raise RunRefused("The script raised an exception.")
     assert folder.is_dir()
+
+
+@pytest.mark.parametrize("text", ["", "raise SystemExit"])
+@pytest.mark.parametrize("num_agents", [1, 2])
+def test_work_that_several_agents_repeat_is_reported(tmp_path, text, num_agents):
+    run(tmp_path, text, orders := Orders(), num_agents=num_agents)
+    assert ("Every agent runs the whole script" in str(orders.sent)) == (num_agents > 1)

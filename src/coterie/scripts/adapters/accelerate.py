@@ -64,6 +64,7 @@ def patch(accelerate: ModuleType) -> None:
         ACCELERATE.patch(accelerate.Accelerator, name, replacement)
     for name in ("is_main_process", "is_local_main_process"):
         ACCELERATE.patch(accelerate, f"PartialState.{name}", _is_main)
+    ACCELERATE.patch(accelerate, "PartialState.split_between_processes", _split)
     ACCELERATE.patch(accelerate, "optimizer.AcceleratedOptimizer.step", _step)
     ACCELERATE.patch(ReduceLROnPlateau, "step", _step_on_plateau)
     ACCELERATE.patch(accelerate, "data_loader.DataLoaderShard.__iter__", _iterate)
@@ -99,7 +100,13 @@ def _prepare(
     return prepared
 
 
+def _split(script: AdaptedScript, split: Original, *args: Any, **options: Any) -> Any:
+    script.note_divided_work("`split_between_processes`")
+    return split(*args, **options)
+
+
 def _iterate(script: AdaptedScript, plain: Original, self: Any) -> Iterator[Any]:
+    script.note_divided_work("a prepared DataLoader")
     use = script.state(AcceleratorUse)
     if (epoch := iterate(script.me, use, self)) is not None:
         yield from epoch

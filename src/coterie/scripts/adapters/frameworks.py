@@ -29,6 +29,17 @@ def on_framework(notice: Callable[[str], None]) -> None:
         after_import(module, functools.partial(watch, owner, method))
 
 
+def on_training(notice: Callable[[str], None]) -> None:
+    """Call `notice` when the script creates an optimizer, or something that creates one later."""
+
+    def watch(module: ModuleType) -> None:
+        call_before(module.Optimizer, "__init__", lambda: notice("an optimizer"))
+
+    after_import("torch.optim", watch)
+    after_import("keras.optimizers", watch)
+    on_framework(lambda name: None if name == "Accelerator" else notice(name))
+
+
 def call_before(owner: object, name: str, hook: Callable[[], object]) -> None:
     """Make a function or method call `hook` first."""
     original = getattr(owner, name)

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from coterie.scripts.adapters.frameworks import on_framework
+from coterie.scripts.adapters.frameworks import on_framework, on_training
 from coterie.scripts.adapters.patching import (
     AdaptedScript,
     Library,
@@ -82,6 +82,7 @@ def patch() -> None:
         library.patch(module, "init_process_group", _init_process_group)
     library.patch(torch.multiprocessing, "spawn", _spawn)
     on_framework(_on_framework)
+    on_training(_on_training)
 
 
 def _on_missing_variable(script: AdaptedScript, key: str) -> None:
@@ -110,6 +111,11 @@ def _on_framework(name: str) -> None:
     if (script := adapted_script()) is not None:
         os.environ.__class__ = _Environ
         script.note_framework(name)
+
+
+def _on_training(_: str) -> None:
+    if (script := adapted_script()) is not None:
+        script.may_train = True
 
 
 def _init_process_group(

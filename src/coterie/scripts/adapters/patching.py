@@ -45,6 +45,7 @@ class AdaptedScript:
     has_joined: bool = False  # whether the script has called `coterie.join()`
     has_framework: bool = False  # whether it has begun to use one whose batches can be shared
     has_asked_for_rank: bool = False
+    may_train: bool = False  # whether it has created an optimizer or a trainer
     _states: dict[Any, Any] = field(default_factory=dict)
 
     def join(self) -> GroupAgent:
@@ -97,6 +98,12 @@ class AdaptedScript:
         self.has_framework = True
         if self.launcher == "maybe-torchrun":
             self.relaunch("python", f"The script uses {name}.")
+
+    def note_divided_work(self, how: str) -> None:
+        """Start a script that only infers again with real ranks, so that no item is repeated."""
+        is_open = self.context.job.script_mode == "auto" and self.launcher in ("unknown", "python")
+        if is_open and not (self.may_train or self.may_run_alone or self.me.has_begun()):
+            self.relaunch("inference", f"The script divides its work with {how}.")
 
     def state(self, kind: Callable[[], T]) -> T:
         """Return this script's instance of an adapter's class, and create it on first use."""

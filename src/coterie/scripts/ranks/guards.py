@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import functools
+import os
 import threading
-from typing import NoReturn
+from types import ModuleType
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from coterie.config.job import Job
+from coterie.config.job import Job, Launcher
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.import_hooks import after_import
-from coterie.scripts.adapters.frameworks import call_before, on_framework
+from coterie.scripts.adapters.frameworks import call_before, on_framework, on_training
 from coterie.scripts.ranks.link import AgentLink
 
 ALONE_PROBLEM = (
@@ -24,6 +27,10 @@ ALONE_REMEDY = (
     "Use `init_process_group` and `DistributedDataParallel`, give Lightning or Fabric the strategy "
     "`ddp` and as many devices as ranks, or use `coterie.join()` and `me.prepare`. If the script "
     "creates its group later, pass --script-mode real-ranks."
+)
+UNDIVIDED_ERROR = (
+    "Accelerate does not use the other ranks on this device, so each rank would compute every "
+    "item. Pass --ranks 1, or run the script on CPUs."
 )
 JOIN_ERROR = (
     "The script calls coterie.join(), which needs shared batches. Run it with --script-mode "
@@ -39,6 +46,7 @@ class RankGuards:
         self._job = job
         self._link = link
         self._is_on_trial = job.script_mode == "auto" and job.script.launcher == "maybe-torchrun"
+        self._is_inferring = job.script.launcher == "inference"
         self._has_stepped = False
 
     def install(self) -> None:
@@ -46,6 +54,10 @@ class RankGuards:
         if self._is_on_trial:
             on_framework(self._prefer_shared_batches)
             call_before(DistributedDataParallel, "__init__", self._end_trial)
+        # Only rank 0 can start the script again, so another rank might wait for that forever.
+        if self._is_inferring and os.environ["RANK"] == "0":
+            on_training(self._end_inference)
+        after_import("accelerate.state", self._watch_accelerate)
         after_import("coterie.scripts.user_loop.api", lambda api: api.current_agent.set(self._join))
         call_before(torch.multiprocessing, "spawn", self._check_spawn)
         register_optimizer_step_pre_hook(self._check_step)
@@ -59,13 +71,31 @@ class RankGuards:
 
     def _prefer_shared_batches(self, name: str) -> None:
         if self._is_on_trial:
-            reason = f"The script uses {name}."
-            self._link.report(
-                "relaunch", earlier="maybe-torchrun", launcher="python", reason=reason
-            )
-            threading.Event().wait()  # The agent kills this process.
+            self._relaunch("maybe-torchrun", "python", name)
+
+    def _end_inference(self, name: str) -> None:
+        if self._is_inferring:  # Real ranks would multiply the global batch size.
+            self._relaunch("inference", "training", name)
+
+    def _relaunch(self, earlier: Launcher, launcher: Launcher, name: str) -> None:
+        reason = f"The script uses {name}."
+        self._link.report("relaunch", earlier=earlier, launcher=launcher, reason=reason)
+        threading.Event().wait()  # The agent kills this process.
+
+    def _watch_accelerate(self, module: ModuleType) -> None:
+        """Make `PartialState` follow ACCELERATE_USE_CPU as `Accelerator` does, to see all ranks."""
+        original = module.PartialState.__init__
+
+        @functools.wraps(original)
+        def initialize(state: Any, cpu: bool = False, **options: Any) -> None:
+            original(state, cpu or os.environ.get("ACCELERATE_USE_CPU") == "true", **options)
+            if self._is_inferring and state.num_processes != self._job.num_ranks:
+                raise JobError(UNDIVIDED_ERROR)
+
+        module.PartialState.__init__ = initialize
 
     def _join(self) -> NoReturn:
+        self._end_inference("coterie.join()")
         self._prefer_shared_batches("coterie.join()")
         raise JobError(JOIN_ERROR)
 

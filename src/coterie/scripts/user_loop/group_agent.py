@@ -450,7 +450,8 @@ class GroupAgent(ScriptAgent):
         if self._loop is None or not self._loop.has_begun:
             raise JobError(
                 "The script ended without training. It must call coterie.join() and "
-                "me.prepare(...), and iterate over the prepared loader."
+                "me.prepare(...), and iterate over the prepared loader. If it only infers, pass "
+                "--script-mode real-ranks, and add --ranks 1 unless it divides its work by rank."
             )
         if isinstance(self._loop.request, StepRequest) and self._loop.is_behind:
             raise TrainingError(ENDED_BEHIND_ERROR)

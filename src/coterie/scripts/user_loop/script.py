@@ -34,6 +34,10 @@ MISSING_FILE = (
     ". If this machine lacks the data, copy it here, or create the dataset with "
     "`coterie.shared_dataset` and start the run with --share-data"
 )
+REPEATED_WARNING = (
+    "Every agent runs the whole script, and this one has ended without sharing any work, so its "
+    "side effects may be repeated. To run it once, pass --script-mode real-ranks --ranks 1."
+)
 
 
 def run_script(context: ScriptContext) -> str:
@@ -162,8 +166,17 @@ def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
         ):
             run_main(path)
     except SystemExit as end:
+        if not end.code and {"-h", "--help"}.isdisjoint(script.args):
+            _warn_if_repeated(context, agent)
         if end.code or not agent.has_begun():
             raise
+    _warn_if_repeated(context, agent)
+
+
+def _warn_if_repeated(context: ScriptContext, agent: GroupAgent) -> None:
+    has_others = (context.job.agents.num_requested or context.job.num_ranks) > 1
+    if has_others and not (agent.has_begun() or script_sigterm.was_delivered):
+        agent.warn(REPEATED_WARNING)
 
 
 @contextmanager
