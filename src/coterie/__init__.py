@@ -33,6 +33,7 @@ from coterie.former_names import add_former_names
 if TYPE_CHECKING:
     from coterie.api.finetune import finetune
     from coterie.api.generate import generate
+    from coterie.api.predict import evaluate, predict
     from coterie.api.submit import submit
     from coterie.config.job import Job, load_job
     from coterie.launch.federate import federate
@@ -110,6 +111,7 @@ __all__ = [
     "UserCodeError",
     "__version__",
     "chain",
+    "evaluate",
     "federate",
     "finetune",
     "generate",
@@ -118,6 +120,7 @@ __all__ = [
     "load_job",
     "own_loss",
     "parse",
+    "predict",
     "preprocess",
     "shared_dataset",
     "submit",
@@ -135,6 +138,7 @@ except metadata.PackageNotFoundError:
 _LAZY_NAMES = {
     "api.finetune": ("finetune",),
     "api.generate": ("generate",),
+    "api.predict": ("evaluate", "predict"),
     "api.submit": ("submit",),
     "config.job": ("Job", "load_job"),
     "launch.federate": ("federate",),

@@ -125,8 +125,10 @@ MOVED = {
     ("cli.machines", "launch.display"): "invite_codes",
     ("serving.http.generation", "llm.chat"): "history",
     ("engines.processes", "machine"): "fork_client fork_server",
+    ("cli", "launch"): "protect_inputs",
 }
 RENAMED = {
+    "serving.outputs.chat_predictions": "serving.batch.prompts",
     "agents.process": "launch.agent_process",
     "scripts.adapters.ddp": "scripts.adapters.shared_ddp.patches",
     "scripts.adapters.ddp_accumulation": "scripts.adapters.shared_ddp.accumulation",

@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
+from coterie.serving.outputs.chat_predictions import predict_chats
 
 import coterie
 from coterie.config.chat_options import ChatOptions
@@ -14,7 +15,6 @@ from coterie.llm.chat.history import warn_once
 from coterie.llm.generation import sampling
 from coterie.llm.responses.chat_format import ChatFormat
 from coterie.serving.loading.open import open_model
-from coterie.serving.outputs.chat_predictions import predict_chats
 from tests.libraries import families, reciter
 from tests.support.llm.histories import HISTORIES, SYSTEM, TOOLS, calls, response, texts, user
 from tests.support.llm.responses import CHANNELS, FORMATS, SPECIAL, make_tokenizer, template

@@ -78,12 +78,12 @@ def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | lis
         raise JobError(f"`prompt` is a {type(prompt).__name__}. Pass a text or a list.")
     is_single = isinstance(prompt, str) or (len(prompt) > 0 and isinstance(prompt[0], Mapping))
     prompts = [_checked(each, settings.system) for each in ([prompt] if is_single else prompt)]
-    with open_conversation(_source(model), settings, runs) as conversation:
+    with open_conversation(source_name(model), settings, runs) as conversation:
         texts = _respond(conversation.model, prompts, settings)
     return texts[0] if is_single else texts
 
 
-def _source(model: object) -> str:
+def source_name(model: object) -> str:
     if isinstance(model, RunResult):
         if model.exit_code == EXIT_FAILED:
             raise JobError(

@@ -40,6 +40,7 @@ _DATA = (
 )
 _LOADING = {"Loading the model": "step device model use"}
 _LARGE = {"Large models": "agents memory stages bits context"}
+_MACHINES = {"Several machines": "agents invite listen keys engine ray-address"}
 _SPECULATION = {"Speculative decoding": "speculation draft"}
 _OUTPUT = {"Output": "dashboard runs json plain help"}
 
@@ -77,12 +78,18 @@ OPTION_SECTIONS = {
         EVERYDAY: "kind task set schema",
         "Tables and images": _DATA,
     },
-    "predict": {EVERYDAY: "out id probabilities encoding", **_LOADING},
+    "predict": {
+        EVERYDAY: "out id outputs probabilities resume max-errors encoding",
+        "Language models": "max-tokens temperature top-p seed schema bits memory stages",
+        **_MACHINES,
+        **_LOADING,
+    },
     "export": {EVERYDAY: "to out merge", **_LOADING},
     "evaluate": {
         EVERYDAY: "label encoding task",
         "Language models": "reward tool max-new-tokens loss columns ignore out",
         "Policies": "episodes render seed",
+        **_MACHINES,
         **_LOADING,
     },
     "chat": {

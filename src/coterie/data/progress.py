@@ -15,7 +15,9 @@ LOG_INTERVAL_S = 10.0
 
 
 @contextmanager
-def progress(text: str, total: int) -> Iterator[Callable[[int], None]]:
+def progress(
+    text: str, total: int, note: Callable[[], str] = str
+) -> Iterator[Callable[[int], None]]:
     """Yield a function that counts finished work. Work that ends quickly prints nothing."""
     is_terminal = sys.stderr.isatty()
     done, due_s = 0, time.monotonic() + QUIET_S
@@ -26,9 +28,11 @@ def progress(text: str, total: int) -> Iterator[Callable[[int], None]]:
         done += amount
         if (now_s := time.monotonic()) >= due_s:
             due_s = now_s + (TERMINAL_INTERVAL_S if is_terminal else LOG_INTERVAL_S)
+            width = len(line)
             line = printable(
                 f"{text}: {done / total:.0%}" if 0 < done <= total else f"{text}: {done:,}"
             )
+            line = (line + note()).ljust(width * is_terminal)
             print(line, end="\r" if is_terminal else "\n", file=sys.stderr, flush=True)
 
     try:

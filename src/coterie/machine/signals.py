@@ -13,7 +13,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import TypeVar
 
 import psutil
@@ -94,6 +94,13 @@ def call_on_interrupt(on_interrupt: Callable[[], object]) -> Iterator[threading.
         return
     with _answered(signalled, signal.SIGINT, signal.SIGTERM), _handled(on_interrupt):
         yield signalled
+
+
+def interrupted_by_sigterm() -> AbstractContextManager[None]:
+    """Let SIGTERM raise KeyboardInterrupt, as Ctrl-C does."""
+    interrupt = functools.partial(signal.default_int_handler, signal.SIGINT, None)
+    is_main = threading.current_thread() is threading.main_thread()
+    return _handled(interrupt) if is_main else nullcontext()
 
 
 def signal_main_thread(number: signal.Signals) -> None:

@@ -25,6 +25,7 @@ from filelock import FileLock, Timeout
 from coterie.config.engine import Engine
 from coterie.config.hidden_secrets import hide_values
 from coterie.errors import CoterieError, TrainingError
+from coterie.launch.inference.batch_settings import SCORES_FILE
 from coterie.launch.start.early_imports import can_fork
 from coterie.machine.addresses import format_host_port, split_host_port
 from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line, start_process
@@ -32,6 +33,7 @@ from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand
 from coterie.machine.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State
 from coterie.pool.run_claim import release_claim, renew_claim
+from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.folder.written_files import RECORDS_FOLDER, SET_ASIDE
 from coterie.transport.control.admission import RUN_KEY_FILE
@@ -205,6 +207,11 @@ def _work(
     if entry.submission.is_server:
         exit_code = serve(_serve_words(entry, listen, keys)) or EXIT_INTERRUPTED
         return exit_code, last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
+    if entry.submission.is_batch:
+        exit_code = serve(_batch_words(entry, listen, keys))
+        if not exit_code and entry.submission.words[0] == "evaluate":
+            return 0, f"Its scores are in {Path(entry.submission.run_folder, SCORES_FILE)}."
+        return exit_code, last_log_line(folder / OUTPUT_FILE).removeprefix("coterie: ")
     from coterie.pool.queued_run import train
 
     return train(entry, listen, keys, read_engine(keys))
@@ -222,6 +229,18 @@ def _serve_words(entry: Entry, listen: str, keys: Path) -> list[str]:
     words = [*submission.words, "--replicas=0", f"--listen={listen}", f"--keys={keys}"]
     words.append(f"--log-to={submission.run_folder}")
     return words + ["--ship", f"--code-root={submission.root}"] * bool(submission.root)
+
+
+def _batch_words(entry: Entry, listen: str, keys: Path) -> list[str]:
+    submission = entry.submission
+    words = [*submission.words, "--agents=0", f"--listen={listen}", f"--keys={keys}"]
+    words += [f"--log-to={submission.run_folder}"]
+    words += [f"--code-root={submission.root}"] * bool(submission.root)
+    if engine := read_engine(keys):
+        words += ["--engine=ray", f"--ray-address={engine.address}"]
+        words += [f"--ray-devices={name}" for name in engine.devices or ()]
+    has_started = (submission.run_path / EVENTS_FILE).exists()
+    return words + ["--resume"] * (has_started and words[0] == "predict")
 
 
 def _requeue(queue: Queue, entry: Entry, crash: str = "") -> None:

@@ -173,7 +173,7 @@ class PoolLoop:
             self._note_failure(
                 entry, name, error, ended.exit_code == EXIT_CANNOT_RUN or bool(is_final)
             )
-        for entry in (each for each in serving if each.submission.is_server):
+        for entry in (e for e in serving if e.submission.is_server or e.submission.is_batch):
             # A replica that cannot load its model does not exit.
             for name, (time_s, error) in self._jobs.measured(entry).refusals.items():
                 is_new = time_s > self._refused_s.get((entry.id, name), entry.started_s or 0)

@@ -77,7 +77,8 @@ class Submission(BaseModel):
     is_resumable: bool = False  # whether that command continues from the files that it has written
     is_on_one_machine: bool = False  # because its processes may read each other's files
     workspace: str = ""  # its plan as JSON, which the jobs of release 0.16 lack
-    after: int = 0  # the job that trains the model of this server
+    after: int = 0  # the job that trains the model that this one uses
+    is_batch: bool = False  # whether it predicts or evaluates rows on any number of devices
 
     @property
     def plan(self) -> Plan | None:

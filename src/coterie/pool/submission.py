@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import shutil
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -24,7 +25,7 @@ from coterie.launch.jobs.open_job import can_ship
 from coterie.launch.start.choose_trainer import check_launch
 from coterie.pool.consent import Consent
 from coterie.pool.freezing import Frozen, code_files, freeze, freeze_environment
-from coterie.pool.queue import Submission
+from coterie.pool.queue import Queue, Submission
 from coterie.pool.run_claim import release_claim, reserve_run
 from coterie.runs.folder.backup_job import portable_job
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -46,6 +47,7 @@ class Request:
     score_file: str = ""
     is_command: bool = False
     is_resumable: bool = False
+    obstacle: str = ""  # why the job stays on this machine
     consent: Consent = field(default_factory=Consent)
     on_frozen: Callable[[Job, Frozen], object] = lambda job, frozen: None
 
@@ -54,6 +56,10 @@ class Request:
         if self.consent.inputs and jobs[0].share_data is False:
             raise JobError("--input sends files, which --no-share-data forbids. Remove one.")
         frozen = freeze(jobs, self.runs / f"{name}.code", self.consent, self.is_command)
+        if self.obstacle:
+            frozen = replace(
+                frozen, plan=frozen.plan.model_copy(update={"obstacle": self.obstacle})
+            )
         self.on_frozen(jobs[0], frozen)
         return frozen
 
@@ -83,11 +89,9 @@ def submit_training(job: Job, request: Request, resumed: Path | None = None) -> 
 
 
 def submit_server(name: str, job: Job | None, num_devices: int, request: Request) -> Submission:
-    """Reserve the folder for a server's log, and copy the code of the job that it serves."""
-    from coterie.serving.serving_log import FOLDER_PREFIX
-
+    """Reserve the folder for the log of a server or a batch job, and copy its model's code."""
     devices = request.device_range(num_devices, None)
-    run_folder, claim = reserve_run(request.runs, FOLDER_PREFIX + name)
+    run_folder, claim = reserve_run(request.runs, name)
     frozen = freeze_environment(request.consent, [])
     if job is not None and can_ship(job):
         root = job.root  # The code of a job from the pool is frozen already.
@@ -99,12 +103,21 @@ def submit_server(name: str, job: Job | None, num_devices: int, request: Request
     return Submission.model_validate({**values, **devices})
 
 
+def submit_at_home(name: str, request: Request, queue: Queue) -> Submission:
+    """Queue a command of Coterie that needs one device of the machine that has its model."""
+    if queue.is_on_ray():
+        raise JobError(f"A pool on Ray cannot run this `{request.words[0]}`. Run it directly.")
+    job = command_job([sys.executable, "-P", "-m", "coterie.cli", *request.words], [])
+    at_home = replace(request, is_command=True, obstacle="Its model is here.")
+    return submit_training(job.model_copy(update={"name": name}), at_home)
+
+
 def command_job(words: Sequence[str], overrides: Sequence[str]) -> Job:
     """Describe a command as a job, whose script's arguments are the whole command line."""
     if not (shutil.which(words[0]) or words[0] == "python"):
         raise JobError(
-            f"There is no program {words[0]}. Name one of the commands train, finetune, run or "
-            "serve before it, or a program such as python or bash."
+            f"There is no program {words[0]}. Name one of the commands train, finetune, run, "
+            "serve, predict, evaluate or export before it, or a program such as python or bash."
         )
     files = [Path(each).stem for each in words if CODE.search(each) and os.path.isfile(each)]
     modules = [module for flag, module in pairwise(words) if flag == "-m"]

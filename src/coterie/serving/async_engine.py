@@ -50,7 +50,8 @@ class AsyncEngine:
         self._max_wait_s = max_wait_s
         self._on_hang = on_hang
         self._thread = EngineThread(model.engine)
-        weakref.finalize(self, self._thread.close).atexit = False
+        self.close = weakref.finalize(self, self._thread.close)
+        self.close.atexit = False
         self.figures = GenerationFigures()  # A server replaces it with its own.
         self._clients: set[_Client] = set()
         min_silence_s = max(MIN_SILENCE_S, SILENT_WAITS * max_wait_s)

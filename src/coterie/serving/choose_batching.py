@@ -92,7 +92,7 @@ def _judge(model: ServedModel, rows: Arrays, together: Arrays, trial: Trial) -> 
 
     try:
         if name := changed(_predict(model, rows), range(NUM_ROWS), range(NUM_ROWS)):
-            return Batching(UNSTEADY.format(name))
+            return Batching(UNSTEADY.format(name), is_unsteady=True)
         alone = [_predict(model, {n: a[[row]] for n, a in rows.items()}) for row in REPLACED]
     except Exception as error:
         return Batching(f"it fails on a single sample ({quoted(error):.120})", is_coupled=True)

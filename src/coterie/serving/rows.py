@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import JobError
-from coterie.serving.models.model import Arrays, ServedModel, batching_of
+from coterie.serving.models.model import Arrays, Batching, ServedModel, batching_of
 
 Outputs = dict[str, NDArray[Any]]
 
@@ -101,20 +101,32 @@ def predict_in_batches(
     """
     num_samples = len(next(iter(inputs.values())))
     batching = batching_of(model)
-    axes = batch_axes(model)
     if batching.obstacle and num_samples > 1:
         max_rows = num_samples if batching.is_coupled else 1
-        how = "All samples run as one batch" if batching.is_coupled else "Each sample runs alone"
-        _LOGGER.warning("%s, because %s.", how, batching.obstacle)
+        _LOGGER.warning("%s", batching_warning(batching))
     for start in range(0, num_samples, max_rows):
-        num_rows = min(max_rows, num_samples - start)
-        outputs = model.predict({n: a[start : start + max_rows] for n, a in inputs.items()})
-        for name, array in outputs.items():
-            rows = rows_first(array, axes.get(name, 0), num_rows)
-            if rows is None and axes.get(name, 0) is not None:
-                raise JobError(
-                    f"The output {name!r} has the shape {list(array.shape)} for {num_rows} "
-                    "samples, so it cannot be divided among them. Predict one sample at a time."
-                )
-            outputs[name] = np.stack([array] * num_rows) if rows is None else rows
-        yield start, outputs
+        yield (
+            start,
+            predict_rows(model, {n: a[start : start + max_rows] for n, a in inputs.items()}),
+        )
+
+
+def batching_warning(batching: Batching) -> str:
+    """Say why a model's samples cannot be batched freely, or return ""."""
+    how = "All samples run as one batch" if batching.is_coupled else "Each sample runs alone"
+    return batching.obstacle and f"{how}, because {batching.obstacle}."
+
+
+def predict_rows(model: ServedModel, inputs: Arrays) -> Outputs:
+    """Predict one batch, and give each output one entry per sample."""
+    num_rows, axes = len(next(iter(inputs.values()))), batch_axes(model)
+    outputs = model.predict(inputs)
+    for name, array in outputs.items():
+        rows = rows_first(array, axes.get(name, 0), num_rows)
+        if rows is None and axes.get(name, 0) is not None:
+            raise JobError(
+                f"The output {name!r} has the shape {list(array.shape)} for {num_rows} "
+                "samples, so it cannot be divided among them. Predict one sample at a time."
+            )
+        outputs[name] = np.stack([array] * num_rows) if rows is None else rows
+    return outputs

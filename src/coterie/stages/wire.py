@@ -39,6 +39,7 @@ class Message:
 
     values: dict[str, Any] = field(default_factory=dict)
     tensors: dict[str, Tensor] = field(default_factory=dict)
+    data: bytes = field(default=b"", repr=False)  # for a sender without torch
 
     def after(self, previous: Message) -> Message:
         """Complete a request with the output of the previous stage."""
@@ -47,7 +48,8 @@ class Message:
     def frames(self) -> list[Any]:
         """Serialise the message as a header and one frame for each tensor."""
         layout = [[name, str(each.dtype), each.shape] for name, each in self.tensors.items()]
-        return [json.dumps([self.values, layout]).encode(), *map(_raw, self.tensors.values())]
+        frames = [json.dumps([self.values, layout]).encode(), *map(_raw, self.tensors.values())]
+        return [*frames, self.data] if self.data else frames
 
     @classmethod
     def from_frames(cls, frames: Sequence[Any]) -> Message:
@@ -55,9 +57,9 @@ class Message:
         values, layout = json.loads(bytes(frames[0]))
         tensors = {
             name: _flat_tensor(data, dtype).reshape(shape)
-            for (name, dtype, shape), data in zip(layout, frames[1:], strict=True)
+            for (name, dtype, shape), data in zip(layout, frames[1 : len(layout) + 1], strict=True)
         }
-        return cls(values, tensors)
+        return cls(values, tensors, b"".join(frames[len(layout) + 1 :]))
 
 
 def without_tensors(frames: Sequence[Any]) -> list[Any]:

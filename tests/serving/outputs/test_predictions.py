@@ -8,12 +8,9 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from coterie.serving.outputs.predictions import (
-    as_csv,
-    describe_outputs,
-    predict_all,
-    write_predictions,
-)
+from coterie.serving.outputs.class_predictions import describe_outputs
+from coterie.serving.outputs.predictions import predict_all
+from coterie.serving.outputs.text_formats import as_csv, write_predictions
 
 
 def test_several_outputs_have_classes_of_their_own():
@@ -25,7 +22,7 @@ def test_several_outputs_have_classes_of_their_own():
 
 def test_texts_with_line_ends_survive(tmp_path):
     answers = [{"output": 'one\ntwo, "three"'}, {"output": "é"}]
-    assert write_predictions(answers, tmp_path / "a.csv") == 2
+    write_predictions(answers, tmp_path / "a.csv")
     with (tmp_path / "a.csv").open(encoding="utf-8-sig", newline="") as file:
         assert [*csv.DictReader(file)] == answers
     write_predictions(answers, tmp_path / "a.jsonl")

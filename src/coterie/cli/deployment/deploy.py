@@ -146,9 +146,9 @@ def slurm(
     coterie deploy slurm job.yaml --nodes 2 --gpus 4
     """
     with command_output(as_json) as write_output:
-        from coterie.cli.protect_inputs import check_outputs
         from coterie.deploy.output_folder import write_folder
         from coterie.deploy.slurm import SCRIPT_FILE, Allocation, Places, slurm_files
+        from coterie.launch.protect_inputs import check_outputs
 
         job = options.load_job(path, args or ())
         allocation = Allocation(options.nodes, options.gpus, options.minutes, options.sbatch or ())

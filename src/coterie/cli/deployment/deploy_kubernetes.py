@@ -11,7 +11,6 @@ from pathlib import Path
 
 from coterie import __version__
 from coterie.cli.deployment.deploy_options import KubernetesOptions
-from coterie.cli.protect_inputs import check_outputs
 from coterie.config.data_names import is_on_hub
 from coterie.config.data_paths import data_paths, model_paths
 from coterie.config.job import Job
@@ -30,6 +29,7 @@ from coterie.deploy.kubernetes.training import Training, runs_claim
 from coterie.deploy.needs import Needs
 from coterie.deploy.output_folder import Files, write_folder
 from coterie.errors import JobError
+from coterie.launch.protect_inputs import check_outputs
 from coterie.machine.addresses import parse_join_address
 from coterie.runs.checkpoints.stored_weights import model_files, normalize_step
 from coterie.runs.folder.find_run import EVENTS_FILE

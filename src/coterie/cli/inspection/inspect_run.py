@@ -23,8 +23,8 @@ from coterie.cli.output import (
     find_run,
     latest_run,
 )
-from coterie.cli.protect_inputs import check_outputs, recording_reads
 from coterie.errors import EXIT_FAILED, JobError
+from coterie.launch.protect_inputs import check_outputs, recording_reads
 
 
 def explain(

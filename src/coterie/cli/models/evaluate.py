@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass, fields
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -11,22 +11,22 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from coterie.cli.models.model_options import ModelOptions
+from coterie.cli.models.batch_options import BatchOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
-    Encoding,
     RunName,
     RunsFolder,
     command_output,
     find_run,
 )
-from coterie.cli.protect_inputs import check_outputs
 from coterie.cli.training.finetune import parse_columns
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
+from coterie.launch.protect_inputs import check_outputs
 from coterie.machine.keep_awake import keep_awake
+from coterie.machine.signals import interrupted_by_sigterm
 
 if TYPE_CHECKING:
     from coterie.serving.loading.source import Source
@@ -35,11 +35,11 @@ RECORD_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".xlsx", ".parquet", ".txt
 Report = tuple[dict[str, Any], list[str]]  # as JSON data and as lines
 EPISODE_OPTIONS = ("episodes", "render", "seed")
 LANGUAGE_OPTIONS = ("reward", "tool", "max_new_tokens", "loss", "columns", "ignore", "out")
-FILE_OPTIONS = ("label", "encoding", *LANGUAGE_OPTIONS, *(f.name for f in fields(ModelOptions)))
+FILE_OPTIONS = ("label", *LANGUAGE_OPTIONS, *(f.name for f in fields(BatchOptions)))
 
 
 @dataclass(frozen=True)
-class EvaluateOptions(ModelOptions):
+class EvaluateOptions(BatchOptions):
     label: Annotated[
         str,
         typer.Option(
@@ -48,7 +48,6 @@ class EvaluateOptions(ModelOptions):
             "column, or else to `label`.",
         ),
     ] = ""
-    encoding: Encoding = ""
     episodes: Annotated[
         int, typer.Option(metavar="N", min=1, help="The number of episodes to play.")
     ] = 100
@@ -153,7 +152,8 @@ def evaluate(
         coterie evaluate models/base sums new.jsonl --reward number --out responses.jsonl
         coterie evaluate cartpole --episodes 100 --render pole.gif
     """
-    with command_output(as_json) as write_output, keep_awake():
+    with command_output(as_json) as write_output, keep_awake(), interrupted_by_sigterm():
+        options.check()
         warn_if_newer_run(run, runs)
         if not files:
             options.reject(FILE_OPTIONS, "if a labelled file is given")
@@ -207,14 +207,21 @@ def _score_models(
     return evaluate_language_models(sources, data, choices, options)
 
 
-def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Path) -> Report:
+def needs_one_machine(
+    source: Source, paths: Sequence[Path], options: EvaluateOptions, runs: Path
+) -> bool:
+    """Check whether language models are compared, or are scored by more than their plain loss."""
     from coterie.config.language_model import LanguageModelSpec
-    from coterie.data.files.sources import DataSource
+
+    has_objective = isinstance(source.spec, LanguageModelSpec) and source.spec.objective
+    has_options = any(getattr(options, name) for name in LANGUAGE_OPTIONS)
+    return bool(has_objective or has_options or _is_model(paths[0], runs))
+
+
+def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Path) -> Report:
+    from coterie.launch.evaluation.labelled import evaluate_labelled
     from coterie.machine.devices import announce_device
-    from coterie.serving.inputs.input_forms import as_run_reads
-    from coterie.serving.loading.load import load_trained
     from coterie.serving.loading.source import Source
-    from coterie.serving.outputs.evaluate_file import evaluate_file
 
     others = [each.as_posix() for each in takewhile(partial(_is_model, runs=runs), paths)]
     if not (files := paths[len(others) :]):
@@ -223,22 +230,15 @@ def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Pat
         raise JobError("A model is named twice. Remove one of the names.")
     source = Source.find(f"{run}/{options.task}" if options.task else run, runs)
     announce_device(options.device)
-    has_objective = isinstance(source.spec, LanguageModelSpec) and source.spec.objective
-    if others or has_objective or any(getattr(options, name) for name in LANGUAGE_OPTIONS):
+    if needs_one_machine(source, paths, options, runs):
+        options.reject(
+            ("agents", "invite", "listen", "engine"), "to one model's labels or plain loss"
+        )
         for name in others:
             warn_if_newer_run(name, runs)
         sources = {run: source, **{name: Source.find(name, runs) for name in others}}
         return _score_models(sources, files, options)
-    trained = load_trained(
-        source, options.step, device=options.device or None, model=options.model or None
-    )
-    names = [options.label, *(trained.signature.columns if trained.signature else ())]
-    data = as_run_reads(DataSource.of(files), source.spec, options.encoding, names)
-    scores = evaluate_file(trained, data, options.label, options.use_keys)
-    found = {"model": source.name, "version": trained.version, **scores.metrics, **scores.counts}
-    if scores.classes:
-        found["classes"] = {name: asdict(each) for name, each in scores.classes.items()}
-    return found, scores.describe()
+    return evaluate_labelled(source, files, options.label, options, runs)
 
 
 def _play_episodes(run: str, options: EvaluateOptions, runs: Path) -> Report:

@@ -28,6 +28,22 @@ Sources = Annotated[
         autocompletion=complete_run,
     ),
 ]
+Bits = Annotated[
+    int | None,
+    typer.Option(
+        metavar="32|16|8|4",
+        help="Store each weight of a language model in this many bits. 8 and 4 save memory and "
+        "time, but change the model's outputs.",
+    ),
+]
+RayAddress = Annotated[
+    str,
+    typer.Option(
+        metavar="HOST:PORT",
+        help="The address of the Ray cluster, or `local` to start one here. Defaults to the "
+        "cluster that this machine belongs to.",
+    ),
+]
 
 
 @dataclass(frozen=True)

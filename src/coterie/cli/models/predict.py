@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
+from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from coterie.cli.models.batch_options import PredictOptions
 from coterie.cli.models.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
-from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, Encoding, RunsFolder, command_output
-from coterie.cli.protect_inputs import check_outputs, recording_reads
-from coterie.config.chat_options import DEFAULT_OPTIONS
+from coterie.cli.output import (
+    DEFAULT_RUNS_FOLDER,
+    AsJson,
+    RunsFolder,
+    WriteOutput,
+    command_output,
+)
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
+from coterie.launch.protect_inputs import check_outputs, recording_reads
 from coterie.machine.keep_awake import keep_awake
-
-if TYPE_CHECKING:
-    from coterie.serving.loading.open import OpenedModel
-    from coterie.serving.outputs.class_predictions import Prediction
-
+from coterie.machine.signals import interrupted_by_sigterm
+from coterie.machine.torch_import import import_torch, keep_freed_memory
 
 InputFiles = Annotated[
     list[Path] | None,
@@ -34,142 +38,84 @@ InputFiles = Annotated[
 ]
 
 
-IdColumn = Annotated[
-    str,
-    typer.Option(
-        "--id",
-        metavar="COLUMN",
-        help="A column of the input to copy into the predictions, so that they can be joined.",
-    ),
-]
-
-
-@dataclass(frozen=True)
-class PredictOptions(ModelOptions):
-    probabilities: Annotated[
-        bool, typer.Option("--probabilities", help="Add the probability of every class.")
-    ] = False
-    encoding: Encoding = ""
-
-
 @expand_options(PredictOptions)
 def predict(
     source: Source,
     files: InputFiles = None,
-    options: PredictOptions = PredictOptions(),
-    out: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="Write the predictions to a .csv, .json or .jsonl file instead of printing them.",
-        ),
-    ] = None,
-    id_column: IdColumn = "",
+    *,
+    options: PredictOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
     """Run a trained model on files and print its predictions.
 
-    The predictions are printed as CSV. With `--json`, they include all output values.
+    The predictions are printed as CSV. With `--json`, they include all output values. With `--out`,
+    finished rows are saved as the job runs, so that `--resume` can continue it.
 
         coterie predict digits new.csv --out predictions.csv
         coterie predict people new.csv --id customer
+        coterie predict models/encoder corpus.parquet --out vectors.parquet --invite
     """
-    with command_output(as_json) as write_output, keep_awake():
-        from coterie.serving.outputs.predictions import (
-            as_csv,
-            as_json_values,
-            check_suffix,
-            write_predictions,
-        )
+    with command_output(as_json) as write_output, keep_awake(), interrupted_by_sigterm():
+        options.check()
+        if not options.uses_agents:
+            import_torch("coterie.serving.batch.predictor")
+            keep_freed_memory()
+        from coterie.launch.inference.predict import predictions
 
-        if out is not None:
-            check_suffix(out)
-        if id_column and not files:
-            raise JobError("--id names a column of an input file, but none is given. Add the file.")
-        is_table = not as_json if out is None else out.suffix.lower() == ".csv"
-        model, answers = _predict(source, files or [], options, out, runs, is_table, id_column)
-        if out is not None:
-            num_answers = write_predictions(answers, out)
-            write_output({"path": str(out), "samples": num_answers}, [f"Wrote {out}."])
-        elif as_json:
-            found = as_json_values(answers)
-            write_output({"model": model.name, "version": model.version, "answers": found}, ())
-        else:
-            write_output(None, [*as_csv(answers)])
-
-
-def _input_paths(names: list[Path]) -> list[Path]:
-    from coterie.data.files.sources import files_of
-    from coterie.data.files.table_folder import is_image_folder
-    from coterie.data.samples.images import list_images
-
-    images = [image for name in names if is_image_folder(name) for image in list_images(name)[0]]
-    return [*images, *(file.path for name in names for file in files_of(name))]
+        out = options.out
+        suffix = out.suffix.lower() if out else ".json" if as_json else ".csv"
+        if not files:
+            _predict_test_samples(source, options, runs, suffix, write_output)
+            return
+        with predictions(source, files, options, runs, suffix) as results:
+            if out:
+                errors = {"errors": results.num_errors} if options.max_errors else {}
+                note = f" {results.num_errors:,} rows have an error." * bool(results.num_errors)
+                found = {"path": str(out), "samples": len(results.spool), **errors}
+                write_output(found, [f"Wrote {out}.{note}"])
+            else:
+                _print(
+                    results.model, results, None if as_json else results.csv_lines(), write_output
+                )
 
 
-def _predict(
-    source: str,
-    files: list[Path],
-    options: PredictOptions,
-    out: Path | None,
-    runs: Path,
-    is_table: bool,
-    id_column: str,
-) -> tuple[OpenedModel, list[Prediction]]:
-    """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
-    from coterie.data.files.sources import DataSource
-    from coterie.data.files.table_folder import is_image_folder
-    from coterie.serving.inputs.input_forms import as_run_reads, read_files
+def _print(
+    model: Any, rows: Iterable[Any], lines: Iterator[str] | None, write_output: WriteOutput
+) -> None:
+    from coterie.serving.outputs.text_formats import as_json_values
+
+    if lines is None:
+        found = as_json_values([*rows])
+        write_output({"model": model.name, "version": model.version, "answers": found}, ())
+    while block := [*islice(lines or (), 1000)]:
+        write_output(None, block)
+
+
+def _predict_test_samples(
+    source: str, options: PredictOptions, runs: Path, suffix: str, write_output: WriteOutput
+) -> None:
+    from coterie.launch.inference.predict import check_files, check_probabilities
     from coterie.serving.loading.source import Source as ModelSource
-    from coterie.serving.outputs.chat_predictions import predict_chats
-    from coterie.serving.outputs.predictions import (
-        predict_files,
-        predict_test_samples,
-        predict_with_ids,
-    )
+    from coterie.serving.outputs.predictions import predict_test_samples
+    from coterie.serving.outputs.text_formats import as_csv, write_predictions
 
-    outputs = [out] if out is not None else []
-    found = ModelSource.find(source, runs)
-    check_outputs(outputs, [*_input_paths(files), found.path])
+    if options.id_column:
+        raise JobError("--id names a column of an input file, but none is given. Add the file.")
+    needs_file = options.uses_agents, options.outputs, options.temperature, options.schema
+    if any(needs_file) or suffix in (".parquet", ".npy"):
+        raise JobError("These options apply to an input file, but none is given. Add the file.")
+    check_files(ModelSource.find(source, runs), [], out := options.out)
     with recording_reads() as read:
         model = options.open_model(source, runs)
-        if is_table:  # A table has no fixed columns for the embeddings of tokens.
-            model = getattr(model, "pooled", None) or model
-        if options.probabilities and not getattr(model, "logits", None):
-            raise JobError(f"{model.name} does not predict classes. Remove --probabilities.")
-        fields = getattr(found.spec, "chat_options", DEFAULT_OPTIONS)
-        names = getattr(model, "columns", ())
-        data = [
-            path
-            if is_image_folder(path)
-            else as_run_reads(DataSource.of(path), found.spec, options.encoding, names)
-            for path in files
-        ]
-        if responses := predict_chats(model, data, fields, id_column):
-            answers = responses
-        elif id_column:
-            answers = predict_with_ids(model, data, id_column)
-        elif files:
-            answers = predict_files(model, *read_files(data, model), files[0])
-        else:
-            answers = list(predict_test_samples(model, source, runs))
-    check_outputs(outputs, read)
-    if options.probabilities:
-        _add_probabilities(model, answers, id_column)
-    return model, answers
-
-
-def _add_probabilities(model: OpenedModel, predictions: list[Prediction], id_column: str) -> None:
-    from coterie.serving.outputs.class_predictions import (
-        PROBABILITIES,
-        PROBABILITY,
-        add_probabilities,
-    )
-
-    if id_column == PROBABILITIES or id_column.startswith(f"{PROBABILITY}_"):
-        raise JobError(f"The name {id_column} is reserved for probabilities. Rename the ID column.")
-    add_probabilities(predictions, model.class_names, getattr(model, "logits", frozenset()))
+        check_probabilities(model.name, getattr(model, "logits", None), options)
+        rows = [*predict_test_samples(model, source, runs, options.probabilities)]
+    if out:
+        check_outputs([out], read)
+        write_predictions(rows, out)
+        write_output({"path": str(out), "samples": len(rows)}, [f"Wrote {out}."])
+    else:
+        _print(model, rows, as_csv(rows) if suffix == ".csv" else None, write_output)
 
 
 OutPath = Annotated[

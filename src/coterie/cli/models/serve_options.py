@@ -14,7 +14,7 @@ import typer
 
 from coterie.cli.inspection.dashboard import TlsCert, TlsKey, WithDashboard
 from coterie.cli.machines.machine_options import Invite
-from coterie.cli.models.model_options import ModelOptions
+from coterie.cli.models.model_options import Bits, ModelOptions, RayAddress
 from coterie.cli.output import Memory, WriteOutput
 from coterie.config.support import unsupported
 from coterie.errors import JobError
@@ -60,14 +60,7 @@ class SplitOptions(ModelOptions, PlacementSettings):
             "from measurements, and is the default with `--agents`.",
         ),
     ] = ""
-    bits: Annotated[
-        int | None,
-        typer.Option(
-            metavar="32|16|8|4",
-            help="Store each weight of a language model in this many bits. 8 and 4 save memory and "
-            "time, but change the model's outputs.",
-        ),
-    ] = None
+    bits: Bits = None
     speculation: Annotated[
         bool,
         typer.Option(
@@ -201,14 +194,7 @@ class ServeOptions(SplitOptions):
             metavar="local|ray", help="Run the replicas as local processes or on Ray Serve."
         ),
     ] = "local"
-    ray_address: Annotated[
-        str,
-        typer.Option(
-            metavar="HOST:PORT",
-            help="The address of the Ray cluster, or `local` to start one here. Defaults to the "
-            "cluster that this machine belongs to.",
-        ),
-    ] = ""
+    ray_address: RayAddress = ""
     wait: Annotated[bool, typer.Option("--wait", help="Wait until the run has saved weights.")] = (
         False
     )

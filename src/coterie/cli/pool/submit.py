@@ -8,7 +8,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
@@ -17,6 +17,9 @@ import typer
 
 import coterie
 from coterie.cli.help_screen import Command
+from coterie.cli.models.batch_options import PredictOptions
+from coterie.cli.models.evaluate import EvaluateOptions, evaluate, needs_one_machine
+from coterie.cli.models.predict import export, predict
 from coterie.cli.models.serve import check_serve_options, serve
 from coterie.cli.models.serve_options import ServeOptions
 from coterie.cli.option_groups import expand_options
@@ -30,6 +33,7 @@ from coterie.cli.output import (
 )
 from coterie.cli.training import train
 from coterie.cli.training.finetune import FinetuneOptions, finetune
+from coterie.config.run_names import run_name_like
 from coterie.errors import JobError
 
 if TYPE_CHECKING:
@@ -43,7 +47,11 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "finetune": finetune,
     "run": train.run,
     "serve": serve,
+    "predict": predict,
+    "evaluate": evaluate,
+    "export": export,
 }
+MODEL_COMMANDS = ("predict", "evaluate", "export")
 # The pool makes these choices itself, or nobody is there to see their result.
 REFUSED_OPTIONS = {
     *("--invite", "--dashboard", "--alone", "--dry-run", "--continue", "--keys", "--listen"),
@@ -163,8 +171,8 @@ def submit(
         list[str],
         typer.Argument(
             metavar="COMMAND [ARGS]",
-            help="`train`, `finetune`, `run` or `serve` with its usual options, or any "
-            "other program with its arguments.",
+            help="`train`, `finetune`, `run`, `serve`, `predict`, `evaluate` or `export` with its "
+            "usual options, or any other program with its arguments.",
             callback=reject_option,
         ),
     ],
@@ -179,6 +187,7 @@ def submit(
         coterie submit train job.yaml --epochs 20
         coterie submit finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
         coterie submit --priority high --max-replicas 2 serve support
+        coterie submit predict support prompts.jsonl --out answers.jsonl
         coterie submit --sweep batch=16,32,64 train job.yaml
         coterie submit --input . python -m project.train
     """
@@ -195,7 +204,9 @@ def submit(
         priority = priority_of(options.priority)
         offered: list[str] = []
         request = _request(words, given["runs"], options, queue, offered)
-        if options.sweep or options.trials:
+        if words[0] in MODEL_COMMANDS:
+            submissions = [_model_job(given, options, request, queue)]
+        elif options.sweep or options.trials:
             submissions = _sweep(given, options, request, queue, write_output)
         elif words[0] == "serve":
             submissions = [_server(given, request)]
@@ -216,7 +227,8 @@ def _without_run(words: list[str]) -> list[str]:
         return ["python", *words[1:]]
     if words[0] == "run" and words[1:] and words[1].endswith(".sh"):
         return ["bash", *words[1:]]
-    return words[1:] if words[0] == "coterie" and COMMANDS.keys() & words[1:2] else words
+    is_own = words[0] == "coterie" and (COMMANDS.keys() - MODEL_COMMANDS) & {*words[1:2]}
+    return words[1:] if is_own else words
 
 
 def _request(
@@ -370,6 +382,7 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
     from coterie.pool.on_ray import NO_SERVERS
     from coterie.pool.queue import Queue
     from coterie.pool.submission import submit_server
+    from coterie.serving.serving_log import FOLDER_PREFIX
 
     if Queue().is_on_ray():
         raise JobError(NO_SERVERS)
@@ -401,10 +414,48 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
         )
     num_devices = max(options.replicas, options.agents or 1, options.num_stages or 1)
     job = source.job and source.job.model_copy(update={"root": source.root})
-    submission = submit_server(options.name or source.name, job, num_devices, request)
+    submission = submit_server(
+        FOLDER_PREFIX + (options.name or source.name), job, num_devices, request
+    )
     is_language_model = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
     ports = {"http_port": options.port, "grpc_port": options.grpc_port, "after": after}
     return submission.model_copy(update={"is_language_model": is_language_model, **ports})
+
+
+def _model_job(
+    given: Mapping[str, Any], submitted: SubmitOptions, request: Request, queue: Queue
+) -> Submission:
+    """Queue `predict`, `evaluate` or `export`. It waits for a job that still trains its model."""
+    from coterie.launch.inference.predict import check_files
+    from coterie.pool.submission import submit_at_home, submit_server
+    from coterie.serving.replicas.invitation import check_sendable
+
+    command, files = request.words[0], given.get("files")
+    if submitted.sweep or submitted.trials or submitted.best or given.get("engine") == "ray":
+        raise JobError(
+            f"A queued `{command}` has no --sweep, --trials, --best or --engine. Remove it."
+        )
+    name = "/".join(filter(None, [given.get("source") or given["run"], given.get("task")]))
+    source, after = _served_source(name, request.runs)
+    name = run_name_like(submitted.name or f"{command}-{source.name}")
+    options: Any = None
+    if command == "predict":
+        if not (files and given["out"]):
+            raise JobError("A queued `predict` has no screen. Name an input file, and add --out.")
+        (options := _options(PredictOptions, given)).order("")
+    elif command == "evaluate" and files:
+        options = _options(EvaluateOptions, given)
+        options = None if needs_one_machine(source, files, options, request.runs) else options
+    if options is None:
+        return submit_at_home(name, request, queue).model_copy(update={"after": after})
+    replace(options, listen="pool").check()
+    check_files(source, files or (), options.out)
+    check_sendable(source := options.sent_source(source))
+    num_devices = max(options.agents or 1, options.placement.num_stages or 1)
+    submission = submit_server(name, source.job, num_devices, request)
+    is_language_model = source.is_huggingface or hasattr(source.spec, "chat_options")
+    values = {"after": after, "is_batch": True, "is_language_model": is_language_model}
+    return submission.model_copy(update=values)
 
 
 def _served_source(name: str, runs: Path) -> tuple[Source, int]:

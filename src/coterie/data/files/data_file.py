@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import bz2
+import codecs
 import gzip
 import io
 import lzma
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path, PurePath
 from typing import Any, TypeVar
 
 from coterie.config.data_names import COMPRESSIONS, uncompressed
 from coterie.config.installed import require_package
 from coterie.config.text_encoding import NAME_ENCODING, as_unicode, parse_text
-from coterie.data.files.size_limits import check_expansion, check_record
+from coterie.data.files.size_limits import MAX_RECORD_BYTES, check_expansion, check_record
 from coterie.data.progress import progress
 from coterie.data.tables.excel import sheet_as_csv
 from coterie.errors import JobError, quoted
@@ -68,6 +69,38 @@ class DataFile:
     def parse(self, name: str, parse: Callable[[str], T]) -> T:
         """Parse the text of the file, or raise JobError if it needs an encoding that is unknown."""
         return parse_text(self.read_unicode(), name, parse, NAME_ENCODING)
+
+    def renumbered(self, text: str) -> str:
+        """Correct the line numbers in a message, if this is only a piece of a file."""
+        return text
+
+    def is_utf8(self) -> bool:
+        """Check whether this is a file of valid UTF-8, without holding its text."""
+        with suppress(UnicodeDecodeError):
+            texts = codecs.iterdecode(self._chunks(), "utf-8")
+            return self.path.is_file() and not any("\0" in t or t[-1:] == "\x1a" for t in texts)
+        return False
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines with their ends. A file in UTF-8 is not held in memory."""
+        if self.encoding or not self.is_utf8():
+            yield from io.StringIO(self.parse("the data", str), newline="")
+            return
+        with (
+            self.path.open("rb") as raw,
+            io.TextIOWrapper(self._decompressed(raw), "utf-8-sig", newline="") as text,
+        ):
+            for number, line in enumerate(iter(lambda: text.readline(MAX_RECORD_BYTES + 1), ""), 1):
+                check_record(len(line), partial(int, number))
+                yield line
+
+    def mentions(self, word: bytes) -> bool:
+        """Check whether the content has a word in any case, in UTF-8 or UTF-16."""
+        last = b""
+        for chunk in [self.read_bytes()] if self.suffix == EXCEL else self._chunks():
+            if word in (last := last[-len(word) :] + chunk.replace(b"\0", b"").lower()):
+                return True
+        return False
 
     def read_unicode(self) -> bytes:
         """Return the content of a text file, converted from its encoding if that is known."""

@@ -185,6 +185,8 @@ def choose_encoding(
         with reading(file):
             if not file.path.is_file() or file.suffix in BINARY:  # A pipe can be read only once.
                 continue
+            if not (chosen or usual) and file.is_utf8():
+                continue
             found = detect_encoding(content := file.read_bytes(), words, chosen or usual or "")
         if found and not chosen:
             chosen = found

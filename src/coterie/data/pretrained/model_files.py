@@ -30,8 +30,9 @@ ADAPTER_WEIGHTS_FILE = "adapter_model.safetensors"
 TOKENIZER_SETTINGS_FILE = "tokenizer_config.json"
 TEMPLATES = "additional_chat_templates"
 TEXT_SUFFIXES = ("json", "txt", "jinja", "model", "tiktoken", "spm", "codes")
+MODULE_FOLDER = r"[0-9]+_\w+"  # of sentence-transformers
 SENDABLE_FILES = re.compile(
-    rf"({TEMPLATES}/)?[^./\\][^/\\]*\.(safetensors|{'|'.join(TEXT_SUFFIXES)})"
+    rf"(({TEMPLATES}|{MODULE_FOLDER})/)?[^./\\][^/\\]*\.(safetensors|{'|'.join(TEXT_SUFFIXES)})"
 )
 # The names that transformers reads beside a model or a tokenizer. Any other file may be private.
 COMPANION_FILES = re.compile(
@@ -40,6 +41,7 @@ COMPANION_FILES = re.compile(
     r"|(entity_|target_)?vocab\.json|vocab-(src|tgt)\.json|(vocab|merges)\.txt|bpe\.codes"
     r"|(tokenizer|tiktoken|spiece|spm(_char)?|sentencepiece(\.bpe)?)\.model|(source|target)\.spm"
     rf"|(chat_template|{TEMPLATES}/.*)\.jinja"
+    r"|(modules|sentence_[\w-]+_config|config_sentence_transformers)\.json"
 )
 # Apart from those, such files are usually reports of training. A model opens offline without them.
 OTHER_TEXTS = re.compile(r"(?!.*(config|modules|index))[^/]*\.(json|txt)")
@@ -73,7 +75,10 @@ def model_files(folder: Path, with_weights: bool, is_from_hub: bool = False) -> 
             return with_weights and (is_usual or name in own)
         return is_from_hub or name in own or bool(COMPANION_FILES.fullmatch(name))
 
-    paths = sorted([*folder.iterdir(), *folder.glob(f"{TEMPLATES}/*")])
+    names = (CONFIG_FILE, SINGLE_FILE) if (folder / "modules.json").is_file() else ()
+    modules = [path for name in names for path in folder.glob(f"[0-9]*_*/{name}")]
+    own |= {path.relative_to(folder).as_posix() for path in modules}
+    paths = sorted([*folder.iterdir(), *folder.glob(f"{TEMPLATES}/*"), *modules])
     files = {path.relative_to(folder).as_posix(): path for path in paths if path.is_file()}
     return {n: path for n, path in files.items() if SENDABLE_FILES.fullmatch(n) and is_wanted(n)}
 

@@ -25,6 +25,7 @@ from coterie.data.features.table_encoding import (
     unfamiliar_values,
 )
 from coterie.data.files.data_file import EXCEL, DataFile
+from coterie.data.files.pieces import Piece
 from coterie.data.files.sources import Data, files_of
 from coterie.data.files.sources import reading as reading
 from coterie.data.files.table_folder import is_image_folder
@@ -101,7 +102,7 @@ class FileReader:
             if not is_csv or self._reads_records:
                 names = dict.fromkeys([*self.columns, column] if is_csv else [column])
                 return read_records(file, [*names], known_values(self.encoding)).column(column)
-            texts = self._text_columns if self._content == "text" else ()
+            texts = self.text_columns if self._content == "text" else ()
 
             def parse(text: str) -> list[str]:
                 table = parse_csv(
@@ -133,7 +134,7 @@ class FileReader:
         return {self.specs[0].name: cells}, notes
 
     @property
-    def _text_columns(self) -> Sequence[str]:
+    def text_columns(self) -> Sequence[str]:
         names = [spec.name for spec in self.specs]
         return self.columns or (names if len(names) > 1 else [TEXT_COLUMN])
 
@@ -199,7 +200,7 @@ class FileReader:
         ]
 
     def _read_text_table(self, file: DataFile) -> Samples:
-        wanted = self._text_columns
+        wanted = self.text_columns
 
         def parse(text: str) -> CsvTable:
             return parse_csv(text, wanted, texts=wanted, is_sheet=file.suffix == EXCEL).select(
@@ -260,6 +261,9 @@ class FileReader:
 
 def warn(path: Data, notes: Iterable[str]) -> None:
     """Print warnings about a file or folder."""
+    if isinstance(path, Piece):
+        path.notes.extend(map(path.renumbered, notes))
+        return
     for note in notes:
         print(printable(f"{WARNING_PREFIX}{path}: {note}"), file=sys.stderr)
 

@@ -139,7 +139,7 @@ def _models(
     arguments: ServeArguments, ask_host: AskHost | None, stack: ExitStack
 ) -> NewerModels[ServedModel]:
     from coterie.serving.loading.open import newest_version, open_model  # only replicas load torch
-    from coterie.serving.replicas.replica import open_sent
+    from coterie.serving.replicas.model_files import open_sent
 
     options: dict[str, Any] = {
         key: getattr(arguments, key) or None for key in ("model", "device", "use")

@@ -41,6 +41,7 @@ SERVICES = {
     "generator": "coterie.stages.post_training.generator:GeneratorService",
     "generate": "coterie.stages.generation.stage:GenerationStage",
     "predict": "coterie.serving.stages.stage:PredictionStage",
+    "batch": "coterie.serving.batch.service:BatchService",
     REPLICA: "coterie.serving.replicas.replica:Replica",
 }
 

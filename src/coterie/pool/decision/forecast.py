@@ -64,7 +64,8 @@ class Forecast:
         self.can_resume = measured.can_resume is not False
         if job.is_script:
             self.can_resume = job.is_resumable or bool(measured.can_resume and measured.steps)
-        self.min_devices = max(1, job.min_devices, measured.num_stages)
+        needed = 0 if job.is_server else measured.replicas  # by the split model of a batch job
+        self.min_devices = max(1, job.min_devices, measured.num_stages, needed)
         self.max_devices = max(self.min_devices, self._useful_devices())
         self.start_s = PROCESS_S + measured.start_s
         # Other jobs that start on the same machine distort a short measurement.

@@ -723,10 +723,10 @@ class Ranks(Record, kind="ranks"):
 
 
 class Roles(Record, kind="roles"):
-    """The agents of GRPO or distillation have new roles."""
+    """The agents of GRPO, distillation or a batch job have new roles."""
 
     roles: Mapping[str, Sequence[str]]
-    """What each agent does: "learns", "generates" or "teaches"."""
+    """What each agent does: "learns", "generates", "teaches" or "predicts"."""
     text: str
     """A description for the screen."""
     reasons: Sequence[str]
@@ -1255,7 +1255,7 @@ class Reconciled(Record, kind="reconciled"):
 
 
 class Demand(Record, kind="demand"):
-    """A server that machines can join wants another number of replicas."""
+    """A server that machines can join, or a split batch job, wants another number of replicas."""
 
     replicas: int
     """The number that it wants. Each stage of a split model counts as one."""

@@ -32,7 +32,7 @@ from coterie.serving.loading.open import OpenedModel, without_generation
 from coterie.serving.models.policy import check_traceable
 from coterie.serving.models.sentence_embeddings import SentenceEncoder
 from coterie.serving.models.torch_model import TorchModel, call_module, name_outputs
-from coterie.serving.outputs.predictions import writing
+from coterie.serving.outputs.text_formats import writing
 
 SUFFIXES = {"safetensors": ".safetensors", "torch-export": ".pt2", "onnx": ".onnx"}
 

@@ -31,7 +31,7 @@ from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, is_language_model
 from coterie.serving.models import huggingface
 from coterie.serving.models.sentence_embeddings import sentence_files
-from coterie.serving.outputs.predictions import writing
+from coterie.serving.outputs.text_formats import writing
 from coterie.tasks.images import processor_config
 
 

@@ -77,7 +77,7 @@ from coterie.serving.loading.pretrained import fitting_version, language_source,
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
 from coterie.serving.models.sentence_embeddings import sentence_files
-from coterie.serving.outputs.predictions import writing
+from coterie.serving.outputs.text_formats import writing
 
 
 def is_language_export(source: Source, merge: bool) -> bool:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from copy import deepcopy
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -158,25 +159,30 @@ def tokenize_texts(
         names.add(MASK)
     options = {"return_token_type_ids": SEGMENTS in names} if TOKENS in names else {}
 
-    def prepare(inputs: Arrays) -> Mapping[str, Tensor]:
+    def encode(inputs: Arrays, pads: bool) -> Any:
         first, *second = ([as_text(raw) for raw in each] for each in _text_columns(inputs))
-        encoded = tokenizer(
+        return tokenizer(
             [settings.apply(text) for text in first],
             *second,
-            padding=len(first) > 1,
+            padding=pads and len(first) > 1,
             truncation=max_tokens is not None,
             max_length=max_tokens,
-            return_tensors="pt",
             **options,
         )
-        return {name: ids for name, ids in encoded.items() if name in names or TOKENS not in names}
+
+    def prepare(inputs: Arrays) -> Mapping[str, Tensor]:
+        kept = (e for e in encode(inputs, True).items() if e[0] in names or TOKENS not in names)
+        return {name: torch.from_numpy(np.array(ids, np.int64)) for name, ids in kept}
+
+    def lengths(inputs: Arrays) -> list[int]:
+        return [*map(len, encode(inputs, False)[TOKENS])]
 
     if len(columns or ()) == 2:
-        return Preprocessing(PAIRS, prepare, (NAMED_PAIRS,), max_tokens)
+        return Preprocessing(PAIRS, prepare, (NAMED_PAIRS,), max_tokens, lengths=lengths)
     if is_encoder:
         counter = _token_counter(tokenizer, settings)
-        return Preprocessing(TEXTS, prepare, (), max_tokens, count_tokens=counter)
-    return Preprocessing(TEXTS, prepare, (PAIRS, NAMED_PAIRS), max_tokens)
+        return Preprocessing(TEXTS, prepare, (), max_tokens, count_tokens=counter, lengths=lengths)
+    return Preprocessing(TEXTS, prepare, (PAIRS, NAMED_PAIRS), max_tokens, lengths=lengths)
 
 
 def _token_counter(tokenizer: Any, settings: TextSettings) -> Callable[[str], int]:

@@ -63,17 +63,20 @@ def read_first(forms: Sequence[Form], read: Callable[[Form], T], refusal: type[E
 
 
 def read_in_any_form(
-    model: ServedModel, files: Sequence[Path | DataFile], read: Callable[[Form], T]
+    forms: Sequence[Form],
+    columns: Sequence[str],
+    generates: bool,
+    files: Sequence[DataFile],
+    read: Callable[[Form], T],
 ) -> T:
     """Read files in the form that they have.
 
     Other fields of a file are ignored. So a file that has `text_pair` must not be read as single
     texts, even if it cannot be read as pairs.
     """
-    forms = input_forms(model)
-    if is_language_model(model) and any(file.suffix.lower() in TABLES for file in files):
+    if generates and any(file.suffix.lower() in TABLES for file in files):
         forms = forms[:1]  # A table of prompts must not be mistaken for token ids.
-    if not getattr(model, "columns", ()):
+    if not columns:
         for form in forms[1:]:
             name = form[-1].name
             if name != forms[0][-1].name and any(_mentions(file, name) for file in files):
@@ -81,14 +84,13 @@ def read_in_any_form(
     return read_first([form for form in forms if len(form) <= len(forms[0])], read, JobError)
 
 
-def _mentions(file: Path | DataFile, name: str) -> bool:
+def _mentions(file: DataFile, name: str) -> bool:
     if file.suffix.lower() not in FILES_WITH_NAMES:
         return False
     try:
-        content = file.read_bytes()
+        return any(part.mentions(name.encode()) for part in file.files())
     except (OSError, JobError):  # The reader reports it.
         return False
-    return name.encode() in content.replace(b"\0", b"").lower()  # UTF-16 has zeros in between.
 
 
 def as_run_reads(
@@ -114,7 +116,11 @@ def read_files(paths: Sequence[Data], model: ServedModel) -> tuple[Samples, list
     """Return the samples of all files in order, and the file of each unless one file was named."""
     files = [file for path in paths for file in expand_folder(path)]
     parts = read_in_any_form(
-        model, files, lambda form: [reader_for(model, form).read(file) for file in files]
+        input_forms(model),
+        getattr(model, "columns", ()),
+        is_language_model(model),
+        files,
+        lambda form: [reader_for(model, form).read(file) for file in files],
     )
     for file, part in zip(files, parts, strict=True):
         for name, values in part.items():

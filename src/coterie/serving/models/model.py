@@ -25,6 +25,7 @@ class Batching:
     is_coupled: bool = False  # the model computes across rows, so a batch cannot be divided
     call_s: float = field(default=0.0, compare=False)  # the time that a small batch took
     was_tried: bool = True  # False if the model could not read synthetic samples
+    is_unsteady: bool = field(default=False, compare=False)  # It is random or keeps state.
 
 
 _INDEPENDENT = Batching()

@@ -25,7 +25,24 @@ def describe_outputs(
     >>> row["prediction"], round(row["probability"], 6)
     ('dog', 0.9)
     """
+    return as_rows(class_columns(outputs, class_names, logits))
+
+
+def as_rows(columns: Mapping[str, Any]) -> Iterator[Prediction]:
+    """Turn columns, which are lists or arrays, into rows of Python values."""
+    lists = (each if isinstance(each, list) else each.tolist() for each in columns.values())
+    return (dict(zip(columns, row, strict=True)) for row in zip(*lists, strict=True))
+
+
+def class_columns(
+    outputs: Mapping[str, NDArray[Any]],
+    class_names: tuple[str, ...],
+    logits: frozenset[str],
+    has_probabilities: bool = False,
+) -> dict[str, Any]:
+    """Return the predicted classes, the outputs, and optionally the probability of every class."""
     chosen: dict[str, list[Any]] = {}
+    others = {}
     for name in (name for name in outputs if name in logits):
         probabilities_BC = softmax(outputs[name])
         classes_B = probabilities_BC.argmax(axis=1)
@@ -36,22 +53,11 @@ def describe_outputs(
         chosen[prefix + PROBABILITY] = probabilities_BC.max(axis=1).tolist()
         for row in np.flatnonzero(np.isnan(probabilities_BC).any(axis=1)):
             chosen[prefix + PREDICTION][row] = chosen[prefix + PROBABILITY][row] = None
-    values = {name: output.tolist() for name, output in outputs.items()}
-    for sample in range(len(next(iter(outputs.values())))):
-        yield {name: column[sample] for name, column in (chosen | values).items()}
-
-
-def add_probabilities(
-    predictions: list[Prediction], class_names: tuple[str, ...], logits: frozenset[str]
-) -> None:
-    """Add the probability of every class to predictions from `describe_outputs`."""
-    for name in sorted(logits) if predictions else ():
-        probabilities_BC = softmax(np.array([each[name] for each in predictions]))
-        num_classes = probabilities_BC.shape[1]
-        names = class_names if len(class_names) == num_classes else [*map(str, range(num_classes))]
-        prefix = f"{name}_" if f"{name}_{PREDICTION}" in predictions[0] else ""
-        for each, row in zip(predictions, probabilities_BC.tolist(), strict=True):
-            each[prefix + PROBABILITIES] = dict(zip(names, row, strict=True))
+        if has_probabilities:
+            names = class_names if are_named else [*map(str, range(probabilities_BC.shape[1]))]
+            rows = [dict(zip(names, row, strict=True)) for row in probabilities_BC.tolist()]
+            others[name] = prefix + PROBABILITIES, rows
+    return {**chosen, **outputs, **dict(others[name] for name in sorted(others))}
 
 
 def softmax(logits_BC: NDArray[Any]) -> NDArray[np.float64]:

@@ -6,13 +6,12 @@ Legend of shape suffixes: S samples, K outputs of a sample.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
 from coterie.config.chat_options import ChatOptions
@@ -32,21 +31,20 @@ from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 from coterie.llm.training.loss import mean_loss
 from coterie.llm.training.packing import count_labels
-from coterie.llm.training_data.chat_examples import tokenize_file
+from coterie.llm.training_data.chat_examples import image_files, tokenize_file
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_modules import device_of
 from coterie.runs.log.event_text import join_some
+from coterie.serving.batch.messages import ENCODED, EXAMPLE
 from coterie.serving.inputs.extra_column import read_with_column
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
 from coterie.serving.loading.open import describe_model, merged_use
 from coterie.serving.models.huggingface import max_tokens
 from coterie.serving.models.model import Arrays
-from coterie.serving.models.torch_model import TorchModel, as_array, call_module
-from coterie.serving.outputs.predictions import predict_files
+from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.outputs.scores import Scores, classification_scores, regression_scores
 from coterie.tasks.building.table_task import read_dataset
-from coterie.tasks.datasets.samples import SCORE_BATCH_SIZE
 
 DEFAULT_LABEL = "label"
 DEFAULT_MAX_TOKENS = 1024  # for a model that states no limit
@@ -56,9 +54,17 @@ REGRESSION_LOSSES = (
 )
 BINARY_LOSSES = ("binary_cross_entropy_with_logits", "BCEWithLogitsLoss")
 
+# Takes a model, its inputs and the place of each sample, and returns a row of outputs for each.
+Predict = Callable[[Any, Arrays, Sequence[str]], NDArray[Any]]
+
 
 def evaluate_file(
-    trained: TrainedModel, path: Path | DataSource, label: str, use: Mapping[str, Any]
+    trained: TrainedModel,
+    path: Path | DataSource,
+    label: str,
+    use: Mapping[str, Any],
+    predict: Predict,
+    has_agents: bool,
 ) -> Scores:
     """Score a model on labelled data. `label` names a table's column, or is "" for the default.
 
@@ -76,25 +82,25 @@ def evaluate_file(
                 "A language model is evaluated on the conversations or texts of a file. Remove "
                 "--label, and any --use key other than `tokenizer` and `template_options`."
             )
-        return _evaluate_conversations(trained, path, merged_use(trained.source.spec, use))
+        merged = merged_use(trained.source.spec, use)
+        return _evaluate_conversations(trained, path, merged, predict if has_agents else None)
     require_package("sklearn", "evaluation on a file", "tables")
     model = describe_model(trained, use)
     if not isinstance(model, TorchModel) or len(model.outputs) != 1:
         raise _not_comparable(model.name)
     if isinstance(spec := trained.source.spec, TableSpec):
-        return _evaluate_table(
-            model, spec.model_copy(update={"label": label or spec.label}), path, trained.source.root
-        )
+        spec = spec.model_copy(update={"label": label or spec.label})
+        return _evaluate_table(model, spec, path, trained.source.root, predict)
     loss = _loss_name(trained)
     classes = _classes_of(model, loss)
     if DataSource.of(path).is_image_folder():
         if label:
             raise JobError("The labels of images are the names of their folders. Remove --label.")
-        outputs_SK, labels_S = _predict_images(model, DataSource.of(path).path, classes)
+        outputs_SK, labels_S = _predict_images(model, DataSource.of(path).path, classes, predict)
     else:
         federation = getattr(trained.source.job, "federation", None)
         label = label or (federation.label if federation else DEFAULT_LABEL)
-        outputs_SK, labels_S = _predict_rows(model, path, label, classes)
+        outputs_SK, labels_S = _predict_rows(model, path, label, classes, predict)
     if is_binary := classes and outputs_SK.shape[1] == 1:  # the logit of the second class
         outputs_SK = np.hstack([np.zeros_like(outputs_SK), outputs_SK])
     return _score(outputs_SK, labels_S, classes, bool(is_binary or model.logits))
@@ -108,7 +114,9 @@ def warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
         warn(path, ["The model was trained on this data, so it will score worse on new data."])
 
 
-def _evaluate_conversations(trained: TrainedModel, path: Path | DataSource, use: UseSpec) -> Scores:
+def _evaluate_conversations(
+    trained: TrainedModel, path: Path | DataSource, use: UseSpec, predict: Predict | None
+) -> Scores:
     """Compute the loss on the tokens that training would learn from."""
     tokenizer = find_tokenizer(trained, use.tokenizer, use.template_options)
     spec = trained.source.spec
@@ -121,9 +129,18 @@ def _evaluate_conversations(trained: TrainedModel, path: Path | DataSource, use:
     stop_ids = listed_ids(module.generation_config.eos_token_id)
     examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)), options, stop_ids)
     warn(path, [note.removeprefix(f"{path}: ") for note in notes])
-    if device_of(module).type == "cpu":  # Half precision is slow on most CPUs.
-        module.float()
-    loss = mean_loss(module, examples, vision=options.vision)
+    if predict:
+        if any(map(image_files, examples)):
+            raise JobError(
+                "Chats with images are evaluated in one process. Run the command directly."
+            )
+        rows = as_objects({key: each[key] for key in ("input_ids", "labels")} for each in examples)
+        losses_S = predict(None, {EXAMPLE: rows}, _places(path, len(rows)))[:, 0]
+        loss = float(np.average(losses_S, weights=[count_labels([each]) for each in examples]))
+    else:
+        if device_of(module).type == "cpu":  # Half precision is slow on most CPUs.
+            module.float()
+        loss = mean_loss(module, examples, vision=options.vision)
     if not math.isfinite(loss):
         raise JobError(
             f"The model's loss on {path} is {loss}. Choose other weights with --step. "
@@ -134,7 +151,7 @@ def _evaluate_conversations(trained: TrainedModel, path: Path | DataSource, use:
 
 
 def _evaluate_table(
-    model: TorchModel, spec: TableSpec, path: Path | DataSource, root: str
+    model: TorchModel, spec: TableSpec, path: Path | DataSource, root: str, predict: Predict
 ) -> Scores:
     """Score the run of a table task, on rows that are read as its own test data is."""
     if spec.label in spec.column_names:
@@ -142,12 +159,10 @@ def _evaluate_table(
     rows = read_dataset(
         path, spec, is_training=False, remedy="Correct it, or remove its row.", root=root
     )
-    (inputs, labels_S), device = rows.tensors, device_of(model.module)
-    with torch.inference_mode():
-        batches = torch.split(inputs, SCORE_BATCH_SIZE)
-        parts = [call_module(model.module, batch, device) for batch in batches]
+    inputs, labels_S = rows.tensors
+    outputs_SK = predict(model, {ENCODED: inputs.numpy()}, _places(path, len(inputs)))
     classes = _classes_of(model, loss="") if spec.classes else ()
-    return _score(as_array(torch.cat(parts)), labels_S.flatten().numpy(), classes, True)
+    return _score(outputs_SK, labels_S.flatten().numpy(), classes, True)
 
 
 def _loss_name(trained: TrainedModel) -> str:
@@ -184,7 +199,7 @@ def _not_comparable(name: str) -> JobError:
 
 
 def _predict_images(
-    model: TorchModel, folder: Path, classes: Sequence[str]
+    model: TorchModel, folder: Path, classes: Sequence[str], predict: Predict
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     if model.inputs[0].content != "image" or not classes:
         raise JobError(
@@ -195,11 +210,11 @@ def _predict_images(
     warn(folder, notes)
     labels_S = np.array(class_numbers(images, classes, folder))
     inputs = {model.inputs[0].name: as_objects(image.path for image in images)}
-    return _outputs(model, inputs, [str(image.path) for image in images], folder), labels_S
+    return predict(model, inputs, [str(image.path) for image in images]), labels_S
 
 
 def _predict_rows(
-    model: TorchModel, path: Path | DataSource, label: str, classes: Sequence[str]
+    model: TorchModel, path: Path | DataSource, label: str, classes: Sequence[str], predict: Predict
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return the outputs and the labels of the rows that have a label."""
     if model.inputs[0].content == "image":
@@ -207,14 +222,14 @@ def _predict_rows(
             f"{model.name} reads images, and {path} is not a folder. Name a folder with a "
             "subfolder of images for each class."
         )
-    inputs, _, cells = read_with_column([path], model, label)
+    inputs, cells = read_with_column(path, model, label)
     is_missing = lacks_label if classes else is_blank
     labelled = {n: c for n, c in enumerate(cells, start=1) if c in classes or not is_missing(c)}
     if skipped := [str(n) for n in range(1, len(cells) + 1) if n not in labelled]:
         warn(path, [f"Skipped because {label} is missing: sample {join_some(skipped, ', ')}."])
     with reading(path):
         labels_S = _parse_labels(labelled, label, classes)
-    return _outputs(model, inputs, (), path)[[n - 1 for n in labelled]], labels_S
+    return predict(model, inputs, _places(path, len(cells)))[[n - 1 for n in labelled]], labels_S
 
 
 def _parse_labels(cells: Mapping[int, str], label: str, classes: Sequence[str]) -> NDArray[Any]:
@@ -231,13 +246,9 @@ def _parse_labels(cells: Mapping[int, str], label: str, classes: Sequence[str]) 
     return np.array([indices[cell] for cell in cells.values()])
 
 
-def _outputs(
-    model: TorchModel, inputs: Arrays, files: Sequence[str], path: Path | DataSource
-) -> NDArray[Any]:
-    predictions = predict_files(model, inputs, files, path)
-    return np.array([each[model.outputs[0].name] for each in predictions]).reshape(
-        len(predictions), -1
-    )
+def _places(path: Path | DataSource, num_samples: int) -> list[str]:
+    name = str(path)
+    return [f"{name}, sample {number + 1}" for number in range(num_samples)]
 
 
 def _score(

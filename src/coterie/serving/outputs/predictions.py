@@ -1,36 +1,25 @@
-"""Turns files into a model's inputs, and its outputs into the results of `coterie predict`."""
+"""Turns files into a model's inputs, and predicts the first test samples of a run."""
 
 from __future__ import annotations
 
-import codecs
-import csv
-import io
-import json
-import math
-import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from torch import Tensor
 
 from coterie.config.fields import CallableRef
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
-from coterie.data.files.sources import Data, DataSource
-from coterie.errors import JobError, quoted
+from coterie.data.files.sources import DataSource
+from coterie.errors import JobError
 from coterie.llm.chat.image_inputs import process_images
 from coterie.llm.generation.request import Request
 from coterie.llm.generation.text import as_outputs
 from coterie.llm.training_data.chat_examples import image_files
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
-from coterie.runs.log.event_log import WARNING_PREFIX
-from coterie.runs.spreadsheet_text import escape_formula
-from coterie.serving.inputs.extra_column import read_with_column
 from coterie.serving.inputs.input_forms import as_run_reads, read_files
 from coterie.serving.inputs.preprocessing import read_tensors
 from coterie.serving.inputs.raw_tables import federated_task
@@ -40,11 +29,9 @@ from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import Arrays, ServedModel
 from coterie.serving.models.torch_model import TorchModel, as_array
 from coterie.serving.outputs.class_predictions import (
-    PREDICTION,
-    PROBABILITIES,
-    PROBABILITY,
     Prediction,
-    describe_outputs,
+    as_rows,
+    class_columns,
 )
 from coterie.serving.rows import predict_in_batches
 from coterie.tasks.building.kinds import from_spec
@@ -54,7 +41,6 @@ from coterie.tasks.huggingface import LABELS
 from coterie.tasks.post_training import PostTrainingData
 
 BATCH_SIZE = 256
-IMAGE_BATCH_SIZE = 32  # the activations of one image can take tens of megabytes
 NUM_SHOWN = 10
 
 
@@ -81,150 +67,17 @@ def preprocess(run: str | Path, data: str | Path, *, runs: str | Path = DEFAULT_
 
 
 def predict_all(
-    model: ServedModel, inputs: Arrays, files: Sequence[str] = ()
+    model: ServedModel, inputs: Arrays, has_probabilities: bool = False
 ) -> Iterator[Prediction]:
-    """Yield a prediction for each sample, with its file name if `files` are given."""
+    """Yield a prediction for each of a few samples."""
     logits: frozenset[str] = getattr(model, "logits", frozenset())
-    reads_images = any(spec.content == "image" for spec in getattr(model, "inputs", ()))
-    batch_size = IMAGE_BATCH_SIZE if reads_images else BATCH_SIZE
-    for start, outputs in predict_in_batches(model, inputs, batch_size):
-        predictions = describe_outputs(outputs, model.class_names, logits)
-        for sample, prediction in enumerate(predictions, start=start):
-            yield {"file": files[sample], **prediction} if files else prediction
+    for _, outputs in predict_in_batches(model, inputs, BATCH_SIZE):
+        yield from as_rows(class_columns(outputs, model.class_names, logits, has_probabilities))
 
 
-def predict_files(
-    model: ServedModel, inputs: Arrays, files: Sequence[str], only_file: Data
-) -> list[Prediction]:
-    """Predict all samples, which come from `files`, or from `only_file` if that list is empty.
-
-    Errors and warnings name the file and the sample.
-    """
-
-    def place(sample: int) -> str:
-        if not files:
-            return f"{only_file}, sample {sample + 1}"
-        return f"{files[sample]}, sample {sample - files.index(files[sample]) + 1}"
-
-    predictions: list[Prediction] = []
-    try:
-        predictions.extend(predict_all(model, inputs, files))
-    except JobError:
-        num_samples = len(next(iter(inputs.values())))
-        for n in range(len(predictions), min(len(predictions) + BATCH_SIZE, num_samples)):
-            try:
-                model.predict({name: values[n : n + 1] for name, values in inputs.items()})
-            except JobError as error:
-                raise JobError(f"{place(n)}: {error}") from None
-        raise
-    if undecided := [n for n, prediction in enumerate(predictions) if None in prediction.values()]:
-        print(
-            f"{WARNING_PREFIX}{len(undecided)} of {len(predictions)} samples have no "
-            f"prediction, because the model's outputs are not finite. The first is "
-            f"{place(undecided[0])}.",
-            file=sys.stderr,
-        )
-    return predictions
-
-
-def predict_with_ids(model: ServedModel, paths: Sequence[Data], column: str) -> list[Prediction]:
-    """Predict the rows of tables, and begin each prediction with the row's text in a column."""
-    inputs, files, ids = read_with_column(paths, model, column)
-    predictions = predict_files(model, inputs, files, paths[0])
-    if column in predictions[0] or column in dict(_cells(predictions[0])):
-        raise JobError(f"The predictions have their own column {column}. Rename the ID column.")
-    return [{column: id_, **each} for id_, each in zip(ids, predictions, strict=True)]
-
-
-def as_csv(predictions: Iterable[Prediction]) -> Iterator[str]:
-    """Yield the lines of a CSV table, with a column for each value other than class logits.
-
-    >>> [*as_csv([{"prediction": "cat", "probability": 0.75, "output": [1.0, -1.0]}])]
-    ['prediction,probability', 'cat,0.75']
-    >>> [*as_csv([{"output": [1.0, -1.0]}])]
-    ['output_0,output_1', '1.0,-1.0']
-    """
-    rows = [dict(_cells(prediction)) for prediction in predictions]
-    names = dict.fromkeys(name for row in rows for name in row)  # outputs may differ in length
-    if rows:
-        yield _csv_line(names)
-    yield from (_csv_line(row.get(name) for name in names) for row in rows)
-
-
-def _cells(prediction: Prediction) -> Iterator[tuple[str, Any]]:
-    """Yield the column names and values of a row, without the logits of a predicted class."""
-    for name, value in prediction.items():
-        if name.endswith(PROBABILITIES) and isinstance(value, dict):
-            prefix = name.removesuffix(PROBABILITIES) + PROBABILITY
-            for label, number in value.items():
-                yield f"{prefix}_{label}", None if math.isnan(number) else f"{number:.6g}"
-        elif not isinstance(value, list):
-            is_probability = name.endswith(PROBABILITY) and isinstance(value, float)
-            yield name, f"{value:.6g}" if is_probability else value
-        elif not {PREDICTION, f"{name}_{PREDICTION}"} & prediction.keys():
-            flat = np.asarray(value).ravel().tolist()
-            names = [f"{name}_{place}" for place in range(len(flat))] if len(flat) != 1 else [name]
-            yield from zip(names, flat, strict=True)
-
-
-def _csv_line(cells: Iterable[Any]) -> str:
-    line = io.StringIO()
-    csv.writer(line).writerow(escape_formula(c) if isinstance(c, str) else c for c in cells)
-    return line.getvalue().removesuffix("\r\n")
-
-
-def as_json_values(value: Any) -> Any:
-    """Replace NaN and infinity, which JSON does not have, with None.
-
-    >>> as_json_values([{"output": [1.0, float("nan")]}])
-    [{'output': [1.0, None]}]
-    """
-    if isinstance(value, dict):
-        return {name: as_json_values(item) for name, item in value.items()}
-    if isinstance(value, list):
-        return [as_json_values(item) for item in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
-
-
-def check_suffix(path: Path) -> None:
-    """Raise `JobError` if predictions cannot be written to a file of this type."""
-    if path.suffix.lower() not in (".csv", ".json", ".jsonl"):
-        raise JobError(
-            f"Predictions cannot be written to {path.name}. Choose an --out that ends in .csv, "
-            ".json or .jsonl."
-        )
-
-
-def write_predictions(predictions: Iterable[Prediction], path: Path) -> int:
-    """Write predictions to a .csv, .json or .jsonl file, and return their number."""
-    found = list(predictions)
-    if path.suffix.lower() == ".csv":
-        lines = [*as_csv(found)]
-    elif path.suffix.lower() == ".jsonl":
-        lines = [json.dumps(prediction, ensure_ascii=False) for prediction in as_json_values(found)]
-    else:
-        lines = [json.dumps(as_json_values(found), ensure_ascii=False)]
-    content = "".join(f"{line}\n" for line in lines).encode(errors="backslashreplace")
-    if path.suffix.lower() == ".csv" and not content.isascii():
-        content = codecs.BOM_UTF8 + content  # Without it, Excel assumes the system's code page.
-    with writing(path):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
-    return len(found)
-
-
-@contextmanager
-def writing(path: Path) -> Iterator[None]:
-    """Report an `OSError` while writing a file as a `JobError`."""
-    try:
-        yield
-    except OSError as error:
-        raise JobError(
-            f"Cannot write {path} ({quoted(error)}). Choose another path with --out."
-        ) from error
-
-
-def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[Prediction]:
+def predict_test_samples(
+    model: OpenedModel, run: str, runs: Path, has_probabilities: bool = False
+) -> Iterator[Prediction]:
     """Yield predictions for the first samples of a run's test data, with targets."""
     source = Source.find(run, runs)
     no_samples = JobError(
@@ -257,7 +110,7 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
     inputs = {name: as_array(tensor) for name, tensor in name_inputs(data).items()}
     prepared = replace(model, preprocessing=read_tensors(model.signature))
     targets = _targets(data, model.class_names)
-    for place, prediction in enumerate(predict_all(prepared, inputs)):
+    for place, prediction in enumerate(predict_all(prepared, inputs, has_probabilities)):
         yield {"target": targets[place], **prediction} if targets else prediction
 
 

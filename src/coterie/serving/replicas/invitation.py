@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -12,7 +13,7 @@ from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.coordinator.files.models import ModelOffer
 from coterie.coordinator.files.offer import RunOffer, offer_lines
-from coterie.data.pretrained.model_files import ADAPTER_FILE
+from coterie.data.pretrained.model_files import ADAPTER_FILE, MODULE_FOLDER
 from coterie.errors import JobError
 from coterie.serving.loading.source import Source
 from coterie.stages.open_pool import PoolSettings
@@ -25,7 +26,7 @@ class Invitation:
     """Lets other machines join. `on_open` receives the address and the key that they need.
 
     Raises:
-        JobError: If the model has no job file, and is not a plain Hugging Face folder.
+        JobError: If the model has no job file, and is not a Hugging Face folder.
     """
 
     listen: str
@@ -35,22 +36,16 @@ class Invitation:
     on_open: Callable[[str, JoinKey], object]
     keys: CoordinatorKeys = field(default_factory=CoordinatorKeys.make)
     tell: Callable[[list[str]], object] = lambda lines: None  # shows what is offered
+    state: str = ""  # names what every machine receives, in place of a server's words
 
     def __post_init__(self) -> None:
-        is_folder = self.source.is_huggingface
-        # The modules of sentence-transformers are in subfolders, which are not sent.
-        if self.source.spec is None and (
-            not is_folder or (self.source.path / "modules.json").exists()
-        ):
-            raise JobError(
-                f"Other machines build the model from a job file, and {self.source.path} has none "
-                "that describes it. Remove --listen or --invite."
-            )
+        check_sendable(self.source)
 
     def extend(self, pool: PoolSettings, models: ModelOffer | None = None) -> PoolSettings:
         """Let other machines join a pool. Replicas need the `models` of `model_offer`."""
         job = self._job()
         files = RunOffer.of_server(job, self.ships_code, models)
+        files = replace(files, state=self.state or files.state)
 
         def on_listen(endpoint: str, key: JoinKey) -> None:
             self.tell(offer_lines(files.describe()))
@@ -81,3 +76,20 @@ class Invitation:
             base = str(config.get("base_model_name_or_path"))
             needed.append(ModelRequest(name=base, revision=config.get("revision")))
         return ModelOffer(folder.resolve().parent, needed, folders={model: folder.resolve()})
+
+
+def check_sendable(source: Source) -> None:
+    """Raise JobError if other machines could not build a model from what they receive."""
+    if source.spec is None and not source.is_huggingface:
+        raise JobError(
+            f"Other machines build the model from a job file, and {source.path} has none "
+            "that describes it. Remove --listen or --invite."
+        )
+    for folder in (path.parent for path in source.path.glob("*/config.json")):
+        listed = source.path / "modules.json"
+        is_module = listed.is_file() and json.dumps(folder.name).encode() in listed.read_bytes()
+        if is_module and not re.fullmatch(MODULE_FOLDER, folder.name):
+            raise JobError(
+                f"The module in {folder} cannot be sent to other machines. Save the model again "
+                "with sentence-transformers."
+            )

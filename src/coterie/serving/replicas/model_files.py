@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
+import tempfile
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
+
+import yaml
 
 from coterie.machine.byte_ranges import ByteRange, LocalFile, read_ranges
 from coterie.runs.checkpoints.best_weights import best_file
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.serving.loading.source import Source
+from coterie.serving.models.model import ServedModel
 from coterie.stages.transfer import Files
 from coterie.transport.fetch.files import link_or_copy
 
@@ -56,3 +61,21 @@ class ModelFiles:
                 else:
                     (folder / Path(name).name).write_bytes(content)
         return f"{folder}/{self.learner}" if self.learner else str(folder)
+
+
+def open_sent(
+    job: Mapping[str, Any], name: str, files: ModelFiles, parent: str | None = None, **options: Any
+) -> ServedModel:
+    """Open a received run in a temporary folder below `parent`. `options` go to `open_model`."""
+    from coterie.serving.loading.open import open_model  # A front server has no torch.
+
+    # Windows cannot delete weights that the model has mapped into memory.
+    with tempfile.TemporaryDirectory(
+        prefix="coterie-", dir=parent, ignore_cleanup_errors=True
+    ) as folder:
+        # Code is imported from next to `runs`, so that must be a private folder.
+        run = Path(folder, "runs", "sent")
+        run.mkdir(parents=True)
+        (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
+        opened = open_model(files.write(run), **options)
+    return replace(opened, name=name, version=files.version)

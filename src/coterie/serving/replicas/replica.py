@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-
-import yaml
 
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
@@ -20,7 +17,7 @@ from coterie.serving.http.events import EMIT
 from coterie.serving.http.response import GENERATION_PATHS
 from coterie.serving.loading.open import open_model
 from coterie.serving.models.model import ServedModel
-from coterie.serving.replicas.model_files import ModelFiles
+from coterie.serving.replicas.model_files import ModelFiles, open_sent
 from coterie.serving.replicas.wire import Frames, Request, response_frames
 from coterie.stages.transfer import in_background, receive_temporarily
 from coterie.stages.wire import Message
@@ -82,22 +79,6 @@ class Replica:
         """Handle a forwarded request."""
         assert self._app is not None, "only replicas with a model get requests"
         return await respond(self._app, frames)
-
-
-def open_sent(
-    job: Mapping[str, Any], name: str, files: ModelFiles, parent: str | None = None, **options: Any
-) -> ServedModel:
-    """Open a received run in a temporary folder below `parent`. `options` go to `open_model`."""
-    # Windows cannot delete weights that the model has mapped into memory.
-    with tempfile.TemporaryDirectory(
-        prefix="coterie-", dir=parent, ignore_cleanup_errors=True
-    ) as folder:
-        # Code is imported from next to `runs`, so that must be a private folder.
-        run = Path(folder, "runs", "sent")
-        run.mkdir(parents=True)
-        (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
-        opened = open_model(files.write(run), **options)
-    return replace(opened, name=name, version=files.version)
 
 
 async def respond(

@@ -1,0 +1,205 @@
+"""Divides a data file into small files of the same format, which the usual readers then parse.
+
+A file is divided only if each of its rows means the same in a piece as in the whole file.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import chain, islice
+from typing import Any, TypeVar
+
+import numpy as np
+
+from coterie.config.installed import require_package
+from coterie.data.files.data_file import CHUNK_BYTES, PARQUET, DataFile, reading
+from coterie.data.tables import csv_table
+from coterie.errors import JobError
+
+T = TypeVar("T")
+WHOLE_BYTES = 1 << 20
+MAX_ROWS = 4096
+NUM_TOP_LINES = 2000  # from which the separator and the header are detected
+_PLACES = re.compile(r"\b(lines?|rows?|record|sample) \d+((, | to )\d+)*", re.IGNORECASE)
+# A number such as 1,5 or 1.250.000 decides what 1.250 means in all other rows.
+_SETS_DECIMAL_MARK = re.compile(r"\0[^\d\0]{0,4}\d[\d.\s']*(,\d+|(\.\d{3}){2})[^\d\0]{0,8}\0")
+
+
+class Indivisible(Exception):
+    """A file can only be read as a whole."""
+
+
+@dataclass(frozen=True)
+class Piece(DataFile):
+    """Consecutive rows of a file. It collects the warnings about them in `notes`."""
+
+    rows: Any = ()  # a list of texts, an array or an Arrow table
+    head: str = ""  # the lines up to the header
+    offset: int = 0  # turns the number of a line or row in the piece into that in the file
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def is_compressed(self) -> bool:
+        return True  # Readers then call `read_bytes` instead of opening the path.
+
+    def read_unicode(self) -> bytes:
+        return self._content
+
+    def read_bytes(self) -> bytes:
+        return self._content
+
+    @cached_property
+    def _content(self) -> bytes:
+        if isinstance(self.rows, list):
+            return "".join([self.head, *self.rows]).encode()
+        content = io.BytesIO()
+        if isinstance(self.rows, np.ndarray):
+            np.save(content, self.rows)
+        else:
+            from pyarrow import parquet
+
+            parquet.write_table(self.rows, content, compression="none", use_dictionary=False)
+        return content.getvalue()
+
+    def renumbered(self, text: str) -> str:
+        def shift(places: re.Match[str]) -> str:
+            return re.sub(r"\d+", lambda number: str(int(number[0]) + self.offset), places[0])
+
+        return self.name.join(_PLACES.sub(shift, each) for each in text.split(self.name))
+
+    def isolate(self, read: Callable[[DataFile], T]) -> Iterator[tuple[Piece, T | JobError]]:
+        """Read the piece, and halve it until each error belongs to a single row."""
+        try:
+            result: T | JobError = read(self)
+        except JobError as error:
+            result = JobError(self.renumbered(str(error)))
+        if not (isinstance(result, JobError) and (middle := len(self.rows) // 2)):
+            yield self, result
+            return
+        first, second = self.rows[:middle], self.rows[middle:]
+        yield from replace(self, rows=first, notes=[]).isolate(read)
+        offset = self.offset + _num_lines(first)
+        yield from replace(self, rows=second, offset=offset, notes=[]).isolate(read)
+
+
+def is_large(file: DataFile) -> bool:
+    """Check whether a file is divided to save memory, and not only to find its bad rows."""
+    with reading(file):
+        return sum(part.path.stat().st_size for part in file.files()) > WHOLE_BYTES
+
+
+def pieces_of(file: DataFile, columns: Sequence[str], are_texts: bool) -> Iterator[Piece]:
+    """Yield the pieces of a file whose `columns` are read. It may raise `Indivisible` midway."""
+    for part in file.files() if file.suffix == PARQUET else [file]:
+        head, offset = "", 0
+        if part.suffix in (PARQUET, ".npy") and not part.is_compressed:
+            groups = _tables(part) if part.suffix == PARQUET else _arrays(part)
+        elif part.suffix in (".jsonl", ".ndjson") or (part.suffix == ".txt" and are_texts):
+            groups = _grouped(_lines(part))
+        elif part.suffix in (".csv", ".tsv") and not part.skips_sums:
+            records = _csv_records(part, columns, are_texts)
+            head, offset, groups = next(records)[0], -1, _grouped(records)
+        else:
+            raise Indivisible
+        for rows in groups:
+            origin = part.path, part.name, part.part
+            yield Piece(*origin, partition=part.partition, rows=rows, head=head, offset=offset)
+            offset += _num_lines(rows)
+
+
+def _num_lines(rows: Any) -> int:
+    return len("".join(rows).encode().splitlines() if isinstance(rows, list) else rows)
+
+
+def _tables(file: DataFile) -> Iterator[Any]:
+    require_package("pyarrow", "a Parquet file")
+    from pyarrow import ArrowException, Table, parquet
+
+    options = {"buffer_size": CHUNK_BYTES, "pre_buffer": False, "coerce_int96_timestamp_unit": "us"}
+    try:
+        with parquet.ParquetFile(file.path, **options) as reader:
+            size = _rows_per_piece(file, reader.metadata.num_rows)
+            for batch in reader.iter_batches(size, use_threads=False):
+                yield Table.from_batches([batch])
+    except ArrowException:  # The reader of whole files explains it.
+        raise Indivisible from None
+
+
+def _arrays(file: DataFile) -> Iterator[Any]:
+    try:
+        size = _rows_per_piece(file, num_rows := len(np.load(file.path, "r")))
+        for start in range(0, num_rows, size):  # A lasting map would keep its pages in memory.
+            yield np.array(np.load(file.path, "r")[start : start + size])
+    except (ValueError, TypeError, LookupError, EOFError):
+        raise Indivisible from None
+
+
+def _rows_per_piece(file: DataFile, num_rows: int) -> int:
+    return max(1, min(MAX_ROWS, num_rows * CHUNK_BYTES // file.path.stat().st_size))
+
+
+def _grouped(records: Iterable[tuple[str, bool]]) -> Iterator[list[str]]:
+    """Group texts. A blank one stays with the next row, so that the reader can report it."""
+    rows: list[str] = []
+    blanks, size = "", 0
+    for text, is_blank in records:
+        if is_blank:
+            blanks += text
+            continue
+        if len(rows) == MAX_ROWS or size > CHUNK_BYTES:
+            yield rows
+            rows, size = [], 0
+        rows.append(blanks + text)
+        blanks, size = "", size + len(text)
+    if rows:
+        yield [*rows[:-1], rows[-1] + blanks]
+
+
+def _lines(file: DataFile) -> Iterator[tuple[str, bool]]:
+    for number, line in enumerate(file.lines()):
+        if not number and re.match(r"\s*([\[{]\s*$|\[\{)", line):  # It is one JSON document.
+            raise Indivisible
+        yield line, not line.strip()
+
+
+def _csv_records(
+    file: DataFile, columns: Sequence[str], are_texts: bool
+) -> Iterator[tuple[str, bool]]:
+    """Yield the head of a table, and then the text of each record and whether it is blank."""
+    top = [*islice(lines := file.lines(), NUM_TOP_LINES)]
+    source = csv_table.choose_separator("".join(top), columns, are_texts)
+    preview = source.preview()
+    place = csv_table.find_named_row(preview, columns)
+    header = preview[place or 0] if preview else ("",)
+    has_header = place is not None or all(map(csv_table.is_word, header))
+    is_plain = source.lines == top and not source.is_padded()
+    if not (has_header and is_plain and (are_texts or source.separator in ",\t")):
+        raise Indivisible
+    texts = csv_table.text_places(header, columns if are_texts else ())
+    seen = [f"sep={source.separator}\n"]
+
+    def remember(line: str) -> str:
+        seen.append(line)
+        return line
+
+    rows = csv.reader(map(remember, chain(top, lines)), delimiter=source.separator, strict=True)
+    try:
+        first = [*next((row for row in rows if tuple(row) == header), ())]
+        for cells in chain([first], rows):
+            place, label = next(((n, c.strip()) for n, c in enumerate(cells) if c.strip()), (0, ""))
+            is_total = place not in texts and csv_table.names_total(label, ())
+            if is_total or not (are_texts or _has_plain_numbers(cells)):
+                raise Indivisible
+            yield "".join(seen), not label and (len(header) > 1 or cells != [""])
+            seen.clear()
+    except csv.Error:
+        raise Indivisible from None
+
+
+def _has_plain_numbers(cells: Sequence[str]) -> bool:
+    return not _SETS_DECIMAL_MARK.search("\0".join(["", *cells, ""]))

@@ -1,0 +1,123 @@
+"""Implements `coterie predict` and `coterie.predict`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from coterie.config.chat_options import DEFAULT_OPTIONS
+from coterie.data.files.data_file import PARQUET, DataFile, reading
+from coterie.data.files.sources import DataSource, files_of
+from coterie.data.files.table_folder import is_image_folder
+from coterie.data.samples.images import list_images
+from coterie.data.samples.sample_files import expand_folder
+from coterie.errors import JobError
+from coterie.launch.display.output import warn_if_newer_run
+from coterie.launch.inference.batch import Batch, tell
+from coterie.launch.inference.batch_settings import PredictSettings
+from coterie.launch.protect_inputs import check_outputs, recording_reads
+from coterie.machine.torch_import import rare_collections
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.serving.batch.messages import REQUEST
+from coterie.serving.batch.reading import InputFiles
+from coterie.serving.batch.results import Results
+from coterie.serving.inputs.input_forms import as_run_reads
+from coterie.serving.loading.source import Source
+from coterie.serving.outputs.class_predictions import PROBABILITIES, PROBABILITY
+
+MAX_NAMED_ERRORS = 10
+
+
+def check_files(source: Source, paths: Sequence[Path], out: Path | None) -> None:
+    """Raise JobError if an input is missing, or would be overwritten."""
+    files = [file for path in paths for file in files_of(path)]
+    for file in files:
+        with reading(file):
+            file.path.stat()
+    images = (image for path in paths if is_image_folder(path) for image in list_images(path)[0])
+    if out:
+        check_outputs([out], [*images, *(file.path for file in files), source.path])
+
+
+def check_probabilities(name: str, logits: object, settings: PredictSettings) -> None:
+    column = settings.id_column
+    if settings.probabilities and not logits:
+        raise JobError(f"{name} does not predict classes. Remove --probabilities.")
+    if settings.probabilities and (column == PROBABILITIES or column.startswith(f"{PROBABILITY}_")):
+        raise JobError(f"The name {column} is reserved for probabilities. Rename the ID column.")
+
+
+@contextmanager
+def predictions(
+    name: str, paths: Sequence[Path], settings: PredictSettings, runs: Path, suffix: str
+) -> Iterator[Results]:
+    """Predict all rows, write them to `settings.out` if it is set, and yield them."""
+    out, order = settings.out, settings.order(suffix)
+    check_files(source := Source.find(name, runs), paths, out)
+    kept = out and out.with_name(f"{out.name}.partial")
+    with (
+        recording_reads() as read,
+        Batch.open(source, settings, order, kept, settings.resume) as batch,
+    ):
+        if settings.uses_agents:
+            warn_if_newer_run(name, runs)
+        with rare_collections():
+            batch.start("predict", runs, partial(settings.open_model, name, runs))
+        results = _read(batch, paths, settings, suffix)
+        job = batch.compute(settings.max_errors, results.check)
+        results.parts, results.num_errors = job.parts, len(job.errors)
+        errors = (text for _, text in islice(sorted(job.errors.items()), MAX_NAMED_ERRORS))
+        for text in (*results.warnings(), *errors):
+            tell(WARNING_PREFIX + text)
+        if job.errors:
+            retry = f" To retry only these, keep {kept} and add --resume." if kept else ""
+            count = f"{len(job.errors):,} of {len(batch.spool):,}"
+            tell(f"{WARNING_PREFIX}{count} rows have an error.{retry}")
+        if out:
+            check_outputs([out], read)
+            results.write(out)
+        batch.store.is_needed = bool(job.errors)
+        yield results
+
+
+def _read(batch: Batch, paths: Sequence[Path], settings: PredictSettings, suffix: str) -> Results:
+    """Fill the job's spool, and describe the results that it will have."""
+    model, spec, id_column = batch.replicas.model(), batch.source.spec, settings.id_column
+    check_probabilities(batch.source.name, model.logits, settings)
+    files = []
+    for path in paths:
+        data = DataSource.of(path)
+        is_folder = is_image_folder(path)
+        files += expand_folder(
+            path if is_folder else as_run_reads(data, spec, settings.encoding, model.columns)
+        )
+    names_files = len(files) > 1 or is_image_folder(paths[0])
+    inputs = InputFiles(batch.spool, files, id_column, settings.max_errors, names_files)
+    inputs.read(model, getattr(spec, "chat_options", DEFAULT_OPTIONS))
+    order = batch.order
+    has_options = order.sampling or order.schema is not None or order.outputs
+    if REQUEST in batch.spool.input_names and (
+        has_options or suffix not in ("", ".json", ".jsonl")
+    ):
+        raise JobError(
+            "The requests of an OpenAI batch file have their own options and JSON responses. Write "
+            "a .jsonl file with --out, and remove --temperature, --top-p, --schema and --outputs."
+        )
+    chosen = order.outputs, settings.probabilities, bool(settings.max_errors)
+    return Results(batch.spool, model, suffix, id_column, *chosen, _id_type(files, id_column))
+
+
+def _id_type(files: Sequence[DataFile], column: str) -> Any:
+    """Return the type of whole-number IDs in Parquet, with which the result can be joined."""
+    if column and all(file.suffix == PARQUET and not file.is_compressed for file in files):
+        from pyarrow import parquet, types
+
+        parts = (part.path for file in files for part in file.files())
+        with suppress(KeyError, ValueError):
+            (found,) = {parquet.read_schema(path).field(column).type for path in parts}
+            return found if types.is_integer(found) else "string"
+    return "string"

@@ -1,0 +1,1 @@
+"""Batch inference: a finite job whose rows are identified by their positions."""

@@ -1,0 +1,164 @@
+"""Computes the chunks of a batch job with a loaded model, in this process or on an agent."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Coroutine, Iterator, Sequence
+from dataclasses import replace
+from itertools import groupby
+from typing import Any
+
+import numpy as np
+
+from coterie.errors import JobError, quoted
+from coterie.machine.device_failure import has_device_failed
+from coterie.machine.torch_modules import device_of
+from coterie.serving.batch import messages
+from coterie.serving.batch.messages import ModelInfo, Order, Part, count_rows, pack, take, unpack
+from coterie.serving.batch.responder import Responder
+from coterie.serving.inputs.input_forms import input_forms
+from coterie.serving.inputs.preprocessing import as_tensor
+from coterie.serving.models.language_model import LanguageModel
+from coterie.serving.models.model import EMBEDDING, Arrays
+from coterie.serving.rows import batching_warning, predict_rows
+
+MAX_ROWS, MIN_ROWS, IMAGE_ROWS = 256, 16, 32
+CPU_IMAGE_ROWS = 4  # The activations of more images would not fit into a CPU's caches.
+CHUNK_PARAMETERS = 8e9  # times rows, which a CPU computes within some seconds
+# These limit the tokens of a batch, and its padding to about the cost of another forward pass.
+CPU_TOKENS, GPU_TOKENS = (2048, 48), (32768, 4096)
+TOKEN_VECTORS = f"The vector of every token is written. For speed, pass --outputs {EMBEDDING}."
+
+
+def batches_by_length(lengths: Sequence[int], max_tokens: int, max_padding: int) -> list[list[int]]:
+    """Group the positions of texts that have similar lengths.
+
+    >>> batches_by_length([5, 90, 7, 88, 89], max_tokens=200, max_padding=10)
+    [[1, 4], [3], [2, 0]]
+    """
+    batches: list[list[int]] = []
+    padding = longest = 0
+    for row in sorted(range(len(lengths)), key=lambda row: -lengths[row]):
+        padding += longest - lengths[row]
+        if not batches or padding > max_padding or longest * (len(batches[-1]) + 1) > max_tokens:
+            batches.append([])
+            padding, longest = 0, lengths[row]
+        batches[-1].append(row)
+    return batches
+
+
+class Predictor:
+    """A model with the options of a job. `num_replicas` share this machine's memory."""
+
+    def __init__(self, model: Any, order: Order, num_replicas: int = 1) -> None:
+        self._model = model = (order.is_pooled and getattr(model, "pooled", None)) or model
+        self._device = device_of(model.module)
+        self._kept = {*order.outputs}
+        self._responder = Responder(model, order, num_replicas)
+        self._reads_images = model.inputs[0].content == "image"
+        num_parameters = sum(each.numel() for each in model.module.parameters())
+        fitting = CHUNK_PARAMETERS // max(1, num_parameters * (self._device.type == "cpu"))
+        has_tokens = getattr(model, "pooled", None) and not order.outputs
+        is_language_model = isinstance(model, LanguageModel)
+        chats = is_language_model and model.applies_template
+        self.info = ModelInfo(
+            model.name,
+            input_forms(model),
+            tuple(spec.name for spec in model.outputs),
+            getattr(model, "columns", ()),
+            getattr(getattr(model, "preprocessing", None), "encoding", ()),
+            model.class_names,
+            getattr(model, "logits", frozenset()),
+            is_language_model,
+            model.default_max_tokens if chats else 0,
+            getattr(model, "vision", None),
+            TOKEN_VECTORS if has_tokens else batching_warning(model.batching),
+            not (model.batching.is_coupled or model.batching.is_unsteady),
+            IMAGE_ROWS if self._reads_images else int(min(MAX_ROWS, max(MIN_ROWS, fitting))),
+            self._responder.num_streams,
+            model.version,
+            "split" if self._device.type == "meta" else self._device.type,
+        )
+
+    def close(self) -> None:
+        self._responder.close()
+
+    def compute(self, start: int, data: bytes) -> bytes | Coroutine[Any, Any, bytes]:
+        """Return the packed duration and outputs of a chunk, or a coroutine that generates them."""
+        inputs, began_s = unpack(data), time.perf_counter()
+
+        def finish(rows: Sequence[Arrays | str]) -> bytes:
+            return pack([time.perf_counter() - began_s, [*_as_parts(rows)]])
+
+        async def respond() -> bytes:
+            return finish(await self._responder.respond(start, inputs))
+
+        if self._responder.accepts(inputs):
+            return respond()
+        rows: list[Arrays | str] = [""] * count_rows(inputs)
+        for batch in self._batches(inputs):
+            for row, result in zip(batch, self._predict(take(inputs, batch)), strict=True):
+                rows[row] = result
+        return finish(rows)
+
+    def _batches(self, inputs: Arrays) -> Sequence[Sequence[int]]:
+        rows, batching = [*range(count_rows(inputs))], self._model.batching
+        size, is_cpu = self.info.chunk_rows, self._device.type == "cpu"
+        if batching.obstacle or messages.EXAMPLE in inputs:
+            size = len(rows) if batching.is_coupled else 1
+        elif self._reads_images and is_cpu:
+            size = CPU_IMAGE_ROWS
+        elif measure := getattr(getattr(self._model, "preprocessing", None), "lengths", None):
+            try:
+                return batches_by_length(measure(inputs), *(CPU_TOKENS if is_cpu else GPU_TOKENS))
+            except Exception:  # The prediction finds the row that is at fault.
+                size = MIN_ROWS
+        return [rows[start : start + size] for start in rows[::size]]
+
+    def _predict(self, inputs: Arrays) -> list[Arrays | str]:
+        """Return each row's outputs or error. A batch that fails is halved."""
+        size = count_rows(inputs)
+        try:
+            outputs = self._outputs({name: each.copy() for name, each in inputs.items()})
+        except Exception as error:
+            if self._device.type not in ("cpu", "meta") and has_device_failed(self._device):
+                raise
+            text = (
+                str(error) if isinstance(error, JobError) else f"The model failed: {quoted(error)}."
+            )
+        else:
+            kept = self._kept if self._kept and self._kept <= outputs.keys() else outputs.keys()
+            outputs = {name: each.copy() for name, each in outputs.items() if name in kept}
+            return [take(outputs, slice(row, row + 1)) for row in range(size)]
+        if size == 1 or self._model.batching.is_coupled:
+            return [text if size == 1 else f"The batch of all rows failed. {text}"] * size
+        halves = slice(size // 2), slice(size // 2, size)
+        return [row for half in halves for row in self._predict(take(inputs, half))]
+
+    def _outputs(self, inputs: Arrays) -> Arrays:
+        model = self._model
+        if messages.EXAMPLE in inputs:
+            from coterie.llm.training.loss import mean_loss
+
+            module = model.module.float() if self._device.type == "cpu" else model.module
+            return {"loss": np.array([mean_loss(module, [*inputs[messages.EXAMPLE]])])}
+        if messages.ENCODED in inputs:
+            tensor = as_tensor(inputs[messages.ENCODED])
+            model = replace(
+                model, preprocessing=replace(model.preprocessing, prepare=lambda _: tensor)
+            )
+        return predict_rows(model, inputs)
+
+
+def _as_parts(rows: Sequence[Arrays | str]) -> Iterator[Part]:
+    """Join consecutive rows whose outputs have the same shapes."""
+
+    def shapes(row: Any) -> Any:
+        return None if isinstance(row, str) else [each.shape for each in row.values()]
+
+    for key, grouped in groupby(rows, shapes):
+        group: list[Any] = [*grouped]
+        if key is None:
+            yield from (Part(1, {}, text) for text in group)
+        else:
+            yield Part(len(group), {n: np.concatenate([row[n] for row in group]) for n in group[0]})

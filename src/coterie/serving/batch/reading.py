@@ -1,0 +1,182 @@
+"""Reads and checks all input files of a batch job, a large one piece by piece."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Protocol
+
+import numpy as np
+
+from coterie.config.chat_options import ChatOptions
+from coterie.data.files.data_file import DataFile, reading
+from coterie.data.files.pieces import Indivisible, Piece, is_large, pieces_of
+from coterie.data.progress import progress
+from coterie.data.samples.arrays import as_objects
+from coterie.data.samples.sample_files import FileReader, warn
+from coterie.errors import JobError
+from coterie.serving.batch.messages import ModelInfo, count_rows
+from coterie.serving.batch.spool import FILE, ID, LABELS, PLACE, Spool
+from coterie.serving.inputs.extra_column import check_table, input_columns, matching_cells
+from coterie.serving.inputs.input_forms import Form, read_in_any_form
+from coterie.serving.models.model import Arrays
+
+MAX_SIMILAR_NOTES = 3
+
+
+class RowReader(Protocol):
+    def read(self, file: DataFile) -> Arrays:
+        """Return the inputs and the IDs of a file's rows."""
+
+    def ids(self, file: DataFile) -> Sequence[str]:
+        """Return only the IDs."""
+
+    def pieces(self, file: DataFile) -> Iterator[Piece]:
+        """Divide a file, or raise `Indivisible`."""
+
+
+@dataclass(frozen=True)
+class SampleReader:
+    """Reads numbers, texts, records or images."""
+
+    reader: FileReader
+    id_column: str
+
+    def read(self, file: DataFile) -> Arrays:
+        samples = self.reader.read(file)
+        if self.id_column:
+            ids = matching_cells(self.reader, file, self.id_column, count_rows(samples))
+            samples[ID] = as_objects(ids)
+        return samples
+
+    def ids(self, file: DataFile) -> Sequence[str]:
+        return self.reader.cells(file, self.id_column)
+
+    def pieces(self, file: DataFile) -> Iterator[Piece]:
+        reader = self.reader
+        are_texts = reader.specs[0].content == "text" and not reader.encoding
+        return pieces_of(file, reader.text_columns if are_texts else reader.columns, are_texts)
+
+
+@dataclass
+class InputFiles:
+    """Fills a spool from files, of whose rows up to `max_errors` may be unreadable."""
+
+    spool: Spool
+    files: Sequence[DataFile]
+    id_column: str = ""
+    max_errors: int = 0
+    names_files: bool = False  # whether each prediction names its file
+    _shapes: dict[str, list[int]] = field(default_factory=dict)
+    _advance: Callable[[int], object] = bool
+
+    def read(self, model: ModelInfo, options: ChatOptions) -> None:
+        """Read the files in the form that they have."""
+        if model.is_language_model or self.files[0].suffix == ".jsonl":
+            from coterie.serving.batch.prompts import prompt_reader
+
+            options = replace(options, vision=model.vision)
+            if prompts := prompt_reader(self.files, model, options, self.id_column):
+                self._read_all(prompts)
+                return
+        columns = model.columns
+        if self.id_column:
+            for file in self.files:
+                check_table(file, self.id_column)
+            columns = columns or input_columns(model.forms[0], self.files[0], self.id_column)
+
+        def read(form: Form) -> None:
+            reader = FileReader(form, columns, model.encoding, needs_text=form != model.forms[0])
+            self._read_all(SampleReader(reader, self.id_column))
+
+        read_in_any_form(model.forms, columns, model.is_language_model, self.files, read)
+
+    def _read_all(self, reader: RowReader) -> None:
+        self.spool.truncate(0)
+        self._shapes.clear()
+        with progress("Reading the rows", 0) as self._advance:
+            for file in self.files:
+                if is_large(file) and self._read_pieces(reader, file):
+                    continue
+                try:
+                    rows = reader.read(file)
+                except JobError:
+                    if not (self.max_errors and self._read_pieces(reader, file)):
+                        raise
+                else:
+                    self._add(file, rows, len(self.spool))
+        if len(self.spool.errors) == len(self.spool):
+            raise JobError(self.spool.errors[0])
+
+    def _read_pieces(self, reader: RowReader, file: DataFile) -> bool:
+        """Add the rows of a file, or add nothing and return False if it cannot be divided."""
+        start, shapes = len(self.spool), {**self._shapes}
+        notes: dict[str, None] = {}
+        try:
+            for piece, rows in _isolated(reader, file):
+                if isinstance(rows, JobError):
+                    if file.suffix == ".npy" and len(self.spool) == start and not self.max_errors:
+                        raise Indivisible  # The whole array may be one sample.
+                    self._add_error(reader, file, piece, rows)
+                elif count_rows(rows) != len(piece.rows):
+                    raise Indivisible
+                else:
+                    self._add(file, rows, start)
+                    notes |= dict.fromkeys(piece.notes)
+        except Indivisible:
+            self.spool.truncate(start)
+            self._shapes = shapes
+            return False
+        warn(file, _without_repeats([*notes]))
+        return len(self.spool) > start
+
+    def _add(self, file: DataFile, rows: Arrays, file_start: int) -> None:
+        for name in rows.keys() - LABELS:
+            shape = [*rows[name].shape[1:]]
+            if shape != (first := self._shapes.setdefault(name, shape)):
+                raise JobError(
+                    f"The samples of {file} have the shape {shape}, but those of {self.files[0]} "
+                    f"have {first}. Give these files in separate commands."
+                )
+        number, size = len(self.spool) - file_start + 1, count_rows(rows)
+        labels = {PLACE: as_objects(f"{file}, sample {n}" for n in range(number, number + size))}
+        if self.names_files:
+            labels[FILE] = np.full(size, file.name, object)
+        self.spool.append({**labels, **rows})
+        self._advance(size)
+
+    def _add_error(self, reader: RowReader, file: DataFile, row: Piece, error: JobError) -> None:
+        if len(self.spool.errors) >= self.max_errors:
+            raise too_many_errors(str(error), self.max_errors)
+        labels = {PLACE: file.name, ID: None} | ({FILE: file.name} if self.names_files else {})
+        with suppress(JobError, ValueError):
+            (labels[ID],) = reader.ids(row)
+        self.spool.append({name: as_objects([cell]) for name, cell in labels.items()}, str(error))
+
+
+def too_many_errors(text: str, max_errors: int | None) -> JobError:
+    """Return the error that ends a job. The limit is None if the command has no such option."""
+    if max_errors is None:
+        return JobError(text)
+    if max_errors:
+        return JobError(f"{text} This exceeds --max-errors {max_errors}. Raise that limit.")
+    return JobError(f"{text} To continue past bad rows, set --max-errors.")
+
+
+def _isolated(reader: RowReader, file: DataFile) -> Iterator[tuple[Piece, Arrays | JobError]]:
+    with reading(file):
+        for piece in reader.pieces(file):
+            yield from piece.isolate(reader.read)
+
+
+def _without_repeats(notes: Sequence[str]) -> Iterator[str]:
+    counts = Counter[str]()
+    for note in notes:
+        counts[kind := re.sub(r"'.*'|[\d\W]", "", note)] += 1
+        if counts[kind] <= MAX_SIMILAR_NOTES:
+            yield note
+    if num_more := sum(max(0, count - MAX_SIMILAR_NOTES) for count in counts.values()):
+        yield f"There are {num_more:,} more warnings like these about later rows."
