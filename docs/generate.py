@@ -46,6 +46,7 @@ def exported_name(name: str) -> str:
 # Names below `coterie`, by section. Methods to document follow a colon, and `*` stands for all.
 API = {
     "Training": "train federate load preprocess launch.result.RunResult:* load_job Job",
+    "Batch inference": "predict evaluate",
     "Language models": "finetune generate",
     "Queued jobs": "submit api.submit.QueuedJob:* api.submit.QueuedSweep:*",
     "Your own loop": "join shared_dataset scripts.user_loop.api.ScriptAgent:*",

@@ -99,7 +99,10 @@ def prompts(turn: int, args: argparse.Namespace) -> Iterator[Row]:
     ours = [CHAT_MODEL, data, "--out", "own.json", "--max-tokens", MAX_TOKENS]
     for row in compare(ours, peers, turn):
         own, theirs = (json.loads(Path(name).read_text()) for name in ("own.json", "peer.json"))
-        yield {**row, "equal": np.mean([a["output"] == b for a, b in zip(own, theirs, strict=True)])}
+        yield {
+            **row,
+            "equal": np.mean([a["output"] == b for a, b in zip(own, theirs, strict=True)]),
+        }
 
 
 def memory(turn: int, args: argparse.Namespace) -> Iterator[Row]:
@@ -125,7 +128,7 @@ def main() -> None:
     parser.add_argument("--turns", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--image-model", default="microsoft/resnet-50")
     parser.add_argument("--images", type=int, default=400)
-    parser.add_argument("--batches", type=int, nargs="+", default=[4], help="of the pipeline")
+    parser.add_argument("--batches", type=int, nargs="+", default=[2], help="of the pipeline")
     parser.add_argument("--prompts", type=int, default=128)
     parser.add_argument("--gguf", help=f"the absolute path of {CHAT_MODEL} as F16")
     parser.add_argument("--server", default="llama-server")

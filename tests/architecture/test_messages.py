@@ -130,7 +130,7 @@ def test_messages_name_only_what_exists(find):
         ("Set task.input in the job.", ["task.input"]),
         ("Set agents.count.most.", ["agents.count.most"]),
         ("Run coterie forecast first.", ["coterie forecast"]),
-        ("Run coterie predict RUN --resume.", ["coterie predict --resume"]),
+        ("Run coterie predict RUN --epochs.", ["coterie predict --epochs"]),
         ("Add --overwrite.", ["--overwrite"]),
         ("Add --set epochs=3 or --use colums=[a].", ["--set epochs", "--use colums"]),
     ],

@@ -18,6 +18,7 @@ import psutil
 import pytest
 
 from coterie.runs.log.audit import audit
+from tests.support import batch_jobs
 from tests.support.served_run import infer, make_run, save_weights
 
 pytestmark = [
@@ -145,4 +146,13 @@ def test_why_a_replica_of_ray_serve_cannot_begin_is_said(desk: Any, home: Path) 
     assert finished.code == 2
     assert "could not open the model: Cannot load" in finished.err
     assert "nett" in finished.err
+    assert not desk.await_empty()
+
+
+def test_rows_are_predicted_on_ray(desk: Any, home: Path) -> None:
+    batch_jobs.write_project(desk.folder, 500)
+    options = ("--out", "out.jsonl", "--engine", "ray", "--ray-address", "local", "--agents", 2)
+    finished = desk.finish(desk.start(*batch_jobs.PREDICT.split(), *options))
+    assert finished.code == 0, finished.err
+    assert batch_jobs.read_rows(desk.folder / "out.jsonl") == batch_jobs.expected(500)
     assert not desk.await_empty()

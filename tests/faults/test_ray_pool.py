@@ -18,6 +18,7 @@ import pytest
 from coterie.pool.queue import Queue
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
+from tests.support import batch_jobs
 
 pytestmark = [
     pytest.mark.processes,
@@ -110,3 +111,11 @@ def test_jobs_share_the_nodes_and_yield_as_a_whole(desk, cluster):
     assert [len(events(name, "run")) for name in names] == [1, 2, 1]
     assert [each.state for each in queue.entries()] == ["cancelled", "cancelled", "done"]
     assert all(audit(read(desk.runs / name / "events.jsonl")).is_exact for name in names)
+
+
+def test_a_queued_prediction_runs_on_the_nodes(desk, cluster):
+    batch_jobs.write_project(desk.folder, 500)
+    desk.start("pool", "--engine", "ray", "--ray-address", cluster)
+    assert desk.start("submit", *batch_jobs.PREDICT.split(), "--out", "out.jsonl").wait() == 0
+    assert desk.start("wait", 1).wait(PATIENCE_S) == 0, Queue().get(1).reason
+    assert batch_jobs.read_rows(desk.folder / "out.jsonl") == batch_jobs.expected(500)

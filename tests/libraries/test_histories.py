@@ -5,10 +5,8 @@ import json
 from pathlib import Path
 
 import pytest
-from coterie.serving.outputs.chat_predictions import predict_chats
 
 import coterie
-from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
 from coterie.llm.chat.chat_prompt import render_prompt
 from coterie.llm.chat.history import warn_once
@@ -189,7 +187,7 @@ def test_generate_fits_and_continues_a_conversation_within_its_context(tmp_path)
 
 
 def test_predict_fits_a_conversation(tmp_path):
-    model = open_model(reciter.save_reciter(tmp_path / "tiny"), device="cpu")
+    folder = reciter.save_reciter(tmp_path / "tiny")
     (path := tmp_path / "chats.jsonl").write_text(json.dumps({"messages": [user("A"), SYSTEM]}))
-    (prediction,) = predict_chats(model, [path], ChatOptions(), "")
+    (prediction,) = coterie.predict(folder, path, device="cpu")
     assert reciter.ANSWER in prediction["output"]

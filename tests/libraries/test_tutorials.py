@@ -15,6 +15,7 @@ import signal
 import sys
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import torch
 
@@ -103,6 +104,24 @@ def test_rewards(reader, language_model):
     run = reader.start("coterie train")
     finish(reader.join(run))
     assert re.search(r"roles .*laptop", finish(run))
+
+
+def test_batch_inference(reader, language_model, tmp_path):
+    from tests.libraries.test_sentence_transformers import bert, save
+
+    cached = hub_folder(reader.first, "sentence-transformers/all-MiniLM-L6-v2")
+    shutil.copytree(save(tmp_path, bert()), cached)
+    pd.DataFrame({"id": [7, 3], "text": ["w3", "w4 w5"]}).to_parquet("corpus.parquet")
+    reader.run("coterie predict")
+    alone = pd.read_parquet("vectors.parquet")
+    assert ([*alone], [*alone["id"]]) == (["id", "sentence_embedding"], [7, 3])
+    run = reader.start("coterie predict", "--agents 0")
+    finish(reader.join(run))
+    finish(run)
+    pd.testing.assert_frame_equal(pd.read_parquet("vectors.parquet"), alone, atol=1e-5)
+    Path("prompts.jsonl").write_text(blocks(reader.page, "json")[0])
+    reader.run("coterie predict")
+    assert json.loads(Path("answers.jsonl").read_text())["finish_reason"]
 
 
 def test_tables(reader):

@@ -153,8 +153,8 @@ def submit(
     """Check a job and add it to the pool's queue, as `coterie submit` does.
 
     Args:
-        command: "train", "finetune", "run", "serve", another program, or a `Job` to train. Its
-            code must be in files, because the job runs in other processes.
+        command: A command of Coterie such as "train" or "predict", another program, or a `Job`.
+            Its code must be in files, because the job runs in other processes.
         *arguments: The arguments and options of that command, such as `"job.yaml", "--epochs", 3`.
         priority: Jobs of a higher priority take devices from others.
         min_devices: The fewest devices on which the job runs, or a server's fewest replicas.

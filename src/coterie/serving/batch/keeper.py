@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from pydantic import TypeAdapter
@@ -55,15 +56,14 @@ class BatchKeeper:
                 if is_hopeless and num_failures >= MAX_FAILED_LOADS:
                     raise JobError(f"{agent.name} cannot load the model. {reason}")
                 self._num_failures[agent.name] += 1
-                await self._offer(agent)
+                with suppress(CallLost):  # The pool reports a lost agent.
+                    await self._offer(agent)
             except StageFailed as error:
                 if agent.is_local and self._first is None:
                     self.replicas.inbox.put(JobError(error.reason))
                     return
                 self.on_change(agent.name, "refused", reason := error.reason)
                 self.pool.tell(agent, f"This machine cannot work for the job now: {reason}")
-            except CallLost:
-                pass
             except Exception as error:
                 self.replicas.inbox.put(error)
                 return

@@ -58,9 +58,8 @@ class BatchService:
                 raise JobError(f"The job did not send {name}. Save it in safetensors format.")
             return await in_background(partial(open_model, str(found), **options))
         job = {**offer["run"], "root": str(self._context.root)}
-        if offer[
-            "has_bare_weights"
-        ]:  # The job only names the code, which this machine has checked.
+        if offer["has_bare_weights"]:
+            # The job only names the code, which this machine has checked.
             task = job["task"]
             options["model"] = task["model"]["call"]
             use["transform"] = task["use"]["transform"]

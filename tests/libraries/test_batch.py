@@ -1,0 +1,82 @@
+"""Batch inference gives what the model's library gives, wherever a row is computed."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import coterie
+from coterie.errors import JobError
+from tests.libraries import reciter
+from tests.libraries.test_sentence_transformers import library, modules, save
+from tests.libraries.tiny_models import bert, transformers
+from tests.support.llm.post_training import save_model
+
+PROMPTS = ["1", "2 + 3", "4 + 5 + 6", "1"]
+MACHINES = [
+    {},
+    pytest.param({"agents": 2}, marks=pytest.mark.processes),
+    pytest.param({"stages": 2}, marks=pytest.mark.processes),
+]
+
+
+@pytest.fixture(autouse=True)
+def _in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(records):
+    Path("rows.jsonl").write_text("\n".join(map(json.dumps, records)))
+    return "rows.jsonl"
+
+
+def test_embeddings_return_to_the_order_of_their_texts(tmp_path):
+    folder = save(tmp_path, bert(), modules.Normalize())
+    texts = [f"w{3 + n % 9} " * (1 + n * 7 % 13) for n in range(300)]
+    path = coterie.predict(folder, write({"text": each} for each in texts), "out.npy")
+    wanted = library.SentenceTransformer(str(folder), device="cpu").encode(texts)
+    np.testing.assert_allclose(np.load(path), wanted, atol=1e-5)
+    coterie.predict(folder, "rows.jsonl", "out.json", outputs=["sentence_embedding"])
+    assert [*json.loads(Path("out.json").read_text())[0]] == ["sentence_embedding"]
+
+
+@pytest.mark.parametrize("machines", MACHINES)
+def test_greedy_responses_are_those_of_transformers(tmp_path, machines):
+    save_model(folder := tmp_path / "model")
+    rows = coterie.predict(folder, write({"prompt": p} for p in PROMPTS), max_tokens=6, **machines)
+    generate = transformers.pipeline("text-generation", str(folder), device="cpu")
+    for row, prompt in zip(rows, PROMPTS, strict=True):
+        (found,) = generate(
+            [{"role": "user", "content": prompt}], max_new_tokens=6, do_sample=False
+        )
+        assert row["output"].strip() == found["generated_text"][-1]["content"].strip()
+
+
+@pytest.mark.parametrize("machines", MACHINES)
+def test_a_sample_depends_on_the_seed_and_its_position(tmp_path, machines):
+    save_model(folder := tmp_path / "model")
+    given = folder, write({"prompt": each} for each in PROMPTS)
+    options = {"temperature": 5.0, "max_tokens": 8}
+    rows = coterie.predict(*given, **options, **machines)
+    assert rows == coterie.predict(*given, **options) != coterie.predict(*given, **options, seed=1)
+    assert rows[0] != rows[3]
+
+
+def test_responses_follow_a_schema_and_say_why_they_end(tmp_path):
+    given = reciter.save_reciter(tmp_path / "model"), write([{"prompt": "A"}])
+    (row,) = coterie.predict(*given, schema={"enum": ["Rome"]})
+    assert row == {"output": '"Rome"', "finish_reason": "stop"}
+    assert coterie.predict(*given, max_tokens=1)[0]["finish_reason"] == "length"
+    with pytest.raises(JobError, match="schema"):
+        coterie.predict(*given, schema={"type": "town"})
+
+
+def test_an_openai_batch_file_gets_a_response_or_an_error_for_each_request(tmp_path):
+    bodies = {"good": {"messages": [{"role": "user", "content": "A"}], "temperature": 0}, "bad": {}}
+    request = {"method": "POST", "url": "/v1/chat/completions"}
+    path = write({"custom_id": name, **request, "body": body} for name, body in bodies.items())
+    good, bad = coterie.predict(reciter.save_reciter(tmp_path / "model"), path, max_errors=1)
+    assert reciter.ANSWER in good["response"]["body"]["choices"][0]["message"]["content"]
+    assert (good["error"], bad["custom_id"], bad["response"]) == (None, "bad", None)
+    assert "messages" in bad["error"]["message"]
