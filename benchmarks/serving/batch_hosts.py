@@ -80,7 +80,8 @@ def apply(fault: str, bed: IsolatedBed, run: Program, draw: random.Random) -> Pr
         bed.wake(host)
     elif fault == "fill the disk":
         bed.fill_disk("a")
-        assert run.process.wait(120) and run.expect("--resume"), run.text()
+        assert run.process.wait(120), run.text()
+        assert run.expect("--resume"), run.text()
         bed.free_disk("a")
     return start_job(bed) if fault in ("kill the writer", "fill the disk") else run
 

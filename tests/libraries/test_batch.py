@@ -32,7 +32,7 @@ def write(records):
 
 
 def test_embeddings_return_to_the_order_of_their_texts(tmp_path):
-    folder = save(tmp_path, bert(), modules.Normalize())
+    folder = save(tmp_path, bert("BertModel"), modules.Normalize())
     texts = [f"w{3 + n % 9} " * (1 + n * 7 % 13) for n in range(300)]
     path = coterie.predict(folder, write({"text": each} for each in texts), "out.npy")
     wanted = library.SentenceTransformer(str(folder), device="cpu").encode(texts)

@@ -110,7 +110,7 @@ def test_batch_inference(reader, language_model, tmp_path):
     from tests.libraries.test_sentence_transformers import bert, save
 
     cached = hub_folder(reader.first, "sentence-transformers/all-MiniLM-L6-v2")
-    shutil.copytree(save(tmp_path, bert()), cached)
+    shutil.copytree(save(tmp_path, bert("BertModel")), cached)
     pd.DataFrame({"id": [7, 3], "text": ["w3", "w4 w5"]}).to_parquet("corpus.parquet")
     reader.run("coterie predict")
     alone = pd.read_parquet("vectors.parquet")

@@ -15,7 +15,8 @@ def simulate(num_rows, speeds, refuses=lambda name, row: False, fatal=-1, fault=
     schedule, done, bad = Schedule([(0, num_rows)]), [], {}
     spent_s, now_s = Counter(), 0.0
     while not schedule.is_done:
-        assert (now_s := now_s + TICK_S) < 2000
+        now_s += TICK_S
+        assert now_s < 2000
         for name in speeds:
             schedule.loads.setdefault(name, Load(4, 2))
         for call in schedule.assign():

@@ -43,6 +43,8 @@ from coterie.stages.wire import Message
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.key_files import read_key_files
 from coterie.transport.control.keys import JoinKey
+from coterie.transport.pairing.inviter import Inviter
+from coterie.transport.pairing.server import PairingServer
 
 AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.inference.batch_agent")
 OWN_REPLICAS = "replica-"
@@ -178,7 +180,8 @@ class BatchMachines:
             return pool
         source = settings.sent_source(self.source)
         ships = bool(source.job and can_ship(source.job))
-        listen, on_open = settings.listen or "*:0", partial(self._invite, ships)
+        server = self.stack.enter_context(closing(PairingServer())) if settings.invite else None
+        listen, on_open = settings.listen or "*:0", partial(self._invite, server, ships)
         if settings.engine == "ray":
             job = self._ray_job(source.root, ships)
             listen, on_open = job.listen, partial(self._start_ray, job)
@@ -190,16 +193,14 @@ class BatchMachines:
             invitation = replace(invitation, keys=read_key_files(settings.keys)[0])
         return invitation.extend(pool, invitation.model_offer(source.name) if sends_model else None)
 
-    def _invite(self, ships: bool, endpoint: str, key: JoinKey) -> None:
+    def _invite(
+        self, server: PairingServer | None, ships: bool, endpoint: str, key: JoinKey
+    ) -> None:
         at, keys = reachable_endpoint(endpoint), self.settings.keys
         words = ["coterie", "join", at, "--key", str(keys / "join.key") if keys else key.text()]
         lines = ["Machines can join with:", f"  {shlex.join(words + ['--accept-code'] * ships)}"]
-        if self.settings.invite:
-            from coterie.transport.pairing.inviter import Inviter
-            from coterie.transport.pairing.server import PairingServer
-
+        if server:
             printer = CodePrinter(_show, at, ships, lambda: lines)
-            server = self.stack.enter_context(closing(PairingServer()))
             server.start(Inviter(key, printer.tell), at, printer.show)
         elif not self.settings.log_to:
             _show(None, lines)
