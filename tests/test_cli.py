@@ -119,6 +119,7 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 
 
 MODEL = ("--step", "--model", "--device", "--use")
+BATCH = ("--agents", "--invite", "--listen", "--keys", "--engine", "--ray-address", "--encoding")
 DATA = (
     *("--label", "--ignore", "--objective", "--missing", "--date-order", "--encoding", "--model"),
     *("--validation", "--split-by-time", "--split-by-group"),
@@ -146,8 +147,8 @@ def test_commands_and_their_options_are_frozen() -> None:
                 "run",
                 "files",
                 *MODEL,
+                *BATCH,
                 "--label",
-                "--encoding",
                 "--episodes",
                 "--render",
                 "--seed",
@@ -197,10 +198,9 @@ def test_commands_and_their_options_are_frozen() -> None:
             "source",
             "files",
             *MODEL,
-            "--probabilities",
-            "--encoding",
-            "--out",
-            "--id",
+            *(*BATCH, "--out", "--id", "--outputs", "--probabilities", "--resume", "--max-errors"),
+            *("--max-tokens", "--temperature", "--top-p", "--seed", "--schema"),
+            *("--bits", "--memory", "--stages"),
             "--runs",
             "--json",
         ],
