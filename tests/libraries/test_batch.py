@@ -1,6 +1,8 @@
 """Batch inference gives what the model's library gives, wherever a row is computed."""
 
 import json
+import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -8,6 +10,9 @@ import pytest
 
 import coterie
 from coterie.errors import JobError
+from coterie.serving.batch.messages import Order
+from coterie.serving.batch.predictor import Predictor
+from coterie.serving.loading.open import open_model
 from tests.libraries import reciter
 from tests.libraries.test_sentence_transformers import library, modules, save
 from tests.libraries.tiny_models import bert, transformers
@@ -80,3 +85,10 @@ def test_an_openai_batch_file_gets_a_response_or_an_error_for_each_request(tmp_p
     assert reciter.ANSWER in good["response"]["body"]["choices"][0]["message"]["content"]
     assert (good["error"], bad["custom_id"], bad["response"]) == (None, "bad", None)
     assert "messages" in bad["error"]["message"]
+
+
+def test_a_received_copy_of_a_model_describes_itself_like_the_original(tmp_path):
+    folder = save(tmp_path, bert("BertModel"))
+    models = map(open_model, [folder, shutil.copytree(folder, tmp_path / "copy")])
+    own, received = (Predictor(replace(m, name="model"), Order(is_pooled=True)) for m in models)
+    assert own.info == received.info

@@ -10,6 +10,7 @@ import pytest
 
 import coterie as api
 from coterie.data.files import pieces
+from coterie.data.files.data_file import DataFile
 from coterie.serving.batch import store
 from coterie.serving.batch.messages import pack, unpack
 from tests.support import batch_jobs as jobs
@@ -77,7 +78,7 @@ def test_forgetting_to_resume_destroys_nothing():
 def test_bad_rows_keep_their_place_and_are_retried():
     jobs.write_rows(".", 600, {0: BAD, 300: "seven", 599: BAD})
     assert "exceeds --max-errors 2" in coterie(f"{TO_JSONL} --max-errors 2", 2).output
-    assert "3 rows have an error" in coterie(f"{TO_JSONL} --max-errors 3 --resume").output
+    assert "3 of 600 rows have an error" in coterie(f"{TO_JSONL} --max-errors 3 --resume").output
     rows = read_rows("out.jsonl")
     errors = {n: text for n, row in enumerate(rows) if (text := row.pop("error"))}
     assert [*errors] == [0, 300, 599]
@@ -157,3 +158,30 @@ def test_a_file_reads_the_same_in_pieces(name, monkeypatch):
 
 def test_a_peer_cannot_name_a_file():
     assert not isinstance(unpack(pack(Path("rows.csv"), keeps_paths=True)), Path)
+
+
+@pytest.mark.usefixtures("_stopped")
+def test_a_small_trial_keeps_the_rows_of_a_larger_job():
+    jobs.write_rows(".", 3)
+    coterie(TO_JSONL)
+    jobs.write_rows(".", 600)
+    assert "Resuming with 500 of 600" in coterie(f"{TO_JSONL} --resume").output
+
+
+def test_hashes_stay_exact_as_ids():
+    options = {"model": "batch_net:Net", "use": {"shape": [2], "columns": ["a", "b"]}, "id": "id"}
+    Path("a.jsonl").write_text(f'{{"id": {2**63 + 1}, "a": 1, "b": 2}}')
+    assert api.predict("net.safetensors", "a.jsonl", **options)[0]["id"] == str(2**63 + 1)
+    spark_folder(pd.DataFrame({"id": (ids := [b"\xf8'\\", None]), "a": 1, "b": 2}), "spark")
+    path = api.predict("net.safetensors", "spark", "spark/out.parquet", **options)
+    assert [*pd.read_parquet(path)["id"]] == ids
+
+
+@pytest.mark.parametrize("total", ["Alle,190,20", "合计,190,20\nSource: a survey"])
+def test_the_table_of_a_run_is_divided_unless_it_may_end_in_a_total(total):
+    file = DataFile(Path("rows.csv"), "rows.csv", skips_sums=True)
+    file.path.write_text(text := "id,a,b\n" + "".join(f"c{n},{n * 7 % 20},1\n" for n in range(20)))
+    assert [len(each.rows) for each in pieces.pieces_of(file, ["a", "b"], False)] == [20]
+    file.path.write_text(text + total, "utf-8")
+    with pytest.raises(pieces.Indivisible):
+        [*pieces.pieces_of(file, ["a", "b"], False)]

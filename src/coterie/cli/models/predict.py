@@ -71,7 +71,7 @@ def predict(
         with predictions(source, files, options, runs, suffix) as results:
             if out:
                 errors = {"errors": results.num_errors} if options.max_errors else {}
-                note = f" {results.num_errors:,} rows have an error." * bool(results.num_errors)
+                note = f" Rows with an error: {results.num_errors:,}." * bool(results.num_errors)
                 found = {"path": str(out), "samples": len(results.spool), **errors}
                 write_output(found, [f"Wrote {out}.{note}"])
             else:

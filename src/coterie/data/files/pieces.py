@@ -19,6 +19,7 @@ import numpy as np
 from coterie.config.installed import require_package
 from coterie.data.files.data_file import CHUNK_BYTES, PARQUET, DataFile, reading
 from coterie.data.tables import csv_table
+from coterie.data.tables.sum_rows import NUM_LAST_ROWS, NUM_PROBED_ROWS, may_end_in_sum
 from coterie.errors import JobError
 
 T = TypeVar("T")
@@ -101,7 +102,7 @@ def pieces_of(file: DataFile, columns: Sequence[str], are_texts: bool) -> Iterat
             groups = _tables(part) if part.suffix == PARQUET else _arrays(part)
         elif part.suffix in (".jsonl", ".ndjson") or (part.suffix == ".txt" and are_texts):
             groups = _grouped(_lines(part))
-        elif part.suffix in (".csv", ".tsv") and not part.skips_sums:
+        elif part.suffix in (".csv", ".tsv"):
             records = _csv_records(part, columns, are_texts)
             head, offset, groups = next(records)[0], -1, _grouped(records)
         else:
@@ -188,6 +189,7 @@ def _csv_records(
         return line
 
     rows = csv.reader(map(remember, chain(top, lines)), delimiter=source.separator, strict=True)
+    ends: list[tuple[str, ...]] = []  # the header, the first rows and the last ones
     try:
         first = [*next((row for row in rows if tuple(row) == header), ())]
         for cells in chain([first], rows):
@@ -197,8 +199,13 @@ def _csv_records(
                 raise Indivisible
             yield "".join(seen), not label and (len(header) > 1 or cells != [""])
             seen.clear()
+            if label and file.skips_sums:
+                ends.append((*cells, *[""] * len(header))[: len(header)])
+                del ends[1 + NUM_PROBED_ROWS : -NUM_LAST_ROWS]
     except csv.Error:
         raise Indivisible from None
+    if may_end_in_sum(csv_table.CsvTable(header, tuple(ends[1:]), range(1, len(ends)))):
+        raise Indivisible
 
 
 def _has_plain_numbers(cells: Sequence[str]) -> bool:

@@ -117,8 +117,18 @@ def _loads(text: str) -> Any:
         raise JobError("The JSON is nested too deeply. Check the file.") from None
 
 
+class _LongInteger(float):
+    def __init__(self, digits: str) -> None:
+        self.digits = digits
+
+
+def as_id(value: Any) -> Any:
+    """Return all digits of a whole number that is too large for a tensor, or else the value."""
+    return value.digits if isinstance(value, _LongInteger) else value
+
+
 def _parse_int(text: str) -> int | float:
-    return int(text) if len(text) <= 20 and -(2**63) <= int(text) < 2**63 else float(text)
+    return int(text) if len(text) <= 20 and -(2**63) <= int(text) < 2**63 else _LongInteger(text)
 
 
 def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -31,7 +31,7 @@ from coterie.data.files.sources import reading as reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import TensorSpec, fit_array
 from coterie.data.samples.images import IMAGES, list_images
-from coterie.data.samples.json_samples import JsonSamples, parse_json
+from coterie.data.samples.json_samples import JsonSamples, as_id, parse_json
 from coterie.data.tables.csv_table import (
     SKIPPED_AS_EMPTY,
     TEXT_COLUMN,
@@ -99,6 +99,10 @@ class FileReader:
         """Return the text of another column, for the same rows that `read` returns."""
         is_csv = file.suffix not in (PARQUET, *JSON_SUFFIXES)
         with reading(file):
+            if file.suffix in JSON_SUFFIXES:
+                found = file.parse("JSON", lambda text: parse_json(text, file.suffix == ".jsonl"))
+                rows = [[as_id(cell)] for (cell,) in found.rows([column])]
+                return json_cells(JsonSamples(rows, found.lines), [column]).column(column)
             if not is_csv or self._reads_records:
                 names = dict.fromkeys([*self.columns, column] if is_csv else [column])
                 return read_records(file, [*names], known_values(self.encoding)).column(column)

@@ -58,9 +58,21 @@ def without_sums(table: CsvTable, known: Collection[str], skips: bool) -> CsvTab
     return replace(table, notes=(*table.notes, note))
 
 
-def _without_later_sums(table: CsvTable, known: Collection[str], skips: bool) -> CsvTable:
+def may_end_in_sum(excerpt: CsvTable) -> bool:
+    """Check, from a table's first and last rows, whether `without_sums` could remove any."""
+    if (last := _last_with_amount(excerpt)) is None:
+        return False
+    is_labelled = _is_label(_label(excerpt.rows[last]), ())
+    return is_labelled or bool(_large_columns(excerpt, last, np.arange(last)))
+
+
+def _last_with_amount(table: CsvTable) -> int | None:
     last_rows = range(len(table.rows) - 1, 0, -1)[:NUM_LAST_ROWS]
-    last = next((row for row in last_rows if any(map(_is_amount, table.rows[row]))), None)
+    return next((row for row in last_rows if any(map(_is_amount, table.rows[row]))), None)
+
+
+def _without_later_sums(table: CsvTable, known: Collection[str], skips: bool) -> CsvTable:
+    last = _last_with_amount(table)
     if last is None or (label := _label(table.rows[last])) in known:
         return table
     if _is_label(label, ()):
@@ -127,17 +139,20 @@ def _summarises(table: CsvTable, row: int, above: NDArray[Any]) -> bool:
 
 def _is_grand_total(table: CsvTable, row: int, others: NDArray[Any]) -> bool:
     """Check whether a row starts unlike the others, and most of its numbers are sums."""
-    first = table.columns[0]
-    top = others[:NUM_PROBED_ROWS]
-    if _is_amount(first[row]) or first[row] in first.take(top).tolist():
-        return False
-    columns = [each for each in table.columns if _is_amount(each[row])]
-    large = [each for each in columns if _exceeds(each, top, row)]
-    if 2 * len(large) < len(columns):
-        return False
+    large = _large_columns(table, row, others)
     num_terms = [num for each in large if (num := _count_terms(each, others, row)) >= MIN_TERMS]
     is_enough = len(num_terms) > 1 or sum(num_terms) >= MIN_TERMS_OF_ONE_SUM
-    return is_enough and 2 * len(num_terms) >= len(columns)
+    return is_enough and 2 * len(num_terms) >= sum(map(_is_amount, table.rows[row]))
+
+
+def _large_columns(table: CsvTable, row: int, others: NDArray[Any]) -> list[Column]:
+    """Return the columns in which a row could be a sum, if they are at least half of its own."""
+    first, top = table.columns[0], others[:NUM_PROBED_ROWS]
+    if _is_amount(first[row]) or first[row] in first.take(top).tolist():
+        return []
+    columns = [each for each in table.columns if _is_amount(each[row])]
+    large = [each for each in columns if _exceeds(each, top, row)]
+    return large if 2 * len(large) >= len(columns) else []
 
 
 def _exceeds(column: Column, above: NDArray[Any], row: int) -> bool:

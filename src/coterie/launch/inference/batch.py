@@ -29,7 +29,7 @@ from coterie.serving.batch.identity import job_identity
 from coterie.serving.batch.job import BatchJob, Replica, Replicas
 from coterie.serving.batch.messages import Order, Part
 from coterie.serving.batch.spool import Spool
-from coterie.serving.batch.store import Store
+from coterie.serving.batch.store import START_AGAIN, Store
 from coterie.serving.loading.source import Source
 from coterie.serving.outputs.text_formats import writing
 
@@ -76,8 +76,12 @@ class Batch:
             file = tempfile.SpooledTemporaryFile(SPOOLED_BYTES, dir=folder)  # noqa: SIM115
             try:
                 yield cls(source, settings, order, Spool(stack.enter_context(file)), store, stack)
-            except (JobError, KeyboardInterrupt):
-                if kept and (num_rows := sum(store.rows_by_device().values())):
+            except (JobError, KeyboardInterrupt) as error:
+                if (
+                    kept
+                    and START_AGAIN not in str(error)
+                    and (num_rows := sum(store.rows_by_device().values()))
+                ):
                     tell(f"{num_rows:,} finished rows are kept in {kept}. Continue with --resume.")
                 raise
 
@@ -152,7 +156,7 @@ class Batch:
             eta_s = (total - num_done) / per_s if per_s else None
             note = (
                 f" of {total:,} rows"
-                + f", {per_s:,.1f}/s, {format_duration(eta_s)} left" * bool(per_s)
+                + f", {per_s:,.1f}/s, {format_duration(eta_s)} left" * bool(eta_s)
             )
             advance(num_done - recent[-1][1])
             recent.append((now_s, num_done))

@@ -166,7 +166,7 @@ class BatchMachines:
         if state == "ready" or (state == "joined" and self._num_stages()):
             self._working[name] = ["predicts"]
             self.run.log(
-                events.Roles(roles={**self._working}, text=f"{name} computes rows.", reasons=[])
+                events.Roles(roles={**self._working}, text=f"{name} computes rows", reasons=[])
             )
         else:
             self._working.pop(name, None)

@@ -58,7 +58,8 @@ def predictions(
     """Predict all rows, write them to `settings.out` if it is set, and yield them."""
     out, order = settings.out, settings.order(suffix)
     check_files(source := Source.find(name, runs), paths, out)
-    kept = out and out.with_name(f"{out.name}.partial")
+    is_hidden = out is not None and any(p.resolve() in out.resolve().parents for p in paths)
+    kept = out and out.with_name("." * is_hidden + f"{out.name}.partial")
     with (
         recording_reads() as read,
         Batch.open(source, settings, order, kept, settings.resume) as batch,
@@ -80,7 +81,8 @@ def predictions(
         if out:
             check_outputs([out], read)
             results.write(out)
-        batch.store.is_needed = bool(job.errors)
+        has_larger_job = batch.store.attempts()[0][2] > len(batch.spool)
+        batch.store.is_needed = bool(job.errors) or has_larger_job
         yield results
 
 
@@ -112,12 +114,13 @@ def _read(batch: Batch, paths: Sequence[Path], settings: PredictSettings, suffix
 
 
 def _id_type(files: Sequence[DataFile], column: str) -> Any:
-    """Return the type of whole-number IDs in Parquet, with which the result can be joined."""
+    """Return the type of whole-number or binary IDs in Parquet, so that results can be joined."""
     if column and all(file.suffix == PARQUET and not file.is_compressed for file in files):
         from pyarrow import parquet, types
 
         parts = (part.path for file in files for part in file.files())
         with suppress(KeyError, ValueError):
             (found,) = {parquet.read_schema(path).field(column).type for path in parts}
-            return found if types.is_integer(found) else "string"
+            is_binary = found in ("binary", "large_binary") or types.is_fixed_size_binary(found)
+            return "binary" if is_binary else found if types.is_integer(found) else "string"
     return "string"

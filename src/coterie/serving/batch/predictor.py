@@ -51,7 +51,9 @@ class Predictor:
     """A model with the options of a job. `num_replicas` share this machine's memory."""
 
     def __init__(self, model: Any, order: Order, num_replicas: int = 1) -> None:
-        self._model = model = (order.is_pooled and getattr(model, "pooled", None)) or model
+        if order.is_pooled and getattr(model, "pooled", None):
+            model = replace(model.pooled, name=model.name)
+        self._model = model
         self._device = device_of(model.module)
         self._kept = {*order.outputs}
         self._responder = Responder(model, order, num_replicas)
@@ -60,7 +62,7 @@ class Predictor:
         fitting = CHUNK_PARAMETERS // max(1, num_parameters * (self._device.type == "cpu"))
         has_tokens = getattr(model, "pooled", None) and not order.outputs
         is_language_model = isinstance(model, LanguageModel)
-        chats = is_language_model and model.applies_template
+        chats = is_language_model and (model.applies_template or order.schema is not None)
         self.info = ModelInfo(
             model.name,
             input_forms(model),

@@ -18,6 +18,7 @@ from coterie.data.files.sources import reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import as_objects
 from coterie.data.samples.images import IMAGES
+from coterie.data.samples.json_samples import as_id
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.chat.image_parts import image_path, images_of, is_path, read_image, with_urls
@@ -146,7 +147,7 @@ def _id_of(record: object, column: str) -> str:
         return ""
     for name, value in record.items() if isinstance(record, dict) else ():
         if field_name(name) == field_name(column):
-            return "" if value is None else str(value)
+            return "" if value is None else str(as_id(value))
     raise JobError(f"The record has no field `{column}`. Add it, or correct --id.")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from ast import literal_eval
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -159,7 +160,8 @@ class Results:
         def table(start: int, part: Part) -> Any:
             columns = self._columns(start, part)
             if self.id_type != "string":
-                columns[self.id_column] = [text or None for text in columns[self.id_column]]
+                parse: Any = literal_eval if self.id_type == "binary" else str
+                columns[self.id_column] = [parse(t) if t else None for t in columns[self.id_column]]
             return pyarrow.table({name: _as_arrow(each) for name, each in columns.items()})
 
         types = {ERROR: "string"} if self.has_errors else {}
