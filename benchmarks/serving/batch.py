@@ -50,11 +50,12 @@ def compare(ours: list[object], peers: dict[str, list[object]], turn: int) -> It
         yield {"model": ours[0], "peer": name, "speed": seconds / own_s, **figures}
 
 
-def write_corpus(path: Path, num_rows: int) -> None:
+def write_corpus(path: Path, num_rows: int, max_characters: int | None = None) -> None:
     """Write Shakespeare's speeches, whose lengths differ widely."""
     import pandas
 
     speeches = data_file("tinyshakespeare/input.txt", SOURCE).read_text().split("\n\n")
+    speeches = [each[:max_characters] for each in speeches]
     np.random.default_rng(0).shuffle(speeches)
     table = pandas.DataFrame({"id": range(num_rows), "text": [*islice(cycle(speeches), num_rows)]})
     if path.suffix == ".jsonl":
@@ -114,7 +115,7 @@ def memory(turn: int, args: argparse.Namespace) -> Iterator[Row]:
     model.save("encoder")
     data, peaks_mb = Path(["rows.parquet", "rows.jsonl", "rows.csv"][turn % 3]), {}
     for num_rows in (100_000, 1_000_000):
-        write_corpus(data, num_rows)
+        write_corpus(data, num_rows, max_characters=40)
         peaks_mb[num_rows] = run(*PREDICT, "encoder", data, "--id", "id", "--out", "own.parquet")[1]
     few_mb, many_mb = peaks_mb.values()
     figures = {"own_mb": many_mb, "peer_mb": few_mb, "memory": many_mb / few_mb}
