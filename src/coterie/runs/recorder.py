@@ -114,6 +114,7 @@ class RunRecorder:
         self._best_value: float | None = None
         self._next_poll_s = -math.inf
         self.num_polls = 0  # It shows another thread that the run's loop is not stuck.
+        self.has_checkpoints = True  # A batch job keeps its rows elsewhere.
         self._num_steps = 0  # in the last `progress` event
         self._log_lock = threading.RLock()  # That thread reports a stall.
         self.start_clock()
@@ -160,7 +161,7 @@ class RunRecorder:
         """Log and show an event that has already been split into its kind and fields."""
         with self._log_lock:
             stored = self._log.write(kind, **fields)
-        if kind == "progress":
+        if kind == "progress" and self.has_checkpoints:
             self._num_steps = fields.get("steps") or 0
         self.show(stored)
         return stored

@@ -130,6 +130,7 @@ class Batch:
         except OSError as error:
             raise JobError(f"Cannot write to {runs}: {error.strerror}. Set --runs.") from None
         with exclusive_use(folder), RunRecorder(folder) as run:
+            run.has_checkpoints = False
             run.start(events.Run(model=self.source.name))
             try:
                 yield run
