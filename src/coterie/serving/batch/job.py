@@ -17,11 +17,12 @@ from coterie.errors import JobError
 from coterie.leases import Span
 from coterie.serving.batch.messages import ModelInfo, Part, pack, take, unpack
 from coterie.serving.batch.reading import too_many_errors
-from coterie.serving.batch.schedule import Chunk, Load, Schedule
+from coterie.serving.batch.schedule import MAX_GROWTH, Chunk, Load, Schedule
 from coterie.serving.batch.spool import Spool
 from coterie.serving.batch.store import START_AGAIN, Store, digest_of
 
 TICK_S = 0.5
+TEXT_BYTES = 1024  # Shorter texts get larger chunks, in which more of them have the same length.
 FIRST_SHARE = 8  # A new agent may be slow, so it starts with this fraction of a usual chunk.
 
 
@@ -35,11 +36,13 @@ class Replica:
     is_gone: bool = False
     has_crashed: bool = False
 
-    def load(self) -> Load:
+    def load(self, row_bytes: int) -> Load:
         if self.model.num_streams:
             return Load(1, self.model.num_streams, adapts=False)
         if not self.name:  # Fixed chunks give the same rounding in every run.
-            return Load(self.model.chunk_rows, 1, adapts=False)
+            is_text = self.model.forms[0][0].content == "text" and not self.model.encoding
+            factor = min(MAX_GROWTH, max(1, is_text * TEXT_BYTES // row_bytes))
+            return Load(factor * self.model.chunk_rows, 1, adapts=False)
         return Load(max(1, self.model.chunk_rows // FIRST_SHARE), 2)  # One travels meanwhile.
 
 
@@ -127,7 +130,7 @@ class BatchJob:
 
     def _follow(self, replicas: Replicas, schedule: Schedule) -> None:
         for replica in [*replicas.ready]:
-            schedule.loads.setdefault(replica, replica.load())
+            schedule.loads.setdefault(replica, replica.load(self.spool.row_bytes))
             if replica.is_gone:
                 replicas.ready.remove(replica)
                 self._add_errors(schedule.lose(replica, replica.has_crashed))

@@ -26,7 +26,7 @@ MAX_ROWS, MIN_ROWS, IMAGE_ROWS = 256, 16, 32
 CPU_IMAGE_ROWS = 4  # The activations of more images would not fit into a CPU's caches.
 CHUNK_PARAMETERS = 8e9  # times rows, which a CPU computes within some seconds
 # These limit the tokens of a batch, and its padding to about the cost of another forward pass.
-CPU_TOKENS, GPU_TOKENS = (2048, 48), (32768, 4096)
+CPU_TOKENS, GPU_TOKENS = (1024, 48), (32768, 4096)
 TOKEN_VECTORS = f"The vector of every token is written. For speed, pass --outputs {EMBEDDING}."
 
 

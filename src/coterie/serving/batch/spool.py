@@ -29,6 +29,10 @@ class Spool:
     def __len__(self) -> int:
         return self._starts[-1]
 
+    @property
+    def row_bytes(self) -> int:
+        return self._offsets[-1] // len(self)
+
     def append(self, rows: Arrays, error: str = "") -> None:
         """Add rows with their labels, or the labels of one row with its error."""
         if error:
