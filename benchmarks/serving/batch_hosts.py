@@ -1,6 +1,7 @@
 """Run `coterie predict` on three hosts, of which two are empty. Needs root.
 
-`speed` times whole commands on hosts of speed 4 : 2 : 1 at 100 Mbit/s, and on the fastest alone.
+Hosts of speed 4 : 2 : 1 at 100 Mbit/s embed texts `together`. For the sum of their speeds, each one
+runs its own command on its share `side-by-side`. The fastest one also runs `alone`.
 `faults` applies a seeded schedule to a model that sleeps for each row, and counts repeated rows.
 """
 
@@ -10,6 +11,10 @@ import random
 import signal
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -37,25 +42,31 @@ class Net(torch.nn.Linear):
 """
 
 
-def speed(turn: int, num_texts: int) -> Row:
-    cluster, seconds, vectors = CLUSTERS["unequal-slow"], {}, []
-    texts = Workload(ENCODER, "", lambda at, num: write_corpus(at / "a.parquet", num), num_texts)
-    for others in ([], ["host1", "host2"])[:: (-1) ** turn]:
-        with isolated_bed(cluster) as bed:
-            install(bed, "host0", texts)
-            line = f"coterie predict {ENCODER} a.parquet --out a.npy" + " --invite" * bool(others)
-            began_s = time.monotonic()
-            run = start(bed, "host0", line)
-            for name in others:
-                start(bed, name, f"coterie join {run.unused_code()}")
-            if run.process.wait():
-                raise SystemExit(run.text())
-            seconds["together_s" if others else "alone_s"] = time.monotonic() - began_s
-            progress("\n".join(f"{at_s - began_s:.0f} {text}" for at_s, text in run.lines))
-            progress(f"CPU seconds: {[round(bed.cpu_seconds(name)) for name in bed.hosts]}")
-            vectors.append(np.load(bed.folder("host0") / "a.npy"))
-    share = seconds["alone_s"] / seconds["together_s"] / sum(host.cores for host in cluster)
-    return {**seconds, "share": share, "difference": float(abs(vectors[0] - vectors[1]).max())}
+def embed(bed: IsolatedBed, names: list[str]) -> float:
+    """Return the rows per second of a command on the first host, which the others join."""
+    first, *others = names
+    began_s = time.monotonic()
+    line = f"coterie predict {ENCODER} a.parquet --out a.npy" + " --invite" * bool(others)
+    run = start(bed, first, line)
+    for name in others:
+        start(bed, name, f"coterie join {run.unused_code()}")
+    if run.process.wait():
+        raise SystemExit(run.text())
+    progress("\n".join(f"{at_s - began_s:.0f} {text}" for at_s, text in run.lines))
+    return len(np.load(bed.folder(first) / "a.npy", "r")) / (time.monotonic() - began_s)
+
+
+def speed(arm: str, num_texts: int) -> Row:
+    cluster = CLUSTERS["unequal-slow"]
+    names, all_cores = [host.name for host in cluster], sum(host.cores for host in cluster)
+    groups = {"alone": [names[:1]], "together": [names]}.get(arm, [[each] for each in names])
+    texts = Workload(ENCODER, "", lambda at, num: write_corpus(at / "a.parquet", num), 0)
+    with isolated_bed(cluster) as bed, ThreadPoolExecutor(len(groups)) as threads:
+        for group in groups:
+            share = sum(bed.hosts[name].cores for name in group) / all_cores
+            install(bed, group[0], replace(texts, size=round(num_texts * share)))
+        rates = [*threads.map(partial(embed, bed), groups)]
+    return {"texts": num_texts, "rows_per_s": sum(rates), "by_command": rates}
 
 
 def start_job(bed: IsolatedBed) -> Program:
@@ -110,14 +121,15 @@ def faults(seed: int) -> Row:
 
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
-    parser.add_argument("--part", choices=["speed", "faults"], default="speed")
+    parts = ["together", "side-by-side", "alone", "faults"]
+    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--turns", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--texts", type=int, default=30_000)
+    parser.add_argument("--texts", type=int, default=20_000)
     args = parser.parse_args()
     results = Results(args, [])
-    for turn in () if args.show else args.turns:
-        row = speed(turn, args.texts) if args.part == "speed" else faults(turn)
-        results.add([{"part": args.part, "turn": turn, **row}])
+    for turn, part in () if args.show else product(args.turns, args.parts):
+        row = faults(turn) if part == "faults" else speed(part, args.texts)
+        results.add([{"part": part, "turn": turn, **row}])
     print_table("Three hosts", results.measured, "part turn")
 
 

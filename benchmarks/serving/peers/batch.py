@@ -63,6 +63,7 @@ def llama_cpp(model: str, data: str, out: str, server: str, max_tokens: str) -> 
             texts = [*clients.map(ask, Path(data).read_text().splitlines())]
     finally:
         process.kill()
+        process.wait()
     Path(out).write_text(json.dumps(texts))
 
 

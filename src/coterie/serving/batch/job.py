@@ -17,12 +17,14 @@ from coterie.errors import JobError
 from coterie.leases import Span
 from coterie.serving.batch.messages import ModelInfo, Part, pack, take, unpack
 from coterie.serving.batch.reading import too_many_errors
-from coterie.serving.batch.schedule import MAX_GROWTH, Chunk, Load, Schedule
+from coterie.serving.batch.schedule import CHUNK_S, MAX_GROWTH, Chunk, Load, Schedule
 from coterie.serving.batch.spool import Spool
 from coterie.serving.batch.store import START_AGAIN, Store, digest_of
 
 TICK_S = 0.5
-TEXT_BYTES = 1024  # Shorter texts get larger chunks, in which more of them have the same length.
+# Texts get larger chunks, in which more of them have the same length.
+TEXT_CHUNK_S = 8.0
+TEXT_BYTES = 1024  # for which a model states its `chunk_rows`
 FIRST_SHARE = 8  # A new agent may be slow, so it starts with this fraction of a usual chunk.
 
 
@@ -39,11 +41,15 @@ class Replica:
     def load(self, row_bytes: int) -> Load:
         if self.model.num_streams:
             return Load(1, self.model.num_streams, adapts=False)
+        is_text = self.model.forms[0][0].content == "text" and not self.model.encoding
         if not self.name:  # Fixed chunks give the same rounding in every run.
-            is_text = self.model.forms[0][0].content == "text" and not self.model.encoding
             factor = min(MAX_GROWTH, max(1, is_text * TEXT_BYTES // row_bytes))
             return Load(factor * self.model.chunk_rows, 1, adapts=False)
-        return Load(max(1, self.model.chunk_rows // FIRST_SHARE), 2)  # One travels meanwhile.
+        num_rows, chunk_s = (
+            max(1, self.model.chunk_rows // FIRST_SHARE),
+            TEXT_CHUNK_S if is_text else CHUNK_S,
+        )
+        return Load(num_rows, 2, chunk_s=chunk_s)  # One chunk travels while the other is computed.
 
 
 @dataclass

@@ -38,6 +38,7 @@ class Load:
     chunk_rows: int
     max_chunks: int
     adapts: bool = True
+    chunk_s: float = CHUNK_S
     chunks: dict[Chunk, bool] = field(default_factory=dict)  # True for a copy of another's chunk
 
 
@@ -73,12 +74,18 @@ class Schedule:
             return None
         else:
             chunk = self._waiting.pop()
-            stop = chunk.start + (1 if chunk.is_suspect else load.chunk_rows)
+            stop = chunk.start + (1 if chunk.is_suspect else self._num_rows(load, chunk))
             if stop < chunk.stop and self._is_divisible:
                 self._waiting.append(replace(chunk, start=stop))
                 chunk = replace(chunk, stop=stop)
         load.chunks[chunk] = False
         return chunk
+
+    def _num_rows(self, load: Load, rest: Chunk) -> int:
+        """Shorten long chunks towards the end, so that all replicas finish together."""
+        num_in_flight = sum(each.chunk_rows * each.max_chunks for each in self.loads.values())
+        share = max((rest.stop - rest.start) / num_in_flight, CHUNK_S / load.chunk_s)
+        return max(1, int(load.chunk_rows * min(1, share)))
 
     def _copy(self, replica: Hashable) -> Chunk | None:
         """Let an idle replica repeat an open chunk, so that a slow one cannot delay the end."""
@@ -107,7 +114,7 @@ class Schedule:
             self._refused.append(Chunk(row, row + 1, 0, {**chunk.refusals, replica: text}))
         load, num_good = self.loads[replica], chunk.stop - chunk.start - len(errors)
         if load.adapts and not (chunk.refusals or chunk.num_losses):
-            fitting = num_good * min(CHUNK_S / max(seconds, 1e-6), MAX_CHUNK_BYTES / num_bytes)
+            fitting = num_good * min(load.chunk_s / max(seconds, 1e-6), MAX_CHUNK_BYTES / num_bytes)
             load.chunk_rows = max(
                 1, min(int(fitting), MAX_GROWTH * load.chunk_rows, MAX_CHUNK_ROWS)
             )
