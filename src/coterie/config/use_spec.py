@@ -4,12 +4,12 @@ model.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
-from pydantic import PositiveInt, model_validator
+from pydantic import Field, PositiveInt, model_validator
 
 from coterie.config.chat_options import TemplateOptions
-from coterie.config.fields import CallableRef, JobSection
+from coterie.config.fields import CallableRef, JobSection, omitted_if_none
 from coterie.errors import JobError
 
 ImageMode = Literal["RGB", "RGBA", "L", "LA", "P", "CMYK", "YCbCr", "HSV", "I", "I;16", "F"]
@@ -50,7 +50,7 @@ class UseSpec(JobSection):
     model's text."""
     max_tokens: PositiveInt | None = None
     """The maximum number of tokens that a language model generates for a text. The default is 512
-    with a chat template and 64 without one."""
+    with a chat template and 64 without one. An encoder-decoder has its own limit, or else 512."""
     chat_template: bool | None = None
     """Whether a language model gets a text as a user's message (`true`) or continues it (`false`).
     By default, it gets a message if its tokenizer has a chat template."""
@@ -60,6 +60,17 @@ class UseSpec(JobSection):
     separate_reasoning: bool = False
     """Whether a language model's reasoning is always kept out of its answer. By default, it stays
     in the text between its tags, unless a request has tools, a schema or a reasoning setting."""
+    threshold: Annotated[float, Field(ge=0, le=1)] | None = None
+    """The score above which a detected object, or one of several labels, is returned. The default
+    is 0.5."""
+    language: str | None = None
+    """The code of the spoken language, such as `de`. By default, Whisper detects it."""
+
+    _serialize = omitted_if_none("threshold", "language")
+
+    @property
+    def min_score(self) -> float:
+        return 0.5 if self.threshold is None else self.threshold
 
     @model_validator(mode="after")
     def _check_single_way(self) -> UseSpec:

@@ -51,6 +51,11 @@ def load_image_processor(source: str | Path) -> Any:
     return _load("AutoImageProcessor", source, None, trust_remote_code=False)
 
 
+def load_feature_extractor(source: str | Path) -> Any:
+    """Load the processor that turns sound into the inputs of a model."""
+    return _load("AutoFeatureExtractor", source, None, trust_remote_code=False)
+
+
 def load_processor(
     source: str | Path, revision: str | None = None, trust_remote_code: bool = False
 ) -> Any:

@@ -47,8 +47,8 @@ class TensorSpec:
     name: str
     datatype: str
     shape: tuple[int, ...]
-    # What BYTES hold. An image is an encoded file, and a record is the cells of a table's row.
-    content: Literal["", "text", "image", "record"] = ""
+    # What BYTES hold. Images and audio are encoded files. A record is the cells of a table's row.
+    content: Literal["", "text", "image", "audio", "record"] = ""
     batch_axis: int | None = 0  # None if an output has no batch axis
     kind: OutputKind = "tensor"
 

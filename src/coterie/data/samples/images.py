@@ -183,7 +183,9 @@ def _has_shape(sample: Any, wanted: Sequence[int]) -> bool:
     return -1 not in wanted and math.prod(shape) == math.prod(wanted)  # The model flattens it.
 
 
-def list_images(folder: Path) -> tuple[list[Path], list[str]]:
+def list_images(
+    folder: Path, suffixes: Sequence[str] = IMAGES, kind: str = "image"
+) -> tuple[list[Path], list[str]]:
     """Return the images below a folder, sorted by path, and a warning about other files.
 
     Hidden files and those that operating systems and archivers add are skipped silently.
@@ -193,16 +195,16 @@ def list_images(folder: Path) -> tuple[list[Path], list[str]]:
         entries = sorted(visible_files(folder), key=lambda path: path.parts)
     except OSError as error:
         raise JobError(f"Cannot read the folder {folder}: {quoted(error)}. Check it.") from None
-    is_image = {path: path.suffix.lower() in IMAGES for path in entries}
+    is_image = {path: path.suffix.lower() in suffixes for path in entries}
     images = [path for path in entries if is_image[path]]
     others = [str(path.relative_to(folder)) for path in entries if not is_image[path]]
     if not images:
         found = f", only {join_some(others, ', ')}" if others else ""
         raise JobError(
-            f"The folder {folder} has no images{found}. Name a folder that holds files ending in "
-            f"{', '.join(IMAGES)}."
+            f"The folder {folder} has no {'images' if kind == 'image' else kind}{found}. Name a "
+            f"folder that holds files ending in {', '.join(suffixes)}."
         )
-    note = f"Skipped because only image files are read: {join_some(others, ', ')}."
+    note = f"Skipped because only {kind} files are read: {join_some(others, ', ')}."
     return images, [note] if others else []
 
 

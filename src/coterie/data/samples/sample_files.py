@@ -30,6 +30,7 @@ from coterie.data.files.sources import Data, files_of
 from coterie.data.files.sources import reading as reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import TensorSpec, fit_array
+from coterie.data.samples.audio import AUDIO
 from coterie.data.samples.images import IMAGES, list_images
 from coterie.data.samples.json_samples import JsonSamples, parse_json
 from coterie.data.tables.csv_table import (
@@ -82,6 +83,10 @@ class FileReader:
             file.path.stat()
             if self._reads_records:
                 return self._read_records(file)
+            if self._content == "audio":
+                if file.suffix not in AUDIO:
+                    raise JobError(f"The model reads audio. Give it {', '.join(AUDIO)} files.")
+                return self._fit([[file.read_bytes() if file.is_compressed else file.path]])
             if (read := readers.get(file.suffix)) is None:
                 raise JobError(
                     f"This type of file is not supported. Save it as {', '.join([*readers][:9])} "
@@ -296,10 +301,10 @@ def _has_frames(path: Path) -> bool:
         return False
 
 
-def expand_folder(path: Data) -> list[DataFile]:
-    """Return the images below a folder, or else the files that a name stands for."""
+def expand_folder(path: Data, is_audio: bool = False) -> list[DataFile]:
+    """Return the images or audio files below a folder, or else the files that a name means."""
     if not isinstance(path, Path) or not is_image_folder(path):
         return files_of(path)
-    images, notes = list_images(path)
+    images, notes = list_images(path, AUDIO, "audio") if is_audio else list_images(path)
     warn(path, notes)
     return [DataFile(image, str(image)) for image in images]

@@ -165,6 +165,8 @@ class Batch:
         with progress("Predicting", total, lambda: note) as advance:
             advance(job.num_done)
             job.run(self.replicas, report)
+        for text in job.notices():
+            tell(WARNING_PREFIX + text)
         for device, num_rows in self.store.rows_by_device().items() if self._run else ():
             tell(f"{device} computed {num_rows:,} rows.")
         return job

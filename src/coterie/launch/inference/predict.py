@@ -13,7 +13,8 @@ from coterie.config.chat_options import DEFAULT_OPTIONS
 from coterie.data.files.data_file import PARQUET, DataFile, reading
 from coterie.data.files.sources import DataSource, files_of
 from coterie.data.files.table_folder import is_image_folder
-from coterie.data.samples.images import list_images
+from coterie.data.samples.audio import AUDIO
+from coterie.data.samples.images import IMAGES, visible_files
 from coterie.data.samples.sample_files import expand_folder
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
@@ -38,7 +39,13 @@ def check_files(source: Source, paths: Sequence[Path], out: Path | None) -> None
     for file in files:
         with reading(file):
             file.path.stat()
-    images = (image for path in paths if is_image_folder(path) for image in list_images(path)[0])
+    images = (
+        image
+        for path in paths
+        if is_image_folder(path)
+        for image in visible_files(path)
+        if image.suffix.lower() in (*IMAGES, *AUDIO)
+    )
     if out:
         check_outputs([out], [*images, *(file.path for file in files), source.path])
 
@@ -93,7 +100,8 @@ def _read(batch: Batch, paths: Sequence[Path], settings: PredictSettings, suffix
         data = DataSource.of(path)
         is_folder = is_image_folder(path)
         files += expand_folder(
-            path if is_folder else as_run_reads(data, spec, settings.encoding, model.columns)
+            path if is_folder else as_run_reads(data, spec, settings.encoding, model.columns),
+            is_audio=model.forms[-1][0].content == "audio",
         )
     names_files = len(files) > 1 or is_image_folder(paths[0])
     inputs = InputFiles(batch.spool, files, id_column, settings.max_errors, names_files)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import heapq
 import time
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import takewhile
 from operator import itemgetter
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -20,6 +22,7 @@ from coterie.serving.batch.reading import too_many_errors
 from coterie.serving.batch.schedule import Chunk, Load, Schedule
 from coterie.serving.batch.spool import Spool
 from coterie.serving.batch.store import START_AGAIN, Store, digest_of
+from coterie.serving.models.model import NOTICE
 
 TICK_S = 0.5
 FIRST_SHARE = 8  # A new agent may be slow, so it starts with this fraction of a usual chunk.
@@ -64,6 +67,10 @@ class Replicas:
         while not self.ready:
             self.wait()
         return self.ready[0].model
+
+
+def _without_notices(part: Part) -> Part:
+    return part._replace(outputs={n: each for n, each in part.outputs.items() if n != NOTICE})
 
 
 class BatchJob:
@@ -152,7 +159,7 @@ class BatchJob:
             if part.error:
                 errors[start + row] = part.error
             else:
-                self._check(part)
+                self._check(_without_notices(part))
                 self._check = bool
                 own = pack(take(rows, slice(row, row + part.num_rows))) if rows else inputs
                 device = f"{replica.name or 'this machine'} ({replica.model.device})"
@@ -169,6 +176,17 @@ class BatchJob:
                 self.store.drop_after(row)
                 raise too_many_errors(self.errors[row], self._max_errors)
 
+    def notices(self) -> Iterator[str]:
+        """Report how many inputs and outputs were cut."""
+        counts, firsts = Counter[str](), dict[str, int]()
+        for start, part in takewhile(lambda each: NOTICE in each[1].outputs, self.store.parts()):
+            for row, text in enumerate(part.outputs[NOTICE], start):
+                counts[text] += 1
+                firsts.setdefault(text, row)
+        for text in filter(None, counts):
+            others = f" and {counts[text] - 1:,} more" * (counts[text] > 1)
+            yield f"{self.spool.place(firsts[text])}{others}: {text.strip()}"
+
     def parts(self) -> Iterator[tuple[int, Part]]:
         """Yield the outputs and errors in order, and check that each row occurs once."""
         bad = ((row, Part(1, {}, text)) for row, text in sorted(self.errors.items()))
@@ -176,7 +194,7 @@ class BatchJob:
         for start, part in heapq.merge(self.store.parts(), bad, key=itemgetter(0)):
             if start != end:
                 break
-            yield start, part
+            yield start, _without_notices(part)
             end += part.num_rows
         if end != len(self.spool):
             raise JobError(f"Row {end + 1:,} has no single result. Start again without --resume.")

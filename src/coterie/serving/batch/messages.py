@@ -52,6 +52,7 @@ class ModelInfo:
     logits: frozenset[str] = frozenset()
     is_language_model: bool = False
     max_response_tokens: int = 0  # It is 0 unless the model chats.
+    task_fields: tuple[str, ...] = ()
     # The replicas of one job may differ in the remaining fields.
     vision: Vision | None = field(default=None, compare=False)
     warning: str = field(default="", compare=False)

@@ -19,7 +19,8 @@ from coterie.serving.batch.responder import Responder
 from coterie.serving.inputs.input_forms import input_forms
 from coterie.serving.inputs.preprocessing import as_tensor
 from coterie.serving.models.language_model import LanguageModel
-from coterie.serving.models.model import EMBEDDING, Arrays
+from coterie.serving.models.model import EMBEDDING, NOTICE, SPEECH, Arrays
+from coterie.serving.models.results_model import with_results
 from coterie.serving.rows import batching_warning, predict_rows
 
 MAX_ROWS, MIN_ROWS, IMAGE_ROWS = 256, 16, 32
@@ -27,6 +28,7 @@ CPU_IMAGE_ROWS = 4  # The activations of more images would not fit into a CPU's 
 CHUNK_PARAMETERS = 8e9  # times rows, which a CPU computes within some seconds
 # These limit the tokens of a batch, and its padding to about the cost of another forward pass.
 CPU_TOKENS, GPU_TOKENS = (2048, 48), (32768, 4096)
+ALL_LOGITS = "All logits are written too. To leave them out, pass --outputs {}."
 TOKEN_VECTORS = f"The vector of every token is written. For speed, pass --outputs {EMBEDDING}."
 
 
@@ -51,7 +53,8 @@ class Predictor:
     """A model with the options of a job. `num_replicas` share this machine's memory."""
 
     def __init__(self, model: Any, order: Order, num_replicas: int = 1) -> None:
-        self._model = model = (order.is_pooled and getattr(model, "pooled", None)) or model
+        model = (order.is_pooled and getattr(model, "pooled", None)) or model
+        self._model, task = with_results(model), getattr(model, "task", None)
         self._device = device_of(model.module)
         self._kept = {*order.outputs}
         self._responder = Responder(model, order, num_replicas)
@@ -61,9 +64,15 @@ class Predictor:
         has_tokens = getattr(model, "pooled", None) and not order.outputs
         is_language_model = isinstance(model, LanguageModel)
         chats = is_language_model and model.applies_template
+        warning = TOKEN_VECTORS if has_tokens else batching_warning(model.batching)
+        num_rows = IMAGE_ROWS if self._reads_images else int(min(MAX_ROWS, max(MIN_ROWS, fitting)))
+        if task and task.reads_long_inputs:
+            has_logits = task.name != SPEECH and not order.outputs
+            warning = ALL_LOGITS.format(task.fields[0]) * has_logits
+            num_rows = num_rows if model.inputs[0].content == "text" else 1
         self.info = ModelInfo(
             model.name,
-            input_forms(model),
+            input_forms(self._model),
             tuple(spec.name for spec in model.outputs),
             getattr(model, "columns", ()),
             getattr(getattr(model, "preprocessing", None), "encoding", ()),
@@ -71,10 +80,11 @@ class Predictor:
             getattr(model, "logits", frozenset()),
             is_language_model,
             model.default_max_tokens if chats else 0,
+            task.fields if task else (),
             getattr(model, "vision", None),
-            TOKEN_VECTORS if has_tokens else batching_warning(model.batching),
+            warning,
             not (model.batching.is_coupled or model.batching.is_unsteady),
-            IMAGE_ROWS if self._reads_images else int(min(MAX_ROWS, max(MIN_ROWS, fitting))),
+            num_rows,
             self._responder.num_streams,
             model.version,
             "split" if self._device.type == "meta" else self._device.type,
@@ -110,7 +120,9 @@ class Predictor:
             size = CPU_IMAGE_ROWS
         elif measure := getattr(getattr(self._model, "preprocessing", None), "lengths", None):
             try:
-                return batches_by_length(measure(inputs), *(CPU_TOKENS if is_cpu else GPU_TOKENS))
+                limit = self._model.preprocessing.max_tokens
+                lengths = [min(each, limit or each) for each in measure(inputs)]
+                return batches_by_length(lengths, *(CPU_TOKENS if is_cpu else GPU_TOKENS))
             except Exception:  # The prediction finds the row that is at fault.
                 size = MIN_ROWS
         return [rows[start : start + size] for start in rows[::size]]
@@ -128,7 +140,9 @@ class Predictor:
             )
         else:
             kept = self._kept if self._kept and self._kept <= outputs.keys() else outputs.keys()
-            outputs = {name: each.copy() for name, each in outputs.items() if name in kept}
+            outputs = {
+                name: each.copy() for name, each in outputs.items() if name in {*kept, NOTICE}
+            }
             return [take(outputs, slice(row, row + 1)) for row in range(size)]
         if size == 1 or self._model.batching.is_coupled:
             return [text if size == 1 else f"The batch of all rows failed. {text}"] * size

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -62,6 +63,9 @@ class Results:
         columns = class_columns(
             part.outputs, model.class_names, model.logits, self.has_probabilities
         )
+        for name in columns.keys() & model.task_fields if self.suffix == ".csv" else ():
+            if isinstance(columns[name][0], list):
+                columns[name] = [json.dumps(each, ensure_ascii=False) for each in columns[name]]
         if self.outputs and not part.error:
             if unknown := [name for name in self.outputs if name not in columns]:
                 raise JobError(
@@ -101,7 +105,10 @@ class Results:
                 yield from as_rows(self._columns(start, _first_row(part)))
 
     def csv_lines(self) -> Iterator[str]:
-        return as_csv(self, self._examples())
+        # The number of logits may vary, and their columns stay together.
+        last = {*self.model.task_fields, ERROR} - {*self.outputs} if self.model.task_fields else ()
+        first = ({n: row[n] for n in row if n not in last} for row in self._examples())
+        return as_csv(self, chain(first, islice(self._examples(), 1)))
 
     def warnings(self) -> Iterator[str]:
         """Report responses that were cut off, and rows whose logits choose no class."""
@@ -168,7 +175,7 @@ class Results:
             schema = pyarrow.schema(
                 (f.name, types.get(f.name, f.type)) for f in table(*each).schema
             )
-            if pyarrow.null() not in schema.types:
+            if {pyarrow.null(), pyarrow.list_(pyarrow.null())}.isdisjoint(schema.types):
                 break
         with parquet.ParquetWriter(file, schema, use_dictionary=False) as writer:
             group, num_bytes = [], 0

@@ -62,6 +62,7 @@ from coterie.serving.models.model import (
     joined,
     served_models,
 )
+from coterie.serving.models.results_model import with_results
 from coterie.serving.rows import Outputs
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -231,7 +232,9 @@ class ServingApp:
         body = await self.bodies.read(headers, receive)
         start_s = time.perf_counter()
         try:
-            response = await api.respond(path, body, emit, headers.get(PROGRESS))
+            response = await api.respond(
+                path, body, emit, headers.get(PROGRESS), headers.get(b"content-type", b"")
+            )
         except Exception as error:
             raise await self._refusal_for(error) from error
         finally:
@@ -311,7 +314,7 @@ class ServingApp:
                 for name in (DEFAULT_SIGNATURE, FULL_SIGNATURE)
             }
             infer = partial(self._infer, protocols, each)
-            predict = partial(self._predict_rows, each)
+            predict = partial(self._predict_rows, with_results(each))
             routes |= model_routes(each, infer, predict, self.limits.max_batch, self._is_live)
         api = ClientApis(model, getattr(model, "async_engine", None), self._predict)
         for path in API_PATHS:

@@ -28,9 +28,15 @@ from coterie.serving.http.openai_api.parameters import (
 from coterie.serving.http.openai_api.responses import ResponsesWriter
 from coterie.serving.http.openai_api.responses_request import ResponsesParameters
 from coterie.serving.http.openai_api.text_completion import TextCompletionWriter
+from coterie.serving.http.openai_api.transcriptions import (
+    read_transcription,
+    transcribe,
+)
 from coterie.serving.http.parameters import Parameters, read_parameters
+from coterie.serving.http.rerank import RerankParameters, rerank
 from coterie.serving.http.response import Refusal, Response, json_response
-from coterie.serving.models.model import ServedModel, served_models
+from coterie.serving.models.model import RERANKING, SPEECH, ServedModel, served_models
+from coterie.serving.models.results_model import task_name, with_results
 
 if TYPE_CHECKING:
     from coterie.serving.async_engine import AsyncEngine
@@ -75,11 +81,17 @@ class ClientApis:
 
     def __init__(self, model: ServedModel, engine: AsyncEngine | None, predict: Predict) -> None:
         self._model = model
+        self._with_results = with_results(model)
         self._engine = engine
         self._predict = predict
 
     async def respond(
-        self, path: str, body: Body, emit: Emit | None, progress: bytes | None
+        self,
+        path: str,
+        body: Body,
+        emit: Emit | None,
+        progress: bytes | None,
+        content_type: bytes = b"",
     ) -> Response:
         """Handle a request. `progress` has the records that an interrupted response emitted."""
         if path == paths.EMBEDDINGS_PATH:
@@ -88,6 +100,17 @@ class ClientApis:
             parameters = read_parameters(EmbeddingParameters, body)
             self._named(parameters.model)
             return await embed(parameters, model, self._predict)
+        if path in paths.RERANK_PATHS:
+            if task_name(self._model) != RERANKING:
+                raise self._wrong_kind("a cross-encoder with one output", path)
+            self._named((ranking := read_parameters(RerankParameters, body)).model)
+            return await rerank(ranking, self._with_results, self._predict)
+        if path == paths.TRANSCRIPTIONS_PATH:
+            if task_name(self._model) != SPEECH:
+                raise self._wrong_kind("a model for speech recognition", path)
+            fields, audio = read_transcription(content_type, bytes(body))
+            self._named(fields.model)
+            return await transcribe(fields, audio, self._with_results, self._predict)
         if self._engine is None:
             raise self._wrong_kind("a causal language model that the engine supports", path)
         # Rendering and tokenizing a long chat would stall the streams of other clients.

@@ -14,16 +14,29 @@ from coterie.serving.http.client_apis import LANGUAGE_ROUTES
 from coterie.serving.http.open_inference import InferRequest
 from coterie.serving.http.openai_api.embeddings import embedding_model
 from coterie.serving.http.openai_api.parameters import EmbeddingParameters
+from coterie.serving.http.openai_api.transcriptions import (
+    TranscriptionParameters,
+)
+from coterie.serving.http.rerank import RerankParameters
 from coterie.serving.http.response import (
     CONTEXT_FIELDS,
     EMBEDDINGS_PATH,
     MESSAGES_PATH,
     MODELS_PATH,
+    RERANK_PATHS,
     TOKENIZER_PATH,
+    TRANSCRIPTIONS_PATH,
 )
 from coterie.serving.http.table_responses import table_columns
 from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, signature_outputs
-from coterie.serving.models.model import Context, ServedModel, batching_of
+from coterie.serving.models.model import (
+    RERANKING,
+    SPEECH,
+    Context,
+    ServedModel,
+    batching_of,
+)
+from coterie.serving.models.results_model import task_name
 
 SCHEMAS = "#/components/schemas/"
 _ERROR = {"type": "object", "properties": {"error": {"type": "string"}}, "required": ["error"]}
@@ -134,7 +147,11 @@ def context_of(model: Any) -> Context | None:
 
 def has_openai_api(model: ServedModel) -> bool:
     """Check whether OpenAI's clients can use a served model."""
-    return can_chat(model) or embedding_model(model) is not None
+    return (
+        can_chat(model)
+        or embedding_model(model) is not None
+        or task_name(model) in (RERANKING, SPEECH)
+    )
 
 
 def _client_paths(model: ServedModel) -> dict[str, Any]:
@@ -142,6 +159,10 @@ def _client_paths(model: ServedModel) -> dict[str, Any]:
     routes = {path: route[:2] for path, route in LANGUAGE_ROUTES.items() if can_chat(model)}
     if embedding_model(model) is not None:
         routes[EMBEDDINGS_PATH] = "Compute embeddings with the OpenAI API", EmbeddingParameters
+    if task_name(model) == RERANKING:
+        routes[RERANK_PATHS[0]] = "Order documents by their relevance to a query", RerankParameters
+    if task_name(model) == SPEECH:
+        routes[TRANSCRIPTIONS_PATH] = "Transcribe an audio file", TranscriptionParameters
     paths: dict[str, Any] = {}
     for path, (summary, parameters) in routes.items():
         schema = parameters.model_json_schema()
@@ -150,6 +171,11 @@ def _client_paths(model: ServedModel) -> dict[str, Any]:
         error = "AnthropicError" if path.startswith(MESSAGES_PATH) else "OpenAiError"
         responses = _responses({"type": "object"}, "400", "413", "503", error=error)
         paths[path] = {"post": _request(summary, schema) | responses}
+        if path == TRANSCRIPTIONS_PATH:
+            schema["properties"]["file"] = _FILE
+            paths[path]["post"]["requestBody"]["content"] = {
+                "multipart/form-data": {"schema": schema}
+            }
     if can_chat(model):
         paths[TOKENIZER_PATH] = _read("Get the tokenizer's special tokens")
     return paths and {**paths, MODELS_PATH: _read("List the models in OpenAI's format")}

@@ -36,7 +36,12 @@ TOKENIZE_PATH = "/tokenize"
 DETOKENIZE_PATH = "/detokenize"
 TOKENIZER_PATH = "/tokenizer_info"
 GENERATION_PATHS = (CHAT_PATH, COMPLETIONS_PATH, RESPONSES_PATH, MESSAGES_PATH)
-API_PATHS = (*GENERATION_PATHS, COUNT_PATH, EMBEDDINGS_PATH, TOKENIZE_PATH, DETOKENIZE_PATH)
+RERANK_PATHS = "/v1/rerank", "/v2/rerank", "/rerank"
+TRANSCRIPTIONS_PATH = "/v1/audio/transcriptions"
+API_PATHS = (
+    *(*GENERATION_PATHS, COUNT_PATH, EMBEDDINGS_PATH, TOKENIZE_PATH, DETOKENIZE_PATH),
+    *(*RERANK_PATHS, TRANSCRIPTIONS_PATH),
+)
 # Applications look for a model's context in the fields of vLLM and OpenRouter.
 CONTEXT_FIELDS = ("max_model_len", "context_length")
 ANTHROPIC_ERRORS = {

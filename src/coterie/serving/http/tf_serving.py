@@ -31,6 +31,13 @@ from coterie.serving.inputs.input_forms import (
     reader_for,
 )
 from coterie.serving.models.model import Arrays, ServedModel
+from coterie.serving.models.results_model import sample_warnings, task_name
+from coterie.serving.outputs.class_predictions import (
+    PREDICTION,
+    PROBABILITY,
+    as_rows,
+    class_columns,
+)
 from coterie.serving.rows import rows_first
 
 DEFAULT_SIGNATURE = "serving_default"
@@ -140,12 +147,25 @@ def write_predictions(
 ) -> bytes:
     """Write the response in the form of the request. A single output has no name."""
     specs = signature_outputs(model, signature)
+    if specs[0].name not in outputs:  # A model of waveforms has transcribed a file.
+        specs = [TensorSpec("text", "BYTES", (-1,))]
     arrays = {spec.name: outputs[spec.name] for spec in specs}
+    more = {**_results(outputs, model), **sample_warnings(outputs)}
     if is_by_row and num_rows is not None:
         arrays = _by_row(arrays, specs, num_rows)
-    text = _write(arrays, is_by_row, json_from_array)
+    text = _write(arrays, is_by_row, json_from_array, more)
     # orjson writes NaN and infinities as null.
-    return _write(arrays, is_by_row, _json_with_tokens) if b"null" in text else text
+    return _write(arrays, is_by_row, _json_with_tokens, more) if b"null" in text else text
+
+
+def _results(outputs: Arrays, model: Any) -> dict[str, Any]:
+    """Return the field `results`, which only the responses of Hugging Face models have."""
+    if not hasattr(getattr(model, "module", None), "save_pretrained"):
+        return {}
+    columns = class_columns(outputs, model.class_names, getattr(model, "logits", frozenset()))
+    names = model.task.fields if task_name(model) else (PREDICTION, PROBABILITY)
+    found = {name: columns[name] for name in names if name in columns}
+    return {"results": [*as_rows(found)]} if found else {}
 
 
 def _by_row(arrays: Arrays, specs: Sequence[TensorSpec], num_rows: int) -> dict[str, Array]:
@@ -164,7 +184,9 @@ def _by_row(arrays: Arrays, specs: Sequence[TensorSpec], num_rows: int) -> dict[
     return by_row
 
 
-def _write(arrays: Arrays, is_by_row: bool, as_json: Callable[[Array], Any]) -> bytes:
+def _write(
+    arrays: Arrays, is_by_row: bool, as_json: Callable[[Array], Any], more: dict[str, Any]
+) -> bytes:
     values: Any
     if len(arrays) == 1:
         (values,) = map(as_json, arrays.values())
@@ -175,7 +197,7 @@ def _write(arrays: Arrays, is_by_row: bool, as_json: Callable[[Array], Any]) -> 
         ]
     else:
         values = {name: as_json(array) for name, array in arrays.items()}
-    response = {"predictions" if is_by_row else "outputs": values}
+    response = {"predictions" if is_by_row else "outputs": values, **more}
     return orjson.dumps(response, option=orjson.OPT_SERIALIZE_NUMPY)
 
 

@@ -1,4 +1,4 @@
-"""Reads image files from a `multipart/form-data` request, as `curl -F` and HTML forms send them."""
+"""Reads the files from a `multipart/form-data` request, as `curl -F` and HTML forms send them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,12 @@ import orjson
 
 from coterie.data.samples.arrays import as_objects
 from coterie.serving.http.response import Refusal
-from coterie.serving.models.model import Arrays, ServedModel
+from coterie.serving.models.model import SPEECH, Arrays, ServedModel
+from coterie.serving.models.results_model import (
+    AUDIO_FILES,
+    sample_warnings,
+    task_name,
+)
 from coterie.serving.outputs.class_predictions import describe_outputs
 from coterie.serving.rows import batch_axes, rows_first
 
@@ -35,17 +40,25 @@ def is_upload(content_type: bytes) -> bool:
 
 
 def read_upload(content_type: bytes, body: bytes, model: ServedModel) -> Upload:
-    """Read every part of a form as an image, or raise `Refusal`."""
-    if [spec.content for spec in model.inputs] != ["image"]:
+    """Read every part of a form as an image or an audio file, or raise `Refusal`."""
+    form = AUDIO_FILES if task_name(model) == SPEECH else model.inputs
+    if [spec.content for spec in form] not in (["image"], ["audio"]):
         raise Refusal(
             415,
             f'{model.name} does not read image files. Send JSON such as {{"instances": [...]}}.',
         )
-    files = [_read_file(part) for part in _split_parts(content_type, body)]
-    if not files:
+    if not (parts := read_form(content_type, body)):
         raise Refusal(400, f"The form has no files. {HOW_TO_SEND}")
-    names, contents = zip(*files, strict=True)
-    return Upload([*names], {model.inputs[0].name: as_objects(contents)})
+    fields, names, contents = zip(*parts, strict=True)
+    if None in names:
+        field = fields[names.index(None)]
+        raise Refusal(400, f"The field {field!r:.60} is not a file. {HOW_TO_SEND}")
+    return Upload([*names], {form[0].name: as_objects(contents)})
+
+
+def read_form(content_type: bytes, body: bytes) -> list[tuple[str, str | None, bytes]]:
+    """Return the field, the file name and the content of each part."""
+    return [*map(_read_part, _split_parts(content_type, body))]
 
 
 def write_upload_predictions(upload: Upload, outputs: Arrays, model: ServedModel) -> bytes:
@@ -61,7 +74,7 @@ def write_upload_predictions(upload: Upload, outputs: Arrays, model: ServedModel
         by_row[name] = rows
     found = describe_outputs(by_row, model.class_names, getattr(model, "logits", frozenset()))
     named = [{"file": name, **each} for name, each in zip(upload.names, found, strict=True)]
-    return orjson.dumps({"predictions": named})
+    return orjson.dumps({"predictions": named, **sample_warnings(outputs)})
 
 
 def _split_parts(content_type: bytes, body: bytes) -> list[bytes]:
@@ -79,13 +92,10 @@ def _split_parts(content_type: bytes, body: bytes) -> list[bytes]:
     return parts[:-1]
 
 
-def _read_file(part: bytes) -> tuple[str, bytes]:
-    """Return the file name and the content of a part."""
+def _read_part(part: bytes) -> tuple[str, str | None, bytes]:
     end = part.find(2 * LINE_END, 0, MAX_HEADER_BYTES)
     if end < 0 or not re.match(rb"[ \t]*\r\n", part):
         raise Refusal(400, f"A part of the form has no valid headers. {HOW_TO_SEND}")
     headers = HeaderParser().parsestr(part[:end].lstrip().decode(errors="replace"))
-    if (name := headers.get_filename()) is None:
-        field = headers.get_param("name", "", "content-disposition")
-        raise Refusal(400, f"The field {field!r:.60} is not a file. {HOW_TO_SEND}")
-    return name, part[end + 2 * len(LINE_END) :]
+    field = str(headers.get_param("name", "", "content-disposition"))
+    return field, headers.get_filename(), part[end + 2 * len(LINE_END) :]

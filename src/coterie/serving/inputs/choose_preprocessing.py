@@ -159,14 +159,15 @@ def tokenize_texts(
         names.add(MASK)
     options = {"return_token_type_ids": SEGMENTS in names} if TOKENS in names else {}
 
-    def encode(inputs: Arrays, pads: bool) -> Any:
+    def encode(inputs: Arrays, fits: bool) -> Any:
         first, *second = ([as_text(raw) for raw in each] for each in _text_columns(inputs))
         return tokenizer(
             [settings.apply(text) for text in first],
             *second,
-            padding=pads and len(first) > 1,
-            truncation=max_tokens is not None,
-            max_length=max_tokens,
+            padding=fits and len(first) > 1,
+            truncation=fits and max_tokens is not None,
+            max_length=max_tokens if fits else None,
+            verbose=False,
             **options,
         )
 

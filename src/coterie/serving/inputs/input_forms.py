@@ -18,6 +18,7 @@ from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import Data, DataSource, choose_encoding, reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.audio import AUDIO
 from coterie.data.samples.images import IMAGES
 from coterie.data.samples.sample_files import FileReader, Samples, expand_folder
 from coterie.errors import JobError
@@ -79,7 +80,11 @@ def read_in_any_form(
     if not columns:
         for form in forms[1:]:
             name = form[-1].name
-            if name != forms[0][-1].name and any(_mentions(file, name) for file in files):
+            if (
+                form[0].content != "audio"
+                and name != forms[0][-1].name
+                and any(_mentions(file, name) for file in files)
+            ):
                 return read(form)
     return read_first([form for form in forms if len(form) <= len(forms[0])], read, JobError)
 
@@ -109,7 +114,7 @@ def as_run_reads(
 
 def _is_text(file: DataFile) -> bool:
     with reading(file):
-        return file.suffix not in IMAGES
+        return file.suffix not in (*IMAGES, *AUDIO)
 
 
 def read_files(paths: Sequence[Data], model: ServedModel) -> tuple[Samples, list[str]]:

@@ -39,6 +39,8 @@ class LongestInput:
 
 def longest_input(model: OpenedModel) -> LongestInput:
     """Return a model's longest input. If a limit had to be assumed, its description says so."""
+    if model.inputs[0].content == "audio":
+        raise JobError(f"The memory of {model.name} depends on its audio. Set it with --memory.")
     if isinstance(model, TextGenerator):
         return _longest_prompt(model)
     for found in _candidates(model):

@@ -43,7 +43,7 @@ class Preprocessing:
     max_tokens: int | None = None  # the length to which texts are truncated
     encoding: tuple[ColumnSpec, ...] = ()  # the columns of a table task
     count_tokens: Callable[[str], int] | None = None  # before truncation; safe in any thread
-    lengths: Callable[[Arrays], list[int]] | None = None  # the tokens that each row has unpadded
+    lengths: Callable[[Arrays], list[int]] | None = None  # each row's tokens before truncation
 
 
 def read_tensors(signature: Signature) -> Preprocessing:

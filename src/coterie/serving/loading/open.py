@@ -5,11 +5,12 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
@@ -36,8 +37,9 @@ from coterie.serving.loading.load import (
 from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
+from coterie.serving.models.hub_tasks import SpeechGenerator, Transcription, find_task
 from coterie.serving.models.language_model import LanguageModel
-from coterie.serving.models.model import EMBEDDING
+from coterie.serving.models.model import EMBEDDING, Batching
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, SentenceEncoder, with_pooling
 from coterie.serving.models.torch_model import TorchModel
 from coterie.tasks.building.kinds import from_spec
@@ -128,12 +130,7 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
             raise JobError(f"{found.name} does not chat here. Remove `{key}` from `use`.")
     trained = with_served_actions(trained, use_spec)
     if found.is_huggingface and huggingface.can_generate(module) and not use_spec.raw:
-        tokenizer = huggingface.load_tokenizer(use_spec.tokenizer or str(found.path), found.root)
-        generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
-        if use_spec.chat_template:
-            raise JobError(f"{found.name} is not a causal language model. Remove `chat_template`.")
-        generator = replace(generator, max_tokens=use_spec.max_tokens)
-        return replace(generator, batching=generator_batching(generator))
+        return _generator(trained, use_spec)
     if use_spec.max_tokens is not None or use_spec.chat_template is not None:
         raise JobError(
             f"{found.name} does not generate text here, so `max_tokens` and `chat_template` have "
@@ -142,12 +139,39 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     return _torch_model(trained, use_spec)
 
 
+def _generator(trained: TrainedModel, use: UseSpec) -> huggingface.TextGenerator:
+    found, module = trained.source, trained.module
+    if use.chat_template:
+        raise JobError(f"{found.name} is not a causal language model. Remove `chat_template`.")
+    if isinstance(task := find_task(module, found, use, "audio"), Transcription):
+        if use.max_tokens:
+            raise JobError(f"{found.name} transcribes whole files. Remove `max_tokens`.")
+        task.language_options(use.language)
+        given = found.name, trained.version, module, task.pipeline.tokenizer
+        return SpeechGenerator(*given, Batching("audio files differ in length"), task=task)
+    if module.main_input_name != huggingface.TOKENS:
+        raise JobError(
+            f"{found.name} generates text from `{module.main_input_name}`, which is not supported. "
+            "Use it in a script, and start that with `coterie run`."
+        )
+    tokenizer = huggingface.load_tokenizer(use.tokenizer or str(found.path), found.root)
+    generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
+    generator = replace(generator, max_tokens=use.max_tokens)
+    return replace(generator, batching=generator_batching(generator))
+
+
 def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
     found = trained.source
     module = trained.module
     signature = _find_signature(trained, use_spec)
     preprocessing = choose_preprocessing(found, module, signature, use_spec)
-    outputs = find_outputs(module, signature)
+    content = "" if signature.content else preprocessing.inputs[0].content
+    if found.is_huggingface and any(found.path.glob("*processor_config.json")):
+        content = content or "audio"
+    task = find_task(module, found, use_spec, content)
+    is_watched = found.is_huggingface and not task
+    with module.register_forward_hook(_warn_of_omitted) if is_watched else nullcontext():
+        outputs = find_outputs(module, signature)
     model = TorchModel(
         found.name,
         trained.version,
@@ -161,6 +185,7 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
         ),
         logits=_logits(trained, outputs),
         metrics=trained.metrics,
+        task=task,
     )
     model = replace(model, batching=model_batching(model))
     if isinstance(module, SentenceEncoder) and use_spec.pooling is None:
@@ -168,6 +193,13 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
         model = replace(model, module=module, outputs=find_outputs(module, signature), pooled=model)
         model = replace(model, batching=model_batching(model))
     return model
+
+
+def _warn_of_omitted(module: nn.Module, arguments: object, returned: Any) -> None:
+    if getattr(returned, "logits", None) is not None:
+        names = [n for n, each in returned.items() if isinstance(each, Tensor) and n != "logits"]
+        if omitted := ", ".join(name for name in names if "hidden_state" not in name):
+            say_once(f"Only the logits are returned. To get {omitted}, use `coterie.load`.")
 
 
 def without_generation(model: OpenedModel) -> OpenedModel:

@@ -14,12 +14,12 @@ from torch import nn
 
 from coterie.data.pretrained import loading
 from coterie.data.pretrained.base_model import find_folder
-from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec, as_objects
 from coterie.errors import JobError
 from coterie.machine.torch_modules import accepts, base_model, device_of
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving.inputs.preprocessing import as_text
-from coterie.serving.models.model import Arrays, Batching
+from coterie.serving.inputs.preprocessing import Preprocessing, as_text
+from coterie.serving.models.model import NOTICE, Arrays, Batching
 from coterie.serving.models.sentence_embeddings import SentenceEncoder
 from coterie.tasks.datasets.data_signature import INPUT
 
@@ -28,6 +28,8 @@ MASK = "attention_mask"
 SEGMENTS = "token_type_ids"
 NO_LIMIT = 10**9  # A tokenizer without a limit states a length above this.
 MAX_NEW_TOKENS = 64  # for models whose generation config sets no limit
+MAX_TARGET_TOKENS = 512  # the same for an encoder-decoder
+UNSET_LENGTH = 20  # Former releases of transformers stored this default with a model.
 
 
 def load_tokenizer(name: str, root: str | Path) -> Any:
@@ -145,6 +147,33 @@ class TextGenerator:
     outputs = (TensorSpec("output", "BYTES", (-1,), "text"),)
     class_names = ()
 
+    @property
+    def preprocessing(self) -> Preprocessing:
+        def lengths(inputs: Arrays) -> list[int]:
+            return [
+                *map(len, self.tokenizer([*map(as_text, inputs[INPUT])], verbose=False)[TOKENS])
+            ]
+
+        return Preprocessing(self.inputs, dict, max_tokens=self._input_limit(), lengths=lengths)
+
+    def predict_with_notices(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
+        """Also say which texts of an encoder-decoder were cut off."""
+        texts = [*map(as_text, inputs[INPUT])]
+        if not (self.module.config.is_encoder_decoder and all(texts)):
+            return self.predict(inputs)
+        tokens, limit = self.generate_tokens(self.encode(texts)), self._num_new_tokens(0)
+        # The first token starts the decoder, and some models force an end as their last token.
+        ends = np.isin(tokens[:, 1:limit].tolist(), self.module.generation_config.eos_token_id)
+        notice = f"The output was cut off at {limit} tokens. Raise `max_tokens`."
+        return {
+            "output": as_objects(self.tokenizer.batch_decode(tokens, skip_special_tokens=True)),
+            NOTICE: as_objects("" if row.any() else notice for row in ends),
+        }
+
+    def _input_limit(self) -> int | None:
+        is_cut = self.module.config.is_encoder_decoder
+        return max_tokens(self.module, self.tokenizer) if is_cut else None
+
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """Generate a continuation of each prompt."""
         texts = [as_text(raw) for raw in inputs[INPUT]]
@@ -166,7 +195,8 @@ class TextGenerator:
     def generate_tokens(self, encoded: Any) -> Any:
         """Return the new tokens for each row of a padded batch."""
         num_new = self._num_new_tokens(encoded["input_ids"].shape[1])
-        with torch.inference_mode():
+        quiet = loading.without_warnings("transformers.generation.utils", "Both `max_new_tokens`")
+        with torch.inference_mode(), quiet:
             tokens = self.module.generate(
                 **encoded, do_sample=False, max_new_tokens=num_new, **self.special_tokens()
             )
@@ -175,14 +205,15 @@ class TextGenerator:
         return tokens
 
     def encode(self, texts: list[str]) -> Any:
-        """Tokenize prompts with left padding, and move them to the model's device."""
-        self.tokenizer.padding_side = "left"
+        """Tokenize prompts with padding, and move them to the model's device."""
+        self.tokenizer.padding_side = "right" if self.module.config.is_encoder_decoder else "left"
         if self.tokenizer.pad_token is None:
             self.tokenizer.pad_token = self.tokenizer.eos_token
         encoded = self.tokenizer(
             texts,
             padding=True,
-            truncation=self.module.config.is_encoder_decoder,
+            max_length=(limit := self._input_limit()),
+            truncation=limit is not None,
             verbose=False,
             return_tensors="pt",
         )
@@ -196,7 +227,10 @@ class TextGenerator:
     def default_max_tokens(self) -> int:
         """The length of the longest text that `predict` generates."""
         configured = self.max_tokens or self.module.generation_config.max_new_tokens
-        return int(configured or MAX_NEW_TOKENS)
+        if configured or not self.module.config.is_encoder_decoder:
+            return int(configured or MAX_NEW_TOKENS)
+        length = int(self.module.generation_config.max_length or UNSET_LENGTH)
+        return MAX_TARGET_TOKENS if length == UNSET_LENGTH else length - 1
 
     def _num_new_tokens(self, num_given: int) -> int:
         """Return the configured number of new tokens, limited by the context."""
@@ -204,7 +238,7 @@ class TextGenerator:
         wanted = self.default_max_tokens
         limit = getattr(config, "max_position_embeddings", None)
         if config.is_encoder_decoder or limit is None:
-            return wanted
+            return min(wanted, limit or wanted)
         if num_given >= limit:
             raise JobError(
                 f"A prompt has {num_given} tokens, but the model needs fewer than {limit}. "

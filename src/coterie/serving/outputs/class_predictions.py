@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.serving.models.model import NOTICE
+
 PREDICTION = "prediction"
 PROBABILITY = "probability"
 PROBABILITIES = "probabilities"
@@ -41,6 +43,7 @@ def class_columns(
     has_probabilities: bool = False,
 ) -> dict[str, Any]:
     """Return the predicted classes, the outputs, and optionally the probability of every class."""
+    outputs = {name: each for name, each in outputs.items() if name != NOTICE}
     chosen: dict[str, list[Any]] = {}
     others = {}
     for name in (name for name in outputs if name in logits):

@@ -1,0 +1,264 @@
+"""Describes what Hugging Face models are for, and lets their library compute their results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+
+from coterie.config.installed import require_package
+from coterie.config.use_spec import UseSpec
+from coterie.data.pretrained.base_model import find_folder
+from coterie.data.pretrained.loading import load_feature_extractor, without_warnings
+from coterie.data.pretrained.model_files import read_settings
+from coterie.data.samples.arrays import TensorSpec, as_objects
+from coterie.data.samples.audio import decode_audio
+from coterie.data.samples.images import convert_image, decode_image
+from coterie.errors import JobError
+from coterie.machine.torch_modules import base_model, device_of
+from coterie.serving.inputs.preprocessing import Preprocessing, as_text
+from coterie.serving.loading.source import Source
+from coterie.serving.models import huggingface
+from coterie.serving.models.model import NOTICE, RERANKING, SPEECH, Arrays
+from coterie.serving.models.results_model import AUDIO_FILES
+from coterie.serving.models.sentence_embeddings import MODEL_FILE
+from coterie.serving.models.torch_model import OUTPUT, as_array
+from coterie.tasks.datasets.data_signature import INPUT
+
+Predict = Callable[[Arrays], Arrays]
+WINDOW_S = 30
+NUM_PROMPT_TOKENS = 4  # with which Whisper begins each window
+
+
+@dataclass(eq=False)
+class HubTask:
+    """A task whose `fields` are added to a model's outputs. `place` has its processors."""
+
+    name: ClassVar[str]
+    fields: ClassVar[tuple[str, ...]]
+    contents: ClassVar[tuple[str, ...]] = ("text",)
+    reads_long_inputs = False
+
+    module: Any
+    place: str
+    use: UseSpec
+
+    def accepts(self, inputs: Arrays) -> bool:
+        return True
+
+    def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
+        """Return the outputs of `plain`, followed by the task's fields."""
+        raise NotImplementedError
+
+
+class Labelling(HubTask):
+    name, fields = "multi-label classification", ("labels",)
+    contents = "text", "image"
+
+    @property
+    def classes(self) -> list[str]:
+        return self.use.classes or [name for _, name in sorted(self.module.config.id2label.items())]
+
+    def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
+        def chosen(scores: list[float]) -> list[dict[str, Any]]:
+            ranked = sorted(zip(self.classes, scores, strict=True), key=lambda pair: -pair[1])
+            return [{"label": n, "score": s} for n, s in ranked if s > self.use.min_score]
+
+        scores = torch.tensor((outputs := plain(inputs))[OUTPUT]).float().sigmoid().tolist()
+        return {**outputs, "labels": as_objects(map(chosen, scores))}
+
+
+class Ranking(HubTask):
+    name, fields = RERANKING, ("score",)
+
+    @cached_property
+    def activation(self) -> Any:
+        """The function that `CrossEncoder` applies to the logit."""
+        config = self.module.config
+        named = (
+            read_settings(Path(self.place, MODEL_FILE)).get("activation_fn")
+            or getattr(config, "sentence_transformers", {}).get("activation_fn")
+            or getattr(config, "sbert_ce_default_activation_function", None)
+            or ("Identity" if config.problem_type == "regression" else "Sigmoid")
+        )
+        return getattr(torch.nn, named.rpartition(".")[2], torch.nn.Sigmoid)()
+
+    def accepts(self, inputs: Arrays) -> bool:
+        return INPUT not in inputs or inputs[INPUT].ndim == 2
+
+    def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
+        logits = torch.tensor((outputs := plain(inputs))[OUTPUT][:, 0]).float()
+        return {**outputs, "score": as_array(self.activation(logits))}
+
+
+class PipelineTask(HubTask):
+    """A task that passes one sample at a time to a pipeline of transformers."""
+
+    reads_long_inputs = True
+
+    def accepts(self, inputs: Arrays) -> bool:
+        return INPUT in inputs and inputs[INPUT].ndim == 1
+
+    def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
+        logits: dict[int, Any] = {}
+        rows: list[Any] = []
+
+        def keep(module: object, arguments: object, returned: Any) -> None:
+            logits.setdefault(len(rows), as_array(returned["logits"]))
+
+        with self.module.register_forward_hook(keep):  # It saves a second forward pass.
+            for raw in inputs[INPUT]:
+                rows.append(self.find(raw))
+        is_even = len({each.shape for each in logits.values()}) == 1
+        outputs = {OUTPUT: np.concatenate([*logits.values()])} if is_even else plain(inputs)
+        return {**outputs, self.fields[0]: as_objects(rows)}
+
+    def find(self, raw: Any) -> list[dict[str, Any]]:
+        raise NotImplementedError
+
+    def _pipeline(self, kind: str, **parts: Any) -> Any:
+        import transformers
+
+        device = device_of(self.module)
+        return getattr(transformers, f"{kind}Pipeline")(model=self.module, device=device, **parts)
+
+
+class Tagging(PipelineTask):
+    name, fields = "named entities", ("entities",)
+
+    @cached_property
+    def pipeline(self) -> Any:
+        tokenizer = huggingface.load_tokenizer(self.place, ".")
+        limit = huggingface.max_tokens(self.module, tokenizer)
+        tokenizer.model_max_length = limit or tokenizer.model_max_length
+        self.reads_long_inputs = tokenizer.is_fast
+        stride = limit // 4 if limit and tokenizer.is_fast else None
+        options = {"aggregation_strategy": "simple", "stride": stride}
+        return self._pipeline("TokenClassification", tokenizer=tokenizer, **options)
+
+    def find(self, raw: Any) -> list[dict[str, Any]]:
+        return [each | {"score": float(each["score"])} for each in self.pipeline(as_text(raw))]
+
+
+class Detection(PipelineTask):
+    name, fields = "object detection", ("objects",)
+    contents = ("image",)
+
+    @cached_property
+    def pipeline(self) -> Any:
+        processor = huggingface.load_image_processor(self.place, ".")
+        return self._pipeline("ObjectDetection", image_processor=processor)
+
+    def find(self, raw: Any) -> list[dict[str, Any]]:
+        image = convert_image(decode_image(raw), "RGB")
+        return [*self.pipeline(image, threshold=self.use.min_score)]
+
+
+class Transcription(PipelineTask):
+    name, fields = SPEECH, ("text", "segments", "duration")
+    contents = ("audio",)
+
+    @cached_property
+    def pipeline(self) -> Any:
+        require_package("av", "speech recognition")
+        return self._pipeline(
+            "AutomaticSpeechRecognition",
+            tokenizer=huggingface.load_tokenizer(self.place, "."),
+            feature_extractor=load_feature_extractor(self.place),
+        )
+
+    def language_options(self, language: str | None) -> dict[str, Any]:
+        """Return the arguments of `generate` for a language. Most models have no choice."""
+        config = getattr(self.module, "generation_config", None)
+        if not language or not (known := getattr(config, "lang_to_id", None)):
+            return {}
+        if f"<|{language.lower()}|>" not in known:
+            raise JobError(f"The model has no language {language!r:.40}. Give a code such as en.")
+        return {"language": language.lower(), "task": "transcribe"}
+
+    def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
+        languages = inputs.get("language", [""] * len(inputs[INPUT]))
+        rows = [*map(self._transcribe, inputs[INPUT], languages)]
+        return {name: as_objects(row[name] for row in rows) for name in rows[0]}
+
+    def _transcribe(self, raw: Any, language: str) -> dict[str, Any]:
+        pipeline, config = self.pipeline, self.module.config
+        samples = decode_audio(raw, rate_hz := pipeline.feature_extractor.sampling_rate)
+        is_long = (duration_s := len(samples) / rate_hz) > WINDOW_S
+        options = self.language_options(language or self.use.language)
+        if config.model_type == "whisper":  # It finds the start of each window by its timestamps.
+            options["max_new_tokens"] = config.max_target_positions - NUM_PROMPT_TOKENS
+            options["return_timestamps"] = is_long
+        elif is_long:
+            options["chunk_length_s"] = WINDOW_S
+        with without_warnings("transformers.generation.utils", ""):
+            found = pipeline(samples, **options)
+        spans = [(*each["timestamp"], each["text"].strip()) for each in found.get("chunks", ())]
+        text = found["text"].strip()
+        segments = [
+            {"start": start or 0.0, "end": duration_s if end is None else end, "text": words}
+            for start, end, words in spans or [(0.0, None, text)]
+        ]
+        limit = 0 if is_long else options.get("max_new_tokens", 0)
+        is_cut = limit and len(pipeline.tokenizer(text, verbose=False).input_ids) >= limit
+        notice = f"The transcript was cut off at {limit} tokens. Divide the audio." * is_cut
+        return {"text": text, "segments": segments, "duration": duration_s, NOTICE: notice}
+
+
+@dataclass(frozen=True)
+class SpeechGenerator(huggingface.TextGenerator):
+    """A model such as Whisper, whose only tensor is its transcript."""
+
+    task: Any = None
+
+    inputs = AUDIO_FILES
+    outputs = (TensorSpec("text", "BYTES", (-1,), "text"),)
+    preprocessing = Preprocessing(AUDIO_FILES, dict)
+
+    def predict(self, inputs: Arrays) -> dict[str, Any]:
+        return {"text": self.task.predict(inputs, dict)["text"]}
+
+
+def find_task(module: Any, source: Source, use: UseSpec, content: str) -> HubTask | None:
+    """Return a model's task, unless its `content` is not prepared as its library would do it."""
+    kind = task_of(module)
+    is_custom = use.raw or use.transform or use.shape or use.image_mode
+    if kind in (Tagging, Detection):  # A pipeline has its own class names and preprocessing.
+        is_custom = is_custom or use.classes
+    if is_custom or (kind and content not in kind.contents):
+        kind = None
+    for key, kinds in {"threshold": (Labelling, Detection), "language": (Transcription,)}.items():
+        if getattr(use, key) is not None and kind not in kinds:
+            raise JobError(f"`{key}` has no effect on {source.name}. Remove it from `use`.")
+    name = use.tokenizer or huggingface.tokenizer_name(module)
+    return kind(module, str(find_folder(name, source.root) or name), use) if kind and name else None
+
+
+def task_of(module: Any) -> type[HubTask] | None:
+    """Return the task under which transformers lists a model's class, if it has fields."""
+    if not hasattr(config := getattr(base := base_model(module), "config", None), "model_type"):
+        return None
+    from transformers.models.auto import modeling_auto
+
+    def is_for(kind: str) -> bool:
+        return (
+            type(base).__name__
+            in getattr(modeling_auto, f"MODEL_FOR_{kind}_MAPPING_NAMES").values()
+        )
+
+    if is_for("CTC") or is_for("SPEECH_SEQ_2_SEQ"):
+        return Transcription if base.main_input_name != huggingface.TOKENS else None
+    if is_for("TOKEN_CLASSIFICATION"):
+        return Tagging
+    if is_for("OBJECT_DETECTION"):
+        return Detection
+    if not (is_for("SEQUENCE_CLASSIFICATION") or is_for("IMAGE_CLASSIFICATION")):
+        return None
+    if getattr(config, "problem_type", None) == "multi_label_classification":
+        return Labelling
+    return Ranking if getattr(config, "num_labels", 0) == 1 else None
