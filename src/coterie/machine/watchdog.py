@@ -29,6 +29,7 @@ class Watchdog:
     # The size of the call, in a tuple whose identity tells calls apart.
     _call: tuple[int] | None = None
     _checked: tuple[int] | None = None
+    _progress: int = 0
     _cpu_s: float = 0.0
     _running_s: float = 0.0
     _silent_s: float = 0.0
@@ -48,16 +49,16 @@ class Watchdog:
             self.longest_s, self._longest_size = seconds, max(1, self._call[0])
         self._call = None
 
-    def check(self) -> None:
-        """Update `is_overdue`, `is_silent` and `is_hung`. Call it once every CHECK_S."""
+    def check(self, progress: int = 0) -> None:
+        """Update the verdicts, once every CHECK_S. A call whose `progress` changes is not late."""
         call = self._call
         cpu_s = self.read_cpu_s()
-        if call is None or call is not self._checked:
+        if call is None or call is not self._checked or progress != self._progress:
             self._running_s = self._silent_s = 0.0
         else:
             self._running_s += CHECK_S
             self._silent_s = 0.0 if cpu_s - self._cpu_s >= MIN_CPU_S else self._silent_s + CHECK_S
-        self._checked = call
+        self._checked, self._progress = call, progress
         self._cpu_s = cpu_s
         expected_s = self.longest_s * max(1.0, call[0] / self._longest_size) if call else 0.0
         max_silence_s = max(self.min_silence_s, SILENT_FACTOR * expected_s)

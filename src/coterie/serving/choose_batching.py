@@ -19,6 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from coterie.data.pretrained.loading import quiet_generation
 from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import quoted
 from coterie.machine.torch_modules import device_of
@@ -251,11 +252,12 @@ class _NextToken:
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         (texts,) = inputs.values()
-        with torch.inference_mode():
+        with torch.inference_mode(), quiet_generation():
             generated = self.generator.module.generate(
                 **self.generator.encode([*texts]),
                 do_sample=False,
                 num_beams=1,
+                min_length=0,
                 max_new_tokens=1,
                 return_dict_in_generate=True,
                 output_logits=True,

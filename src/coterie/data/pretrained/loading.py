@@ -150,6 +150,18 @@ def without_progress_bars() -> Iterator[None]:
 
 
 @contextmanager
+def quiet_generation() -> Iterator[None]:
+    """Hide the advice of transformers about arguments of `generate` that users cannot change."""
+    with (
+        without_warnings(
+            "transformers.generation.utils", "Both `max_new", "custom logits", "Passing"
+        ),
+        without_warnings("transformers.generation.configuration_utils", "generation flags"),
+    ):
+        yield
+
+
+@contextmanager
 def without_warnings(logger: str, *texts: str) -> Iterator[None]:
     """Hide the messages of a logger that contain one of these texts."""
 

@@ -34,8 +34,12 @@ def evaluate_labelled(
     names = [label, *(trained.signature.columns if trained.signature else ())]
     data = as_run_reads(DataSource.of(files), source.spec, settings.encoding, names)
 
-    def predict(model: Any, inputs: Arrays, places: Sequence[str]) -> Any:
-        order = Order(settings.use_keys, generates=False)
+    def predict(
+        model: Any, inputs: Arrays, places: Sequence[str], output: str = "", use: Any = ()
+    ) -> Any:
+        order = Order(
+            settings.use_keys | dict(use), outputs=[output] * bool(output), generates=False
+        )
         kept = settings.log_to and settings.log_to / "rows.partial"  # A pool may interrupt it.
         with Batch.open(source, settings, order, kept, resumes=True) as batch:
             batch.start("evaluate", runs, lambda: model)
@@ -44,8 +48,8 @@ def evaluate_labelled(
                 batch.spool.append(take(rows, slice(start, start + MAX_ROWS)))
             parts = batch.compute(max_errors=None).parts()
             batch.store.is_needed = False
-            outputs = np.concatenate([array for _, p in parts for array in p.outputs.values()])
-            return outputs.astype(np.float64).reshape(len(places), -1)
+            outputs = np.concatenate([next(iter(part.outputs.values())) for _, part in parts])
+            return outputs if output else outputs.astype(np.float64).reshape(len(places), -1)
 
     scores = evaluate_file(trained, data, label, settings.use_keys, predict, settings.uses_agents)
     found = {"model": source.name, "version": trained.version, **scores.metrics, **scores.counts}

@@ -72,7 +72,7 @@ class Predictor:
             num_rows = num_rows if model.inputs[0].content == "text" else 1
         self.info = ModelInfo(
             model.name,
-            input_forms(self._model),
+            input_forms(model),
             tuple(spec.name for spec in model.outputs),
             getattr(model, "columns", ()),
             getattr(getattr(model, "preprocessing", None), "encoding", ()),

@@ -147,8 +147,6 @@ def write_predictions(
 ) -> bytes:
     """Write the response in the form of the request. A single output has no name."""
     specs = signature_outputs(model, signature)
-    if specs[0].name not in outputs:  # A model of waveforms has transcribed a file.
-        specs = [TensorSpec("text", "BYTES", (-1,))]
     arrays = {spec.name: outputs[spec.name] for spec in specs}
     more = {**_results(outputs, model), **sample_warnings(outputs)}
     if is_by_row and num_rows is not None:

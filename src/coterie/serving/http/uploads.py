@@ -11,11 +11,9 @@ import orjson
 
 from coterie.data.samples.arrays import as_objects
 from coterie.serving.http.response import Refusal
-from coterie.serving.models.model import SPEECH, Arrays, ServedModel
+from coterie.serving.models.model import Arrays, ServedModel
 from coterie.serving.models.results_model import (
-    AUDIO_FILES,
     sample_warnings,
-    task_name,
 )
 from coterie.serving.outputs.class_predictions import describe_outputs
 from coterie.serving.rows import batch_axes, rows_first
@@ -41,8 +39,7 @@ def is_upload(content_type: bytes) -> bool:
 
 def read_upload(content_type: bytes, body: bytes, model: ServedModel) -> Upload:
     """Read every part of a form as an image or an audio file, or raise `Refusal`."""
-    form = AUDIO_FILES if task_name(model) == SPEECH else model.inputs
-    if [spec.content for spec in form] not in (["image"], ["audio"]):
+    if [spec.content for spec in model.inputs] not in (["image"], ["audio"]):
         raise Refusal(
             415,
             f'{model.name} does not read image files. Send JSON such as {{"instances": [...]}}.',
@@ -53,7 +50,7 @@ def read_upload(content_type: bytes, body: bytes, model: ServedModel) -> Upload:
     if None in names:
         field = fields[names.index(None)]
         raise Refusal(400, f"The field {field!r:.60} is not a file. {HOW_TO_SEND}")
-    return Upload([*names], {form[0].name: as_objects(contents)})
+    return Upload([*names], {model.inputs[0].name: as_objects(contents)})
 
 
 def read_form(content_type: bytes, body: bytes) -> list[tuple[str, str | None, bytes]]:

@@ -80,11 +80,7 @@ def read_in_any_form(
     if not columns:
         for form in forms[1:]:
             name = form[-1].name
-            if (
-                form[0].content != "audio"
-                and name != forms[0][-1].name
-                and any(_mentions(file, name) for file in files)
-            ):
+            if name != forms[0][-1].name and any(_mentions(file, name) for file in files):
                 return read(form)
     return read_first([form for form in forms if len(form) <= len(forms[0])], read, JobError)
 

@@ -17,6 +17,7 @@ from coterie.machine.torch_modules import device_of
 from coterie.serving.inputs.made_up_inputs import DTYPES, make_up_inputs, open_axes
 from coterie.serving.inputs.preprocessing import arrange_inputs
 from coterie.serving.loading.open import OpenedModel
+from coterie.serving.models.hub_tasks import WINDOW_S, SpeechGenerator
 from coterie.serving.models.huggingface import TextGenerator, max_tokens
 from coterie.serving.models.torch_model import TorchModel, call_module, name_outputs
 
@@ -25,6 +26,7 @@ MAX_MEASURED_TOKENS = 1024  # Longer texts are slow to measure, so their memory 
 MAX_VALUES = 1 << 20  # per sample, if its size is assumed
 PHOTO_SIZE = 1024, 768
 DECODING_BYTES = 512 << 20  # for one photo of 64 megapixels and its rotated copy
+AUDIO_BYTES = 2 << 30  # for the samples of an hour, their copies and their spectrogram
 
 
 @dataclass(frozen=True)
@@ -39,8 +41,14 @@ class LongestInput:
 
 def longest_input(model: OpenedModel) -> LongestInput:
     """Return a model's longest input. If a limit had to be assumed, its description says so."""
-    if model.inputs[0].content == "audio":
-        raise JobError(f"The memory of {model.name} depends on its audio. Set it with --memory.")
+    if isinstance(model, SpeechGenerator):
+
+        def transcribe(num_files: int) -> list[Tensor]:  # Files run one at a time.
+            rate_hz = model.task.pipeline.feature_extractor.sampling_rate
+            model.task.pipeline(np.zeros(WINDOW_S * rate_hz, np.float32))
+            return []
+
+        return LongestInput(transcribe, "audio of an assumed hour", decoding_bytes=AUDIO_BYTES)
     if isinstance(model, TextGenerator):
         return _longest_prompt(model)
     for found in _candidates(model):

@@ -37,7 +37,7 @@ from coterie.serving.loading.load import (
 from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
-from coterie.serving.models.hub_tasks import SpeechGenerator, Transcription, find_task
+from coterie.serving.models.hub_tasks import SpeechGenerator, Transcription, find_task, task_of
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import EMBEDDING, Batching
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, SentenceEncoder, with_pooling
@@ -129,7 +129,12 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
         if getattr(use_spec, key):
             raise JobError(f"{found.name} does not chat here. Remove `{key}` from `use`.")
     trained = with_served_actions(trained, use_spec)
-    if found.is_huggingface and huggingface.can_generate(module) and not use_spec.raw:
+    transcribes = task_of(module) is Transcription and not (use_spec.shape or use_spec.transform)
+    if (
+        found.is_huggingface
+        and (transcribes or huggingface.can_generate(module))
+        and not use_spec.raw
+    ):
         return _generator(trained, use_spec)
     if use_spec.max_tokens is not None or use_spec.chat_template is not None:
         raise JobError(
@@ -140,7 +145,7 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
 
 
 def _generator(trained: TrainedModel, use: UseSpec) -> huggingface.TextGenerator:
-    found, module = trained.source, trained.module
+    found, module, columns = trained.source, trained.module, tuple(use.columns or ())
     if use.chat_template:
         raise JobError(f"{found.name} is not a causal language model. Remove `chat_template`.")
     if isinstance(task := find_task(module, found, use, "audio"), Transcription):
@@ -148,7 +153,9 @@ def _generator(trained: TrainedModel, use: UseSpec) -> huggingface.TextGenerator
             raise JobError(f"{found.name} transcribes whole files. Remove `max_tokens`.")
         task.language_options(use.language)
         given = found.name, trained.version, module, task.pipeline.tokenizer
-        return SpeechGenerator(*given, Batching("audio files differ in length"), task=task)
+        return SpeechGenerator(
+            *given, Batching("audio files differ in length"), columns=columns, task=task
+        )
     if module.main_input_name != huggingface.TOKENS:
         raise JobError(
             f"{found.name} generates text from `{module.main_input_name}`, which is not supported. "
@@ -156,7 +163,7 @@ def _generator(trained: TrainedModel, use: UseSpec) -> huggingface.TextGenerator
         )
     tokenizer = huggingface.load_tokenizer(use.tokenizer or str(found.path), found.root)
     generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
-    generator = replace(generator, max_tokens=use.max_tokens)
+    generator = replace(generator, max_tokens=use.max_tokens, columns=columns)
     return replace(generator, batching=generator_batching(generator))
 
 
@@ -166,8 +173,6 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
     signature = _find_signature(trained, use_spec)
     preprocessing = choose_preprocessing(found, module, signature, use_spec)
     content = "" if signature.content else preprocessing.inputs[0].content
-    if found.is_huggingface and any(found.path.glob("*processor_config.json")):
-        content = content or "audio"
     task = find_task(module, found, use_spec, content)
     is_watched = found.is_huggingface and not task
     with module.register_forward_hook(_warn_of_omitted) if is_watched else nullcontext():

@@ -14,7 +14,10 @@ import torch
 from coterie.config.installed import require_package
 from coterie.config.use_spec import UseSpec
 from coterie.data.pretrained.base_model import find_folder
-from coterie.data.pretrained.loading import load_feature_extractor, without_warnings
+from coterie.data.pretrained.loading import (
+    load_feature_extractor,
+    quiet_generation,
+)
 from coterie.data.pretrained.model_files import read_settings
 from coterie.data.samples.arrays import TensorSpec, as_objects
 from coterie.data.samples.audio import decode_audio
@@ -25,7 +28,6 @@ from coterie.serving.inputs.preprocessing import Preprocessing, as_text
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
 from coterie.serving.models.model import NOTICE, RERANKING, SPEECH, Arrays
-from coterie.serving.models.results_model import AUDIO_FILES
 from coterie.serving.models.sentence_embeddings import MODEL_FILE
 from coterie.serving.models.torch_model import OUTPUT, as_array
 from coterie.tasks.datasets.data_signature import INPUT
@@ -162,6 +164,7 @@ class Detection(PipelineTask):
 class Transcription(PipelineTask):
     name, fields = SPEECH, ("text", "segments", "duration")
     contents = ("audio",)
+    num_passes = 0  # It tells a server that a long file is progressing.
 
     @cached_property
     def pipeline(self) -> Any:
@@ -186,6 +189,9 @@ class Transcription(PipelineTask):
         rows = [*map(self._transcribe, inputs[INPUT], languages)]
         return {name: as_objects(row[name] for row in rows) for name in rows[0]}
 
+    def _count_pass(self, *_: object) -> None:
+        self.num_passes += 1
+
     def _transcribe(self, raw: Any, language: str) -> dict[str, Any]:
         pipeline, config = self.pipeline, self.module.config
         samples = decode_audio(raw, rate_hz := pipeline.feature_extractor.sampling_rate)
@@ -196,7 +202,7 @@ class Transcription(PipelineTask):
             options["return_timestamps"] = is_long
         elif is_long:
             options["chunk_length_s"] = WINDOW_S
-        with without_warnings("transformers.generation.utils", ""):
+        with quiet_generation(), self.module.register_forward_hook(self._count_pass):
             found = pipeline(samples, **options)
         spans = [(*each["timestamp"], each["text"].strip()) for each in found.get("chunks", ())]
         text = found["text"].strip()
@@ -212,13 +218,13 @@ class Transcription(PipelineTask):
 
 @dataclass(frozen=True)
 class SpeechGenerator(huggingface.TextGenerator):
-    """A model such as Whisper, whose only tensor is its transcript."""
+    """A model for speech recognition, whose only tensor is its transcript."""
 
     task: Any = None
 
-    inputs = AUDIO_FILES
+    inputs = (TensorSpec(INPUT, "BYTES", (-1,), "audio"),)
     outputs = (TensorSpec("text", "BYTES", (-1,), "text"),)
-    preprocessing = Preprocessing(AUDIO_FILES, dict)
+    preprocessing = Preprocessing(inputs, dict)
 
     def predict(self, inputs: Arrays) -> dict[str, Any]:
         return {"text": self.task.predict(inputs, dict)["text"]}

@@ -142,6 +142,7 @@ class TextGenerator:
     tokenizer: Any
     batching: Batching = field(default_factory=Batching)
     max_tokens: int | None = None  # replaces the generation config's `max_new_tokens`
+    columns: tuple[str, ...] = ()
 
     inputs = (TensorSpec(INPUT, "BYTES", (-1,), "text"),)
     outputs = (TensorSpec("output", "BYTES", (-1,), "text"),)
@@ -195,8 +196,7 @@ class TextGenerator:
     def generate_tokens(self, encoded: Any) -> Any:
         """Return the new tokens for each row of a padded batch."""
         num_new = self._num_new_tokens(encoded["input_ids"].shape[1])
-        quiet = loading.without_warnings("transformers.generation.utils", "Both `max_new_tokens`")
-        with torch.inference_mode(), quiet:
+        with torch.inference_mode(), loading.quiet_generation():
             tokens = self.module.generate(
                 **encoded, do_sample=False, max_new_tokens=num_new, **self.special_tokens()
             )

@@ -63,7 +63,6 @@ class LanguageModel(TextGenerator):
     If the tokenizer has a chat template, a text is a user's message. Otherwise it is continued.
     """
 
-    columns: tuple[str, ...] = ()
     applies_template: bool = False  # to the texts that `predict` gets
     vision: Vision | None = None  # None if the model reads only text
     separates_reasoning: bool = False  # from the answer, whatever a request says

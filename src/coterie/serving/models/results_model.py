@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from coterie.data.samples.arrays import TensorSpec
-from coterie.serving.models.model import NOTICE, SPEECH, Arrays, is_language_model
+from coterie.serving.models.model import NOTICE, Arrays, is_language_model
 
-AUDIO_FILES = (TensorSpec("input", "BYTES", (-1,), "audio"),)
 NUM_SPECIAL_TOKENS = 32  # A text has at most one token for each byte, apart from these.
 
 
@@ -22,12 +20,6 @@ class ResultsModel:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.plain, name)
-
-    @property
-    def preprocessing(self) -> Any:
-        found = self.plain.preprocessing
-        has_waveforms = task_name(self.plain) == SPEECH and found.inputs != AUDIO_FILES
-        return replace(found, other_inputs=(AUDIO_FILES,)) if has_waveforms else found
 
     def predict(self, inputs: Arrays) -> dict[str, Any]:
         task = getattr(self.plain, "task", None)

@@ -41,9 +41,10 @@ from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
 from coterie.serving.loading.open import describe_model, merged_use
 from coterie.serving.models.huggingface import max_tokens
-from coterie.serving.models.model import Arrays
+from coterie.serving.models.model import RERANKING, Arrays
 from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.outputs.scores import Scores, classification_scores, regression_scores
+from coterie.serving.outputs.task_scores import TaskEvaluation
 from coterie.tasks.building.table_task import read_dataset
 
 DEFAULT_LABEL = "label"
@@ -86,7 +87,9 @@ def evaluate_file(
         return _evaluate_conversations(trained, path, merged, predict if has_agents else None)
     require_package("sklearn", "evaluation on a file", "tables")
     model = describe_model(trained, use)
-    if not isinstance(model, TorchModel) or len(model.outputs) != 1:
+    if not isinstance(model, TorchModel) or (model.task and not _has_plain_scores(trained, model)):
+        return TaskEvaluation(model, DataSource.of(path), label or DEFAULT_LABEL, predict).scores()
+    if len(model.outputs) != 1:
         raise _not_comparable(model.name)
     if isinstance(spec := trained.source.spec, TableSpec):
         spec = spec.model_copy(update={"label": label or spec.label})
@@ -104,6 +107,11 @@ def evaluate_file(
     if is_binary := classes and outputs_SK.shape[1] == 1:  # the logit of the second class
         outputs_SK = np.hstack([np.zeros_like(outputs_SK), outputs_SK])
     return _score(outputs_SK, labels_S, classes, bool(is_binary or model.logits))
+
+
+def _has_plain_scores(trained: TrainedModel, model: TorchModel) -> bool:
+    """Check whether a model with one output is a regression or a classifier, and does not rank."""
+    return model.task.name == RERANKING and bool(_loss_name(trained))
 
 
 def warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:

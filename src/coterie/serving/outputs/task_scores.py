@@ -1,0 +1,251 @@
+"""Reads the labelled data of a Hub model's task, and computes the usual metrics of that task."""
+
+from __future__ import annotations
+
+import io
+import json
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout, suppress
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from coterie.config.installed import require_package
+from coterie.data.files.sources import DataSource, reading
+from coterie.data.samples.arrays import as_objects
+from coterie.data.samples.coco import Coco, annotation_files, read_coco
+from coterie.data.samples.sample_files import warn
+from coterie.data.tables.csv_table import find_columns
+from coterie.errors import JobError
+from coterie.llm.training_data.chat_records import read_records
+from coterie.llm.training_data.chat_tokens import naming_place
+from coterie.serving.models.hub_tasks import Detection, Labelling, Ranking, Tagging, Transcription
+from coterie.serving.outputs.scores import Scores
+from coterie.tasks.datasets.data_signature import INPUT
+
+Metrics = dict[str, float]
+Span = tuple[int, int, str]
+NUM_RANKED = 10
+
+
+@dataclass
+class TaskEvaluation:
+    """Scores a model. `predict` takes it with inputs, their places, and the name of an output."""
+
+    model: Any
+    data: DataSource
+    label: str
+    predict: Callable[..., Any]
+    _num_samples: int = 0
+
+    def scores(self) -> Scores:
+        methods: dict[type, Callable[[], Metrics]] = {
+            Transcription: self._speech,
+            Tagging: self._entities,
+            Labelling: self._labels,
+            Ranking: self._ranking,
+            Detection: self._objects,
+        }
+        metrics = methods.get(type(getattr(self.model, "task", None)), self._texts)()
+        return Scores({n: float(v) for n, v in metrics.items()}, {"samples": self._num_samples})
+
+    def _compare(self, columns: Sequence[str], output: str, parse: Callable[..., Any]) -> Any:
+        """Return all labels and outputs. `parse` turns a folder and cells into input and label."""
+        names, rows = [*(self.model.columns or columns), self.label], []
+        if len(names) != len(columns) + 1:
+            raise JobError(f"`columns` must name {len(columns)} of the file's columns. Correct it.")
+        for file in self.data.files():
+            with reading(file):
+                records, notes = read_records(file, [tuple(names)])
+                warn(file, notes)
+                for place, record in records:
+                    with naming_place(place):
+                        cells = record if isinstance(record, dict) else {}
+                        chosen = ([*cells.values()][n] for n in find_columns([*cells], names))
+                        rows.append((*parse(file.path.parent, *chosen), f"{file}, {place}"))
+        if not rows:
+            raise JobError(f"{self.data} has no records. Add some.")
+        inputs, labels, places = zip(*rows, strict=True)
+        self._num_samples = len(rows)
+        found = self.predict(self.model, {INPUT: np.array(inputs, object)}, places, output)
+        return [*labels], [*found]
+
+    def _texts(self) -> Metrics:
+        require_package("sacrebleu", "the evaluation of generated texts")
+        from sacrebleu import corpus_chrf
+
+        wanted, found = self._compare(["text"], "output", lambda _, *cells: map(_text, cells))
+        return {"chrf": corpus_chrf(found, [wanted]).score}
+
+    def _speech(self) -> Metrics:
+        require_package("jiwer", "the evaluation of transcripts")
+        import jiwer
+
+        def parse(folder: Path, name: Any, label: Any) -> tuple[Path, str]:
+            if not (path := folder / _text(name)).is_file():
+                raise JobError(f"There is no file {path}. Correct its name.")
+            return path, _text(label)
+
+        unpunctuated: Any = jiwer.RemovePunctuation()
+        both = self._compare(["file_name"], "text", parse)
+        wanted, found = ([" ".join(unpunctuated(t).lower().split()) for t in each] for each in both)
+        return {"wer": jiwer.wer(wanted, found), "cer": jiwer.cer(wanted, found)}
+
+    def _entities(self) -> Metrics:
+        known = {*map(_entity_type, self.model.module.config.id2label.values())}
+
+        def parse(_: Path, text: Any, label: Any) -> Any:
+            text, spans = labelled_spans(text, _list(label))
+            _check_known([name for *_, name in spans], known)
+            return text, (text, spans)
+
+        wanted, found = self._compare(["text"], "entities", parse)
+        spans = [labelled_spans(t, each)[1] for (t, _), each in zip(wanted, found, strict=True)]
+        return _overlap([each for _, each in wanted], spans)
+
+    def _labels(self) -> Metrics:
+        is_image = self.model.inputs[0].content == "image"
+
+        def parse(folder: Path, cell: Any, label: Any) -> tuple[Any, set[str]]:
+            _check_known(names := [*map(str, _list(label))], self.model.task.classes)
+            return folder / _text(cell) if is_image else _text(cell), {*names}
+
+        wanted, found = self._compare(["file_name" if is_image else "text"], "labels", parse)
+        return _overlap(wanted, [{each["label"] for each in row} for row in found])
+
+    def _ranking(self) -> Metrics:
+        from sklearn.metrics import ndcg_score
+
+        def parse(_: Path, query: Any, document: Any, label: Any) -> Any:
+            with suppress(ValueError, TypeError):
+                if 0 <= float(label) < np.inf:
+                    return [_text(query), _text(document)], (query, float(label))
+            raise JobError(f"The relevance is {label!r:.40}. Give a number of at least 0.")
+
+        groups = defaultdict(list)
+        both = self._compare(["text", "text_pair"], "output", parse)
+        for (query, relevance), logits in zip(*both, strict=True):
+            groups[query].append((relevance, logits[0]))
+        ranked = [np.transpose(g) for g in groups.values() if g[1:] and max(g)[0]]
+        need = "several documents, of which at least one is relevant"
+        if not ranked:
+            raise JobError(f"{self.data} has no query to rank. Give each query {need}.")
+        if num_skipped := len(groups) - len(ranked):
+            warn(self.data, [f"Skipped {num_skipped:,} of the queries, because each needs {need}."])
+        scores = [ndcg_score([wanted], [found], k=NUM_RANKED) for wanted, found in ranked]
+        return {f"ndcg@{NUM_RANKED}": float(np.mean(scores))}
+
+    def _objects(self) -> Metrics:
+        require_package("pycocotools", "the evaluation of a detector")
+        files = [each for name in self.data.names for each in annotation_files(Path(name))]
+        if len(files) != 1:
+            choices = f" among {', '.join(map(str, files))}" * bool(files)
+            raise JobError(f"A detector needs boxes in COCO's format. Name one JSON file{choices}.")
+        coco, task = read_coco(files[0]), self.model.task
+        used = [coco.classes[box["category_id"]] for each in coco.annotations for box in each]
+        _check_known(used, self.model.module.config.id2label.values())
+        use = {"threshold": task.use.threshold or 0.0}  # The metric covers all thresholds.
+        model = replace(self.model, task=replace(task, use=task.use.model_copy(update=use)))
+        self._num_samples, places = len(coco.paths), [*map(str, coco.paths)]
+        found = self.predict(model, {INPUT: as_objects(coco.paths)}, places, "objects", use)
+        return average_precisions(coco, found)
+
+
+def average_precisions(coco: Coco, objects: Sequence[Any]) -> Metrics:
+    """Return COCO's mean average precision, also for an overlap of only 0.5."""
+    from pycocotools.coco import COCO
+    from pycocotools.cocoeval import COCOeval
+
+    def as_annotation(found: Any) -> dict[str, Any]:
+        left, top, right, bottom = found["box"].values()
+        box = [left, top, right - left, bottom - top]
+        number = coco.classes.index(found["label"])
+        return {
+            "bbox": box,
+            "area": box[2] * box[3],
+            "category_id": number,
+            "score": found["score"],
+        }
+
+    def indexed(by_image: Any) -> Any:
+        boxes = ({**box, "image_id": n} for n, each in enumerate(by_image) for box in each)
+        (index := COCO()).dataset = {
+            "images": [{"id": number} for number in range(len(coco.paths))],
+            "categories": [{"id": number} for number in range(len(coco.classes))],
+            "annotations": [{**box, "id": number} for number, box in enumerate(boxes, 1)],
+        }
+        index.createIndex()
+        return index
+
+    found = ([as_annotation(o) for o in each if o["label"] in coco.classes] for each in objects)
+    with redirect_stdout(io.StringIO()):
+        evaluation = COCOeval(indexed(coco.annotations), indexed(found), "bbox")
+        evaluation.evaluate()
+        evaluation.accumulate()
+        evaluation.summarize()
+    return {"map": evaluation.stats[0], "map_50": evaluation.stats[1]}
+
+
+def labelled_spans(text: Any, labels: list[Any]) -> tuple[str, set[Span]]:
+    """Return a text and its entities, given as spans or as a tag for each of its words.
+
+    >>> labelled_spans(["In", "New", "York"], ["O", "B-LOC", "I-LOC"])
+    ('In New York', {(3, 11, 'LOC')})
+    """
+    spans: list[Span] = []
+    try:
+        if isinstance(text, str):
+            for each in labels:  # Some tokenizers count the space before a word as a part of it.
+                start = each["end"] - len(text[each["start"] : each["end"]].lstrip())
+                spans.append((start, each["end"], str(each.get("label") or each["entity_group"])))
+            return text, {*spans}
+        starts = accumulate((len(word) + 1 for word in text[:-1]), initial=0)
+        for start, word, tag in zip(starts, text, labels, strict=True):
+            name = _entity_type(tag)
+            continues = spans and spans[-1][1:] == (start - 1, name) and tag[:2] != "B-"
+            if tag != "O":
+                spans.append((spans.pop()[0] if continues else start, start + len(word), name))
+        return " ".join(text), {*spans}
+    except (TypeError, LookupError, ValueError, AttributeError):
+        raise JobError(
+            "The entities cannot be read. Give a text with objects that have `start`, `end` and "
+            "`label`, or a list of words with a tag such as B-PER or O for each."
+        ) from None
+
+
+def _entity_type(tag: str) -> str:
+    return tag[2:] if tag.startswith(("B-", "I-")) else tag
+
+
+def _overlap(wanted: Sequence[set[Any]], found: Sequence[set[Any]]) -> Metrics:
+    num_right = sum(len(a & b) for a, b in zip(wanted, found, strict=True))
+    num_wanted, num_found = sum(map(len, wanted)), sum(map(len, found))
+    return {
+        "f1": 2 * num_right / max(1, num_wanted + num_found),
+        "precision": num_right / max(1, num_found),
+        "recall": num_right / max(1, num_wanted),
+    }
+
+
+def _check_known(names: Sequence[str], known: Any) -> None:
+    if unknown := {*names} - {*known}:
+        choices = ", ".join(sorted({*known}))
+        raise JobError(f"The model has no class {min(unknown)!r:.60}. Use one of {choices:.400}.")
+
+
+def _text(cell: Any) -> str:
+    if not isinstance(cell, str | int | float) or not str(cell).strip():
+        raise JobError(f"A text is expected instead of {cell!r:.60}. Add it, or remove the record.")
+    return str(cell)
+
+
+def _list(cell: Any) -> list[Any]:
+    """Read a list, which a table holds as JSON or as names with commas."""
+    with suppress(ValueError, TypeError):
+        cell = json.loads(cell) if cell[:1] == "[" else cell
+    names = map(str.strip, ("" if cell is None else str(cell)).split(","))
+    return cell if isinstance(cell, list) else [*filter(None, names)]

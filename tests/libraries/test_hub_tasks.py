@@ -1,0 +1,211 @@
+"""A Hub model gives what its own library gives, or is refused when it is opened."""
+
+import io
+import json
+import string
+import wave
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from PIL import Image
+from starlette.testclient import TestClient
+
+import coterie
+from coterie.data.samples.audio import decode_audio
+from coterie.errors import JobError
+from coterie.serving.http.app import ServingApp
+from coterie.serving.loading.open import open_model
+from tests.libraries.tiny_models import save_with_words, transformers
+
+SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+SIZES |= {"intermediate_size": 16, "initializer_range": 1.0}
+SEQ2SEQ = {
+    f"{a}coder_{b}": 2 for a in ("en", "de") for b in ("layers", "attention_heads", "ffn_dim")
+}
+TEXTS = ["w3", "w4 w5 w6", "w7 w8 w9 " * 12]
+
+
+@pytest.fixture(autouse=True)
+def _in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    torch.manual_seed(0)
+
+
+def save_bert(head, names, **options):
+    labels = {"id2label": dict(enumerate(names)), "max_position_embeddings": 16}
+    config = transformers.BertConfig(vocab_size=64, **SIZES, **labels, **options)
+    model = getattr(transformers, f"BertFor{head}Classification")(config)
+    save_with_words(model, Path("model").resolve(), model_max_length=16)
+
+
+def table(**columns):
+    pd.DataFrame(columns).to_json("rows.jsonl", orient="records", lines=True)
+    return "rows.jsonl"
+
+
+def post(path="/v1/models/model:predict", status=200, **request):
+    with TestClient(ServingApp(open_model("model", device="cpu")), "http://127.0.0.1") as client:
+        response = client.post(path, **request)
+    assert response.status_code == status, response.text
+    return response.json()
+
+
+def test_entities_of_long_texts_are_found_written_and_scored():
+    save_bert("Token", ["O", "B-PER", "I-PER", "B-LOC"])
+    wanted = transformers.pipeline("ner", "model", aggregation_strategy="simple", stride=4)(TEXTS)
+    rows = coterie.predict("model", table(text=TEXTS, label=wanted))
+    assert ([*rows[0]], [row["entities"] for row in rows]) == (["output", "entities"], wanted)
+    assert wanted[2][-1]["end"] > 3 * 16
+    response = post(json={"instances": TEXTS})
+    assert [each["entities"] for each in response["results"]] == wanted
+    assert np.shape(response["predictions"]) == (3, 16, 4)
+    cells = pd.read_csv(coterie.predict("model", "rows.jsonl", "out.csv")).iloc[:, -1]
+    assert [*map(json.loads, cells)] == wanted
+    cells = pd.read_parquet(coterie.predict("model", "rows.jsonl", "out.parquet"))["entities"]
+    assert [*map(list, cells)] == wanted
+    scores = coterie.evaluate("model", table(text=TEXTS[2:] * 2, label=[wanted[2], []]))
+    assert (scores["precision"], scores["recall"]) == (0.5, 1)
+
+
+def test_several_labels_are_named_and_a_cut_text_is_reported(capsys):
+    save_bert("Sequence", "abcd", problem_type="multi_label_classification")
+    found = transformers.pipeline("text-classification", "model")(
+        TEXTS, top_k=None, truncation=True
+    )
+    wanted = [[each["label"] for each in row if each["score"] > 0.5] for row in found]
+    rows = coterie.predict("model", table(text=TEXTS, label=wanted))
+    assert [[each["label"] for each in row["labels"]] for row in rows] == wanted
+    assert "sample 3: The model reads only 16 tokens" in capsys.readouterr().err
+    assert coterie.evaluate("model", "rows.jsonl")["f1"] == 1
+
+
+def test_a_response_names_classes_beside_the_logits():
+    save_bert("Sequence", ["bad", "good"])
+    wanted = transformers.pipeline("text-classification", "model")(TEXTS, truncation=True)
+    response = post(json={"instances": TEXTS})
+    assert [each["prediction"] for each in response["results"]] == [e["label"] for e in wanted]
+    assert (np.shape(response["predictions"]), len(response["warnings"])) == ((3, 2), 1)
+
+
+@pytest.mark.parametrize("settings", [{}, {"activation_fn": "torch.nn.modules.linear.Identity"}])
+def test_documents_are_ranked_as_by_a_cross_encoder(settings):
+    save_bert("Sequence", ["LABEL_0"], sentence_transformers=settings)
+    wanted = pytest.importorskip("sentence_transformers").CrossEncoder("model").rank("w3", TEXTS)
+    found = post("/v1/rerank", json={"query": "w3", "documents": TEXTS, "top_n": 2})["results"]
+    np.testing.assert_allclose(pd.DataFrame(found), pd.DataFrame(wanted[:2]), atol=1e-4)
+    labels = [int(number == wanted[-1]["corpus_id"]) for number in range(3)]
+    scores = coterie.evaluate("model", table(text="w3", text_pair=TEXTS, label=labels))
+    assert scores["ndcg@10"] == pytest.approx(0.5)
+
+
+def test_a_summary_has_the_length_that_its_model_sets(capsys):
+    config = transformers.BartConfig(vocab_size=32, d_model=16, init_std=1.0, **SEQ2SEQ)
+    model = transformers.BartForConditionalGeneration(config).eval()
+    model.generation_config.update(min_length=80, max_length=80)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(save_with_words(model, Path("model")))
+    tokens = [model.generate(torch.tensor([tokenizer.encode(text)]))[0] for text in TEXTS]
+    wanted = tokenizer.batch_decode(tokens, skip_special_tokens=True)
+    rows = coterie.predict("model", table(source=TEXTS, label=wanted), use={"columns": ["source"]})
+    assert [row["output"] for row in rows] == wanted
+    assert "and 2 more: The output was cut off at 79 tokens" in capsys.readouterr().err
+    assert coterie.evaluate("model", "rows.jsonl", use={"columns": ["source"]})["chrf"] == 100
+
+
+def test_a_detector_gives_boxes_for_photos_of_any_shape():
+    options = {**SIZES, "initializer_range": 0.02, "num_detection_tokens": 1}
+    config = transformers.YolosConfig(**options, id2label={0: "cat", 1: "dog"})
+    model = transformers.YolosForObjectDetection(config)
+    model.class_labels_classifier.layers[-1].bias.data = torch.tensor([9.0, 0.0, 0.0])
+    model.save_pretrained("model")
+    size = {"shortest_edge": 64, "longest_edge": 128}
+    settings = {"image_processor_type": "YolosImageProcessor", "size": size}
+    Path("model/preprocessor_config.json").write_text(json.dumps(settings))
+    Path("val").mkdir()
+    for name, shape in (shapes := {"val/0.png": (400, 600), "val/1.png": (600, 400)}).items():
+        Image.new("RGB", shape, "red").save(name)
+    wanted = transformers.pipeline("object-detection", "model")([*shapes])
+    assert [row["objects"] for row in coterie.predict("model", "val")] == wanted
+    files = [("image", (name, Path(name).read_bytes())) for name in shapes]
+    assert [row["objects"] for row in post(files=files)["predictions"]] == wanted
+    boxes = [[100, 150, 200, 300], [150, 100, 300, 200]]  # The model takes the dog for a cat.
+    coco = {
+        "images": [{"id": n, "file_name": f"{n}.png"} for n in (0, 1)],
+        "categories": [{"id": 7, "name": "cat"}, {"id": 6, "name": "dog"}],
+        "annotations": [
+            {"image_id": n % 2, "category_id": 7 - n // 2, "bbox": boxes[n % 2]} for n in range(3)
+        ],
+    }
+    Path("instances_val.json").write_text(json.dumps(coco))
+    assert coterie.evaluate("model", "instances_val.json")["map"] == pytest.approx(0.5)
+
+
+def as_wav(samples, rate_hz=16000):
+    with wave.open(content := io.BytesIO(), "wb") as file:
+        file.setparams((samples.size // len(samples), 2, rate_hz, 0, "NONE", ""))
+        file.writeframes(samples.astype("<i2").tobytes())
+    return content.getvalue()
+
+
+def ctc_parts():
+    tokens = ["<pad>", "<s>", "</s>", "<unk>", "|", *string.ascii_uppercase]
+    Path("vocab.json").write_text(json.dumps({token: n for n, token in enumerate(tokens)}))
+    config = transformers.Wav2Vec2Config(vocab_size=len(tokens), conv_dim=[4] * 7, **SIZES)
+    tokenizer = transformers.Wav2Vec2CTCTokenizer("vocab.json")
+    return transformers.Wav2Vec2ForCTC(config), tokenizer, transformers.Wav2Vec2FeatureExtractor()
+
+
+def whisper_parts():
+    special = [
+        f"<|{n}|>" for n in ("endoftext", "startoftranscript", "startofprev", "notimestamps")
+    ]
+    vocabulary = {token: n for n, token in enumerate([*string.ascii_lowercase, *special])}
+    ids = {f"{n}_token_id": 26 for n in ("pad", "bos", "eos")} | {"decoder_start_token_id": 27}
+    sizes = {"vocab_size": 31, "d_model": 16, "max_target_positions": 12, "init_std": 1.0}
+    model = transformers.WhisperForConditionalGeneration(
+        transformers.WhisperConfig(**SEQ2SEQ, **sizes, **ids, begin_suppress_tokens=None)
+    )
+    model.generation_config = transformers.GenerationConfig(
+        **ids, no_timestamps_token_id=29, max_new_tokens=8, suppress_tokens=[27, 28, 29]
+    )
+    tokenizer = transformers.WhisperTokenizer(vocabulary, [], extra_special_tokens=special)
+    return model, tokenizer, transformers.WhisperFeatureExtractor()
+
+
+@pytest.mark.parametrize(
+    ("parts", "seconds", "options"),
+    [(whisper_parts, 1, {}), (ctc_parts, 1, {}), (ctc_parts, 35, {"chunk_length_s": 30})],
+)
+def test_audio_files_are_transcribed(parts, seconds, options):
+    for part in parts():
+        part.save_pretrained("model")
+    samples = np.random.default_rng(0).integers(-9000, 9000, 16000 * seconds)
+    Path("clips").mkdir()
+    Path("clips/一.WAV").write_bytes(audio := as_wav(samples))
+    library = transformers.pipeline("automatic-speech-recognition", "model")
+    wanted = library(np.float32(samples / 32768), **options)["text"].strip()
+    assert coterie.predict("model", "clips")[0]["text"] == wanted != ""
+    request = {"path": "/v1/audio/transcriptions", "files": {"file": ("a.wav", audio)}}
+    assert post(**request)["text"] == wanted
+    assert post(**request, data={"prompt": "Hi"}, status=400)["error"]["param"] == "prompt"
+    assert (
+        coterie.evaluate("model", table(file_name=["clips/一.WAV"], label=f"{wanted}!"))["wer"] == 0
+    )
+
+
+def test_audio_is_resampled_and_a_playlist_opens_nothing():
+    Path("own.wav").write_bytes(as_wav(np.full((44100, 2), 1000), 44100))
+    assert len(decode_audio(Path("own.wav"), 16000)) == 16000
+    for content in (b"ffconcat version 1.0\nfile own.wav\n", b"", "own.wav"):
+        with pytest.raises(JobError, match="audio"):
+            decode_audio(content, 16000)
+
+
+def test_a_model_that_reads_text_in_images_is_refused():
+    parts = transformers.ViTConfig(**SIZES), transformers.BertConfig(vocab_size=8, **SIZES)
+    config = transformers.VisionEncoderDecoderConfig.from_encoder_decoder_configs(*parts)
+    transformers.VisionEncoderDecoderModel(config).save_pretrained("model")
+    with pytest.raises(JobError, match="pixel_values"):
+        open_model("model", device="cpu")
