@@ -104,7 +104,7 @@ def test_documents_are_ranked_as_by_a_cross_encoder(settings):
 def test_a_summary_has_the_length_that_its_model_sets(capsys):
     config = transformers.BartConfig(vocab_size=32, d_model=16, init_std=1.0, **SEQ2SEQ)
     model = transformers.BartForConditionalGeneration(config).eval()
-    model.generation_config.update(min_length=80, max_length=80)
+    model.generation_config.update(min_length=80, max_length=80, suppress_tokens=[0, 1])
     tokenizer = transformers.AutoTokenizer.from_pretrained(save_with_words(model, Path("model")))
     tokens = [model.generate(torch.tensor([tokenizer.encode(text)]))[0] for text in TEXTS]
     wanted = tokenizer.batch_decode(tokens, skip_special_tokens=True)

@@ -53,7 +53,8 @@ class Predictor:
     """A model with the options of a job. `num_replicas` share this machine's memory."""
 
     def __init__(self, model: Any, order: Order, num_replicas: int = 1) -> None:
-        model = (order.is_pooled and getattr(model, "pooled", None)) or model
+        if order.is_pooled and getattr(model, "pooled", None):
+            model = replace(model.pooled, name=model.name)
         self._model, task = with_results(model), getattr(model, "task", None)
         self._device = device_of(model.module)
         self._kept = {*order.outputs}
@@ -63,7 +64,7 @@ class Predictor:
         fitting = CHUNK_PARAMETERS // max(1, num_parameters * (self._device.type == "cpu"))
         has_tokens = getattr(model, "pooled", None) and not order.outputs
         is_language_model = isinstance(model, LanguageModel)
-        chats = is_language_model and model.applies_template
+        chats = is_language_model and (model.applies_template or order.schema is not None)
         warning = TOKEN_VECTORS if has_tokens else batching_warning(model.batching)
         num_rows = IMAGE_ROWS if self._reads_images else int(min(MAX_ROWS, max(MIN_ROWS, fitting)))
         if task and task.reads_long_inputs:
