@@ -207,7 +207,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "chat": [
             *("source", "message", "--image"),
             *(*MODEL, "--agents", "--memory", "--stages", "--bits", "--speculation", "--draft"),
-            *("--context", "--system", "--temperature", "--max-tokens", "--seed"),
+            *("--context", "--system", "--temperature", "--max-tokens", "--seed", "--document"),
             *("--runs", "--json"),
         ],
         "export": ["source", "--to", *MODEL, "--out", "--runs", "--json", "--merge"],

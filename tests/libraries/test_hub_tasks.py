@@ -16,6 +16,7 @@ from starlette.testclient import TestClient
 import coterie
 from coterie.data.samples.audio import decode_audio
 from coterie.errors import JobError
+from coterie.launch.jobs.image_job import image_job
 from coterie.serving.http.app import ServingApp
 from coterie.serving.loading.open import open_model
 from tests.libraries.tiny_models import save_with_words, transformers
@@ -209,3 +210,32 @@ def test_a_model_that_reads_text_in_images_is_refused():
     transformers.VisionEncoderDecoderModel(config).save_pretrained("model")
     with pytest.raises(JobError, match="pixel_values"):
         open_model("model", device="cpu")
+
+
+def test_a_reranker_that_gets_no_pairs_says_so(capsys):
+    save_bert("Sequence", ["LABEL_0"])
+    coterie.predict("model", table(query="w3", text=TEXTS[:1]))
+    assert "`text_pair`" in capsys.readouterr().err
+
+
+def test_a_folder_of_boxes_does_not_train_a_classifier_of_its_splits():
+    for split in ("train2017", "val2017"):
+        Path(split).mkdir()
+        for number in range(5):
+            Image.new("RGB", (8, 8 + number + len(split))).save(f"{split}/{number}.png")
+    Path("annotations").mkdir()
+    coco = {"images": [], "categories": [], "annotations": [{"bbox": []}]}
+    Path("annotations/instances_val2017.json").write_text(json.dumps(coco))
+    with pytest.raises(JobError, match="COCO"):
+        image_job(Path(), "", Path())
+
+
+def test_yarn_extends_the_context():
+    rope = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 16}
+    sizes = {"vocab_size": 32, "num_key_value_heads": 2, "max_position_embeddings": 16}
+    config = transformers.Qwen3Config(**SIZES, **sizes, rope_parameters=rope | {"rope_theta": 1e4})
+    save_with_words(transformers.Qwen3ForCausalLM(config), Path("model"))
+    options = {"do_sample": False, "max_new_tokens": 4, "return_full_text": False}
+    (wanted,) = transformers.pipeline("text-generation", "model")(TEXTS[2], **options)
+    (row,) = coterie.predict("model", table(text=TEXTS[2:]), max_tokens=4)
+    assert row["output"].split() == wanted["generated_text"].split() != []

@@ -204,3 +204,14 @@ def test_a_model_that_is_always_busy_stays_healthy():
         watchdog.check()
         assert not watchdog.is_overdue
         watchdog.end(0.1)
+
+
+def test_a_long_call_that_progresses_is_not_late():
+    watchdog = Watchdog(10, lambda: 0.0)
+    watchdog.begin(1)
+    for second in range(1000):
+        watchdog.check(progress=second // 5)
+        assert not watchdog.is_overdue
+    for _ in range(11):
+        watchdog.check(progress=200)
+    assert watchdog.is_hung

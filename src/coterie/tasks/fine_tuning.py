@@ -20,7 +20,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.base_model import locate
-from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.loading import load_config, max_positions
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.llm.chat.image_inputs import job_vision
@@ -322,7 +322,7 @@ def max_length(spec: LanguageModelSpec, root: str | Path) -> int:
             f"{spec.model} has an encoder and a decoder, but this task fine-tunes only causal "
             "language models. Train it as a supervised task with the loss `coterie.own_loss`."
         )
-    context = getattr(config.get_text_config(), "max_position_embeddings", None) or 0
+    context = max_positions(config.get_text_config())
     return min(spec.max_length, context) if context > 0 else spec.max_length
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gc
+import os
+import stat
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TextIO
@@ -56,6 +58,10 @@ class ChatOptions(SplitOptions, ChatSettings):
         int | None,
         typer.Option(metavar="N", min=0, help="The random seed, which makes sampling repeatable."),
     ] = None
+    document: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="A text to put before MESSAGE, or - for standard input."),
+    ] = None
 
 
 @expand_options(ChatOptions)
@@ -81,12 +87,15 @@ def chat(
 
         coterie chat support
         coterie chat support "How do I reset my password?"
+        cat notes.txt | coterie chat support "When is the meeting?" --document -
     """
-    with (
-        command_output(as_json) as write_output,
-        rare_collections(),
-        open_conversation(source, options, runs, message is not None) as conversation,
-    ):
+    with command_output(as_json) as write_output, rare_collections(), ExitStack() as stack:
+        message = with_document(message, options.document) if options.document else message
+        conversation = stack.enter_context(
+            open_conversation(source, options, runs, message is not None)
+        )
+        if message is not None and not options.document:
+            warn_of_unread_input()
         model = conversation.model
         if not model.tokenizer.chat_template:
             _warn(f"{model.name} has no chat template, so it may not have learned to chat.")
@@ -110,6 +119,28 @@ def chat(
                 if isinstance(error, JobError):
                     print_error(str(error))
         gc.freeze()  # Collecting the imported modules would delay the exit.
+
+
+def with_document(message: str | None, path: Path) -> str:
+    """Put the text of a file or of standard input before a message."""
+    from coterie.config.text_encoding import parse_text
+    from coterie.data.files.data_file import reading
+
+    if message is None:
+        raise JobError("--document needs a MESSAGE. Add a question about the document.")
+    with reading(path):
+        content = sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes()
+        if not (text := parse_text(content, "the document", str.strip)):
+            raise JobError("The document is empty. Check --document.")
+    return f"{text}\n\n{message}"
+
+
+def warn_of_unread_input() -> None:
+    """Report piped input without reading it, since it may belong to a loop around this command."""
+    with suppress(OSError, ValueError, AttributeError):
+        status = os.fstat(sys.stdin.fileno())
+        if stat.S_ISFIFO(status.st_mode) or status.st_size:
+            _warn("Standard input is not read. To put it before the message, add `--document -`.")
 
 
 def _messages(conversation: Conversation, is_interactive: bool) -> Iterator[str]:

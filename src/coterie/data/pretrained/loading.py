@@ -25,6 +25,16 @@ def load_config(
         return _load("AutoConfig", source, revision, trust_remote_code, **changes)
 
 
+def max_positions(config: Any) -> int:
+    """Return the number of positions that a configuration states or YaRN reaches, or else 0."""
+    limit = max(0, getattr(config, "max_position_embeddings", None) or 0)
+    rope = getattr(config, "rope_parameters", None) or {}
+    if rope.get("rope_type") == "yarn":
+        original = rope.get("original_max_position_embeddings") or limit
+        limit = max(limit, original * (rope.get("factor") or 1))
+    return int(limit)
+
+
 def load_tokenizer(
     source: str | Path, revision: str | None = None, trust_remote_code: bool = False
 ) -> Any:

@@ -84,11 +84,16 @@ def read_coco(path: Path) -> Coco:
     return Coco(classes, paths, [*by_image.values()])
 
 
+def split_name(file: Path) -> str:
+    """Return the name that COCO's layout gives to the folder with a file's images."""
+    return re.sub(r"^(instances|annotations|custom)_", "", file.stem)
+
+
 def _find_images(file: Path, names: list[str]) -> list[Path]:
     """Find the nearest folder that has the images. Each split may have a `1.jpg` of its own."""
     parsed = map(PureWindowsPath, names)
     relative = [Path(p.name) if p.anchor or ".." in p.parts else Path(*p.parts) for p in parsed]
-    split = re.sub(r"^(instances|annotations|custom)_", "", file.stem)
+    split = split_name(file)
     for root in (file.parent, file.resolve().parent.parent):
         for folder in (root / each for each in (split, f"images/{split}", "", "images", "data")):
             paths = [folder / name for name in relative]

@@ -19,7 +19,7 @@ from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
 from coterie.data.pretrained.gguf_files import refuse_gguf
-from coterie.data.pretrained.loading import load_config, load_tokenizer
+from coterie.data.pretrained.loading import load_config, load_tokenizer, max_positions
 from coterie.errors import JobError
 from coterie.launch.jobs.post_training_job import check_data
 from coterie.llm.chat.chat_prompt import chat_request
@@ -299,7 +299,7 @@ def _max_length(spec: LanguageModelSpec, config: Any, resumed: LanguageModelSpec
     if spec.online and "max_length" not in spec.model_fields_set:
         wanted += max(0, spec.online.max_new_tokens - OnlineSpec().max_new_tokens)
         wanted = max(wanted, resumed.max_length) if resumed else wanted
-    context: int = getattr(config, "max_position_embeddings", None) or 0
+    context = max_positions(config)
     if context <= 0:
         return wanted
     if spec.max_length > context and "max_length" in spec.model_fields_set:

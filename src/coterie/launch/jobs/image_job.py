@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from coterie.data.samples.coco import annotation_files, split_name
 from coterie.data.samples.image_folder import (
     LAYOUT,
     ImageFacts,
@@ -45,6 +46,11 @@ def image_job(
     Raises:
         JobError: If the folder has no classes, an image is damaged, or the model is unknown.
     """
+    for file in annotation_files(folder):
+        problem = "It has boxes in COCO's format, but this command classifies whole images."
+        if (folder / split_name(file)).is_dir() and split_name(file) != file.stem:
+            raise JobError(f"{file}: {problem} Train a detector with a script and `coterie run`.")
+        warn(file, [problem])
     train_folder, test_folder, notes = find_splits(folder)
     test_folder = validation or test_folder
     warn(folder, notes)

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from coterie.data.pretrained.loading import max_positions
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.llm.chat.chat_template import end_token_ids
 from coterie.llm.constraints.matcher import Matcher, vocabulary_of
@@ -251,6 +252,7 @@ def model_context_tokens(config: Any) -> int:
     """Return the length of the longest sequence that the engine computes exactly."""
     stated = (getattr(config, key, None) for key in CONTEXT_KEYS)
     limit = next((int(each) for each in stated if each and each > 0), DEFAULT_CONTEXT_TOKENS)
+    limit = max_positions(config) or limit
     stated_rope = getattr(config, "rope_parameters", None) or {}
     for rope in (stated_rope, *stated_rope.values()):  # Each type of layer may have its own.
         if isinstance(rope, dict) and rope.get("rope_type") == "longrope":

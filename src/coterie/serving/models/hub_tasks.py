@@ -33,6 +33,7 @@ from coterie.serving.models.torch_model import OUTPUT, as_array
 from coterie.tasks.datasets.data_signature import INPUT
 
 Predict = Callable[[Arrays], Arrays]
+NO_PAIR = "Only one text is read. A reranker needs a query as `text` and a document as `text_pair`."
 WINDOW_S = 30
 NUM_PROMPT_TOKENS = 4  # with which Whisper begins each window
 
@@ -90,10 +91,10 @@ class Ranking(HubTask):
         )
         return getattr(torch.nn, named.rpartition(".")[2], torch.nn.Sigmoid)()
 
-    def accepts(self, inputs: Arrays) -> bool:
-        return INPUT not in inputs or inputs[INPUT].ndim == 2
-
     def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
+        if INPUT in inputs and inputs[INPUT].ndim == 1:
+            notice = NO_PAIR * (self.module.config.problem_type != "regression")
+            return {**plain(inputs), NOTICE: np.full(len(inputs[INPUT]), notice, object)}
         logits = torch.tensor((outputs := plain(inputs))[OUTPUT][:, 0]).float()
         return {**outputs, "score": as_array(self.activation(logits))}
 

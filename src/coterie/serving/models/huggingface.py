@@ -14,6 +14,7 @@ from torch import nn
 
 from coterie.data.pretrained import loading
 from coterie.data.pretrained.base_model import find_folder
+from coterie.data.pretrained.loading import max_positions
 from coterie.data.samples.arrays import TensorSpec, as_objects
 from coterie.errors import JobError
 from coterie.machine.torch_modules import accepts, base_model, device_of
@@ -236,7 +237,7 @@ class TextGenerator:
         """Return the configured number of new tokens, limited by the context."""
         config = self.module.config
         wanted = self.default_max_tokens
-        limit = getattr(config, "max_position_embeddings", None)
+        limit = max_positions(config) or None
         if config.is_encoder_decoder or limit is None:
             return min(wanted, limit or wanted)
         if num_given >= limit:

@@ -14,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from coterie.config.chat_options import Vision
+from coterie.data.pretrained.loading import max_positions
 from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
@@ -336,7 +337,7 @@ class LanguageModel(TextGenerator):
                 f"{TOKENS} has a token that the model does not know. Use tokens from 0 to "
                 f"{config.vocab_size - 1}."
             )
-        if 0 < (limit := getattr(config, "max_position_embeddings", None) or 0) < ids_BT.shape[1]:
+        if 0 < (limit := max_positions(config)) < ids_BT.shape[1]:
             raise JobError(
                 f"{TOKENS} has {ids_BT.shape[1]} tokens in a row, but the model reads at most "
                 f"{limit}. Shorten it."
