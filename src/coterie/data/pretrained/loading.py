@@ -25,6 +25,16 @@ def load_config(
         return _load("AutoConfig", source, revision, trust_remote_code, **changes)
 
 
+def max_positions(config: Any) -> int:
+    """Return the number of positions that a configuration states or YaRN reaches, or else 0."""
+    limit = max(0, getattr(config, "max_position_embeddings", None) or 0)
+    rope = getattr(config, "rope_parameters", None) or {}
+    if rope.get("rope_type") == "yarn":
+        original = rope.get("original_max_position_embeddings") or limit
+        limit = max(limit, original * (rope.get("factor") or 1))
+    return int(limit)
+
+
 def load_tokenizer(
     source: str | Path, revision: str | None = None, trust_remote_code: bool = False
 ) -> Any:
@@ -49,6 +59,11 @@ def load_image_processor(source: str | Path) -> Any:
     """Load the image processor of a model."""
     require_package("PIL", "an image processor")
     return _load("AutoImageProcessor", source, None, trust_remote_code=False)
+
+
+def load_feature_extractor(source: str | Path) -> Any:
+    """Load the processor that turns sound into the inputs of a model."""
+    return _load("AutoFeatureExtractor", source, None, trust_remote_code=False)
 
 
 def load_processor(
@@ -142,6 +157,24 @@ def without_progress_bars() -> Iterator[None]:
     finally:
         if was_enabled:
             bars.enable_progress_bar()
+
+
+@contextmanager
+def quiet_generation() -> Iterator[None]:
+    """Hide the advice of transformers about arguments of `generate` that users cannot change."""
+    with (
+        without_warnings(
+            "transformers.generation.utils", "Both `max_new", "custom logits", "Passing"
+        ),
+        without_warnings("transformers.generation.configuration_utils", "generation flags"),
+        without_warnings(
+            "transformers.models.whisper.generation_whisper",
+            "forced_decoder_ids",
+            "will default to",
+        ),
+        without_warnings("transformers.tokenization_utils_tokenizers", "Ignoring clean_up"),
+    ):
+        yield
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import Data, DataSource, choose_encoding, reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.audio import AUDIO
 from coterie.data.samples.images import IMAGES
 from coterie.data.samples.sample_files import FileReader, Samples, expand_folder
 from coterie.errors import JobError
@@ -109,7 +110,7 @@ def as_run_reads(
 
 def _is_text(file: DataFile) -> bool:
     with reading(file):
-        return file.suffix not in IMAGES
+        return file.suffix not in (*IMAGES, *AUDIO)
 
 
 def read_files(paths: Sequence[Data], model: ServedModel) -> tuple[Samples, list[str]]:
