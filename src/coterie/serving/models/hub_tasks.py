@@ -234,7 +234,7 @@ class SpeechGenerator(huggingface.TextGenerator):
 def find_task(module: Any, source: Source, use: UseSpec, content: str) -> HubTask | None:
     """Return a model's task, unless its `content` is not prepared as its library would do it."""
     kind = task_of(module)
-    is_custom = use.raw or use.transform or use.shape or use.image_mode
+    is_custom: object = use.raw or use.transform or use.shape or use.image_mode
     if kind in (Tagging, Detection):  # A pipeline has its own class names and preprocessing.
         is_custom = is_custom or use.classes
     if is_custom or (kind and content not in kind.contents):
