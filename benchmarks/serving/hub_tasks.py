@@ -75,9 +75,7 @@ def of_library(name: str, field: str, samples: list[Any]) -> list[Any]:
             tokenizer.decode(model.generate(**each, max_length=length)[0], True) for each in inputs
         ]
     if field == "entities":
-        return transformers.pipeline("ner", name, aggregation_strategy="simple", stride=128)(
-            samples
-        )
+        return transformers.pipeline("ner", name, aggregation_strategy="first", stride=128)(samples)
     if field == "objects":
         return transformers.pipeline("object-detection", name)([*map(str, samples)], threshold=0.1)
     if field == "probability":

@@ -239,3 +239,17 @@ def test_yarn_extends_the_context():
     (wanted,) = transformers.pipeline("text-generation", "model")(TEXTS[2], **options)
     (row,) = coterie.predict("model", table(text=TEXTS[2:]), max_tokens=4)
     assert row["output"].split() == wanted["generated_text"].split() != []
+
+
+@pytest.mark.parametrize(
+    ("head", "label", "problem"),
+    [
+        ("Token", [{"start": 0, "end": 40, "label": "a"}], "within the text"),
+        ("Token", None, "label is missing"),
+        ("Sequence", "", "label is missing"),
+    ],
+)
+def test_a_doubtful_label_gets_no_score(head, label, problem):
+    save_bert(head, "ab", problem_type="multi_label_classification")
+    with pytest.raises(JobError, match=problem):
+        coterie.evaluate("model", table(text=["w3"], label=[label]))

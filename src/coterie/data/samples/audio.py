@@ -13,10 +13,10 @@ from coterie.errors import JobError
 
 AUDIO = (
     *(".wav", ".mp3", ".flac", ".ogg", ".oga", ".opus", ".m4a", ".aac", ".aif", ".aiff", ".wma"),
-    *(".amr", ".caf", ".mpga", ".webm", ".mp4", ".mov", ".mkv"),
+    *(".amr", ".caf", ".mpga", ".webm", ".mp4", ".mov", ".mkv", ".avi"),
 )
 # Other formats include playlists, which would make FFmpeg open further files and URLs.
-FORMATS = "wav,w64,mp3,flac,ogg,mov,aac,aiff,asf,amr,caf,matroska"
+FORMATS = "wav,w64,mp3,flac,ogg,mov,aac,aiff,asf,amr,caf,matroska,avi"
 MAX_HOURS = 10  # A small file of silence could otherwise fill the memory.
 SAVE_AGAIN = "Save it as WAV, MP3, FLAC, Ogg or M4A."
 

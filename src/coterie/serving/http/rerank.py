@@ -21,6 +21,7 @@ Document = str | Annotated[dict[Literal["text"], str], Field(min_length=1)]
 
 class RerankParameters(Parameters):
     HARMLESS = ("user", "priority")
+    REMEDIES = {"top_k": "Use `top_n`."}  # noqa: RUF012
 
     query: Annotated[str, Field(max_length=MAX_QUERY_CHARACTERS)]
     documents: Annotated[list[Document], Field(max_length=MAX_DOCUMENTS)]

@@ -141,7 +141,10 @@ class Tagging(PipelineTask):
         tokenizer.model_max_length = limit or tokenizer.model_max_length
         self.reads_long_inputs = tokenizer.is_fast
         stride = limit // 4 if limit and tokenizer.is_fast else None
-        options = {"aggregation_strategy": "simple", "stride": stride}
+        # Without a mark for the parts of a word, a sentence without spaces would be one word.
+        model = tokenizer.is_fast and tokenizer.backend_tokenizer.model
+        strategy = "first" if getattr(model, "continuing_subword_prefix", "") else "simple"
+        options = {"aggregation_strategy": strategy, "stride": stride}
         return self._pipeline("TokenClassification", tokenizer=tokenizer, **options)
 
     def find(self, raw: Any) -> list[dict[str, Any]]:

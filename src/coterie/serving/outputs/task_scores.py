@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from ast import literal_eval
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout, suppress
@@ -11,6 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
+from unicodedata import category
 
 import numpy as np
 
@@ -20,9 +22,11 @@ from coterie.data.samples.arrays import as_objects
 from coterie.data.samples.coco import Coco, annotation_files, read_coco
 from coterie.data.samples.sample_files import warn
 from coterie.data.tables.csv_table import find_columns
+from coterie.data.tables.records import read_records as read_cells
 from coterie.errors import JobError
 from coterie.llm.training_data.chat_records import read_records
 from coterie.llm.training_data.chat_tokens import naming_place
+from coterie.serving.inputs.extra_column import TABLE_FILES
 from coterie.serving.models.hub_tasks import Detection, Labelling, Ranking, Tagging, Transcription
 from coterie.serving.outputs.scores import Scores
 from coterie.tasks.datasets.data_signature import INPUT
@@ -60,6 +64,8 @@ class TaskEvaluation:
             raise JobError(f"`columns` must name {len(columns)} of the file's columns. Correct it.")
         for file in self.data.files():
             with reading(file):
+                if file.suffix in TABLE_FILES:  # This reader names a missing column.
+                    read_cells(file, names)
                 records, notes = read_records(file, [tuple(names)])
                 warn(file, notes)
                 for place, record in records:
@@ -90,16 +96,16 @@ class TaskEvaluation:
                 raise JobError(f"There is no file {path}. Correct its name.")
             return path, _text(label)
 
-        unpunctuated: Any = jiwer.RemovePunctuation()
         both = self._compare(["file_name"], "text", parse)
-        wanted, found = ([" ".join(unpunctuated(t).lower().split()) for t in each] for each in both)
+        wanted, found = ([*map(_spoken, each)] for each in both)
         return {"wer": jiwer.wer(wanted, found), "cer": jiwer.cer(wanted, found)}
 
     def _entities(self) -> Metrics:
         known = {*map(_entity_type, self.model.module.config.id2label.values())}
 
         def parse(_: Path, text: Any, label: Any) -> Any:
-            text, spans = labelled_spans(text, _list(label))
+            has_tags = any(isinstance(each, str) for each in _list(label))
+            text, spans = labelled_spans(_list(text) if has_tags else text, _list(label))
             _check_known([name for *_, name in spans], known)
             return text, (text, spans)
 
@@ -121,9 +127,10 @@ class TaskEvaluation:
         from sklearn.metrics import ndcg_score
 
         def parse(_: Path, query: Any, document: Any, label: Any) -> Any:
+            pair = [_text(query), _text(document)]
             with suppress(ValueError, TypeError):
                 if 0 <= float(label) < np.inf:
-                    return [_text(query), _text(document)], (query, float(label))
+                    return pair, (query, float(label))
             raise JobError(f"The relevance is {label!r:.40}. Give a number of at least 0.")
 
         groups = defaultdict(list)
@@ -147,7 +154,8 @@ class TaskEvaluation:
             raise JobError(f"A detector needs boxes in COCO's format. Name one JSON file{choices}.")
         coco, task = read_coco(files[0]), self.model.task
         used = [coco.classes[box["category_id"]] for each in coco.annotations for box in each]
-        _check_known(used, self.model.module.config.id2label.values())
+        with reading(files[0]):
+            _check_known(used, self.model.module.config.id2label.values())
         use = {"threshold": task.use.threshold or 0.0}  # The metric covers all thresholds.
         model = replace(self.model, task=replace(task, use=task.use.model_copy(update=use)))
         self._num_samples, places = len(coco.paths), [*map(str, coco.paths)]
@@ -200,6 +208,8 @@ def labelled_spans(text: Any, labels: list[Any]) -> tuple[str, set[Span]]:
     try:
         if isinstance(text, str):
             for each in labels:  # Some tokenizers count the space before a word as a part of it.
+                if not 0 <= each["start"] <= each["end"] <= len(text):
+                    raise ValueError
                 start = each["end"] - len(text[each["start"] : each["end"]].lstrip())
                 spans.append((start, each["end"], str(each.get("label") or each["entity_group"])))
             return text, {*spans}
@@ -212,9 +222,19 @@ def labelled_spans(text: Any, labels: list[Any]) -> tuple[str, set[Span]]:
         return " ".join(text), {*spans}
     except (TypeError, LookupError, ValueError, AttributeError):
         raise JobError(
-            "The entities cannot be read. Give a text with objects that have `start`, `end` and "
-            "`label`, or a list of words with a tag such as B-PER or O for each."
+            "The entities cannot be read. Give objects with a `label`, and a `start` and an `end` "
+            "within the text. A list of words needs a tag such as B-PER for each, not a number."
         ) from None
+
+
+def _spoken(text: str) -> str:
+    """Remove the case and the punctuation. A dash separates words.
+
+    >>> _spoken("He's ill-disposed.")
+    'hes ill disposed'
+    """
+    kept = (" " * (category(c) == "Pd") if category(c)[0] == "P" else c for c in text)
+    return " ".join("".join(kept).lower().split())
 
 
 def _entity_type(tag: str) -> str:
@@ -244,8 +264,10 @@ def _text(cell: Any) -> str:
 
 
 def _list(cell: Any) -> list[Any]:
-    """Read a list, which a table holds as JSON or as names with commas."""
-    with suppress(ValueError, TypeError):
-        cell = json.loads(cell) if cell[:1] == "[" else cell
-    names = map(str.strip, ("" if cell is None else str(cell)).split(","))
-    return cell if isinstance(cell, list) else [*filter(None, names)]
+    """Read a list, which a table holds as JSON, as Python's text or as names with commas."""
+    if cell is None or not (text := str(cell).strip()):
+        raise JobError("The label is missing. Write [] if none applies, or remove the record.")
+    for parse in (json.loads, literal_eval) if text[0] == "[" else ():
+        with suppress(ValueError, TypeError, SyntaxError, RecursionError):
+            return [*parse(cell)]
+    return cell if isinstance(cell, list) else [*filter(None, map(str.strip, text.split(",")))]
