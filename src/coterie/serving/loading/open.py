@@ -37,7 +37,13 @@ from coterie.serving.loading.load import (
 from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
-from coterie.serving.models.hub_tasks import SpeechGenerator, Transcription, find_task, task_of
+from coterie.serving.models.hub_tasks import (
+    Detection,
+    SpeechGenerator,
+    Transcription,
+    find_task,
+    task_of,
+)
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import EMBEDDING, Batching
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, SentenceEncoder, with_pooling
@@ -192,6 +198,8 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
         metrics=trained.metrics,
         task=task,
     )
+    if isinstance(task, Detection):  # Testing its batches would take a minute on a CPU.
+        return replace(model, batching=Batching("a detector reads one image at a time"))
     model = replace(model, batching=model_batching(model))
     if isinstance(module, SentenceEncoder) and use_spec.pooling is None:
         module = module.with_tokens()
