@@ -3,7 +3,6 @@
 import json
 import signal
 
-import pandas as pd
 import pytest
 
 from tests.pool.test_law import Site, until
@@ -64,7 +63,7 @@ def test_queued_commands_wait_for_their_model_and_give_the_direct_results(hosts)
     (desk.folder / "people.csv").write_text("\n".join(["age,job,income", *rows]))
     site = Site(desk, laptop)
     desk.run("submit", "train", "people.csv", "--label", "income", "--epochs", 1)
-    desk.run("submit", "predict", "people", "people.csv", "--out", "queued.csv")
+    desk.run("submit", "predict", "people", "people.csv", "--out", "queued.jsonl")
     desk.run("submit", "evaluate", "people", "people.csv")
     desk.run("submit", "export", "people", "--to", "safetensors")
     site.join()
@@ -72,9 +71,9 @@ def test_queued_commands_wait_for_their_model_and_give_the_direct_results(hosts)
     desk.run("pause", "--end")
     desk.run("wait", 4)
     assert (desk.folder / "people.safetensors").exists()
-    desk.run("predict", "people", "people.csv", "--out", "direct.csv")
-    tables = (pd.read_csv(desk.folder / name) for name in ("queued.csv", "direct.csv"))
-    pd.testing.assert_frame_equal(*tables)
+    desk.run("predict", "people", "people.csv", "--out", "direct.jsonl")
+    there, here = (read_rows(desk.folder / f"{name}.jsonl") for name in ("queued", "direct"))
+    assert [row["output"] for row in there] == [pytest.approx(r["output"], abs=1e-5) for r in here]
     direct = json.loads(desk.run("evaluate", "people", "people.csv", "--json").splitlines()[-1])
     queued = json.loads((desk.folder / "runs/evaluate-people/scores.json").read_text())
     assert (queued["accuracy"], queued["classes"]) == (direct["accuracy"], direct["classes"])

@@ -7,7 +7,6 @@ import wave
 from pathlib import Path
 
 import numpy as np
-import pandas as pd
 import pytest
 import torch
 from PIL import Image
@@ -21,6 +20,7 @@ from coterie.serving.http.app import ServingApp
 from coterie.serving.loading.open import open_model
 from tests.libraries.tiny_models import save_with_words, transformers
 
+pd = pytest.importorskip("pandas")
 SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
 SIZES |= {"intermediate_size": 16, "initializer_range": 1.0}
 SEQ2SEQ = {

@@ -15,7 +15,6 @@ import signal
 import sys
 from pathlib import Path
 
-import pandas as pd
 import pytest
 import torch
 
@@ -25,6 +24,7 @@ from tests.support.manual import DOCS, EXAMPLES, ROOT, blocks
 from tests.support.private_network import private_network
 from tests.support.tutorial_reader import CODE, Reader, finish
 
+pd = pytest.importorskip("pandas")
 tokenizers = pytest.importorskip("tokenizers")
 pytestmark = pytest.mark.processes
 

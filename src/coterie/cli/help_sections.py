@@ -93,7 +93,7 @@ OPTION_SECTIONS = {
         **_LOADING,
     },
     "chat": {
-        EVERYDAY: "image system temperature max-tokens seed",
+        EVERYDAY: "image document system temperature max-tokens seed",
         **_LOADING,
         **_LARGE,
         **_SPECULATION,

@@ -23,7 +23,7 @@ from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.protect_inputs import check_outputs, recording_reads
 from coterie.machine.torch_import import rare_collections
 from coterie.runs.log.event_log import WARNING_PREFIX
-from coterie.serving.batch.messages import REQUEST
+from coterie.serving.batch.messages import REQUEST, Part
 from coterie.serving.batch.reading import InputFiles
 from coterie.serving.batch.results import Results
 from coterie.serving.inputs.input_forms import as_run_reads
@@ -76,7 +76,12 @@ def predictions(
         with rare_collections():
             batch.start("predict", runs, partial(settings.open_model, name, runs))
         results = _read(batch, paths, settings, suffix)
-        job = batch.compute(settings.max_errors, results.check)
+
+        def check(first: Part) -> None:
+            results.check(first)
+            check_outputs([out] if out else [], read)
+
+        job = batch.compute(settings.max_errors, check)
         results.parts, results.num_errors = job.parts, len(job.errors)
         errors = (text for _, text in islice(sorted(job.errors.items()), MAX_NAMED_ERRORS))
         for text in (*results.warnings(), *errors):

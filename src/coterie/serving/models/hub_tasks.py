@@ -251,7 +251,7 @@ def find_task(module: Any, source: Source, use: UseSpec, content: str) -> HubTas
 
 def task_of(module: Any) -> type[HubTask] | None:
     """Return the task under which transformers lists a model's class, if it has fields."""
-    if not hasattr(config := getattr(base := base_model(module), "config", None), "model_type"):
+    if not type(base := base_model(module)).__module__.startswith("transformers."):
         return None
     from transformers.models.auto import modeling_auto
 
@@ -269,6 +269,6 @@ def task_of(module: Any) -> type[HubTask] | None:
         return Detection
     if not (is_for("SEQUENCE_CLASSIFICATION") or is_for("IMAGE_CLASSIFICATION")):
         return None
-    if getattr(config, "problem_type", None) == "multi_label_classification":
+    if getattr(base.config, "problem_type", None) == "multi_label_classification":
         return Labelling
-    return Ranking if getattr(config, "num_labels", 0) == 1 else None
+    return Ranking if getattr(base.config, "num_labels", 0) == 1 else None

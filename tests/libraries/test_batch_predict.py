@@ -5,7 +5,6 @@ import sys
 from pathlib import Path
 
 import numpy as np
-import pandas as pd
 import pytest
 
 import coterie as api
@@ -17,6 +16,7 @@ from tests.support import batch_jobs as jobs
 from tests.support.batch_jobs import BAD, PREDICT, computed, expected, read_rows
 from tests.support.commands import coterie
 
+pd = pytest.importorskip("pandas")
 TO_JSONL = f"{PREDICT} --out out.jsonl"
 KEPT = Path("out.jsonl.partial")
 
