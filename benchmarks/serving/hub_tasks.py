@@ -10,11 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import transformers
 from PIL import Image
-from sentence_transformers import CrossEncoder
 from sklearn.datasets import load_sample_images
-from starlette.testclient import TestClient
 
 import coterie
 from benchmarks.common.data import data_file
@@ -61,6 +58,9 @@ def read_wav(path: Path) -> np.ndarray:
 
 
 def of_library(name: str, field: str, samples: list[Any]) -> list[Any]:
+    import transformers
+    from sentence_transformers import CrossEncoder
+
     if field == "score":
         return CrossEncoder(name).predict(samples).tolist()
     if field == "output":
@@ -88,6 +88,8 @@ def of_library(name: str, field: str, samples: list[Any]) -> list[Any]:
 
 
 def compare(name: str, field: str, folder: Path, speech: Path) -> Row:
+    from starlette.testclient import TestClient
+
     data = instances = samples = samples_for(field, folder, speech)
     if isinstance(samples[0], Path):
         instances = [{"b64": base64.b64encode(path.read_bytes()).decode()} for path in samples]

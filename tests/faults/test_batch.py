@@ -5,9 +5,9 @@ import signal
 
 import pytest
 
-from tests.pool.test_law import Site, until
 from tests.support import batch_jobs as jobs
 from tests.support.batch_jobs import PREDICT, computed, expected, read_rows
+from tests.support.paused_pool import PausedPool, until
 from tests.support.private_network import CODE, private_network
 
 pytestmark = pytest.mark.processes
@@ -46,7 +46,7 @@ def test_a_row_that_kills_its_process_is_named(desk):
 
 def test_a_queued_job_moves_to_another_machine_with_its_submitted_code(hosts):
     desk, laptop = hosts
-    site = Site(desk, laptop)
+    site = PausedPool(desk, laptop)
     desk.run("submit", *WORDS)
     (desk.folder / "batch_net.py").write_text("raise SystemExit")
     site.join(**SLOW)
@@ -61,7 +61,7 @@ def test_queued_commands_wait_for_their_model_and_give_the_direct_results(hosts)
     desk, laptop = hosts
     rows = (f"{n},{'ab'[n % 2]},{'high' if n > 90 else 'low'}" for n in range(200))
     (desk.folder / "people.csv").write_text("\n".join(["age,job,income", *rows]))
-    site = Site(desk, laptop)
+    site = PausedPool(desk, laptop)
     desk.run("submit", "train", "people.csv", "--label", "income", "--epochs", 1)
     desk.run("submit", "predict", "people", "people.csv", "--out", "queued.jsonl")
     desk.run("submit", "evaluate", "people", "people.csv")

@@ -14,7 +14,7 @@ from coterie.serving.batch.messages import Order
 from coterie.serving.batch.predictor import Predictor
 from coterie.serving.loading.open import open_model
 from tests.libraries import reciter
-from tests.libraries.test_sentence_transformers import library, modules, save
+from tests.libraries.sentence_models import library, modules, save
 from tests.libraries.tiny_models import bert, transformers
 from tests.support.llm.post_training import save_model
 

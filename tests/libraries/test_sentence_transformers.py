@@ -9,10 +9,9 @@ import torch
 from coterie.errors import JobError
 from coterie.serving.loading.open import open_model
 from tests.libraries.forked_runs import Runs
+from tests.libraries.sentence_models import library, modules, save
 from tests.libraries.tiny_models import bert, llama, save_with_words, t5
 
-library = pytest.importorskip("sentence_transformers", reason="make test-libraries installs it")
-modules = pytest.importorskip("sentence_transformers.sentence_transformer.modules")
 TEXTS = ["w3", " w4 W5 w6 ", "w7 w8 w9 " * 9, "w10 unknown"]
 TEMPLATE = "{% for message in messages %}w3 {{ message.content }} w4{% endfor %}"
 MODES = ("cls", "max", "mean", "mean_sqrt_len_tokens", "weightedmean", "lasttoken")
@@ -24,16 +23,6 @@ def test_in_batch_negatives_switch_to_real_ranks_and_resume_after_a_rank_dies(de
     folder = save_with_words(bert("BertModel"), desk.folder / "model")
     options = {"folder": folder, "learning_rate": 0.01, "save_steps": 2, "kills": [5]}
     Runs(desk).compare_ranks("with_sentence_transformers.py", options)
-
-
-def save(folder, base, *head, mode="mean", tokenizer=None, transformer=None, **options):
-    """Let the library save a model that it has built around a transformer."""
-    source = save_with_words(base, folder / "base", **tokenizer or {})
-    first = modules.Transformer(source, **transformer or {})
-    parts = [first, modules.Pooling(16, mode), *head]
-    model = library.SentenceTransformer(modules=parts, device="cpu", **options)
-    model.save(str(folder / "model"), create_model_card=False)
-    return folder / "model"
 
 
 def assert_same_embeddings(folder):

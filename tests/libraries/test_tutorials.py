@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.libraries.tiny_models import SIZES, transformers
+from tests.libraries.tiny_models import SIZES, bert, transformers
 from tests.support.image_jobs import write_images
 from tests.support.manual import DOCS, EXAMPLES, ROOT, blocks
 from tests.support.private_network import private_network
@@ -107,7 +107,7 @@ def test_rewards(reader, language_model):
 
 
 def test_batch_inference(reader, language_model, tmp_path):
-    from tests.libraries.test_sentence_transformers import bert, save
+    from tests.libraries.sentence_models import save
 
     cached = hub_folder(reader.first, "sentence-transformers/all-MiniLM-L6-v2")
     shutil.copytree(save(tmp_path, bert("BertModel")), cached)

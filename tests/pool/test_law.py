@@ -5,15 +5,14 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 import yaml
 
-from coterie.pool.queue import Queue
 from tests.conftest import JOB, TASK
-from tests.support.private_network import CODE, SOURCES, private_network
+from tests.support.paused_pool import PausedPool, until
+from tests.support.private_network import SOURCES, private_network
 
 pytestmark = pytest.mark.processes
 
@@ -66,28 +65,7 @@ def files_in(folder):
     }
 
 
-def until(condition):
-    deadline_s = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.1)
-
-
-class Site:
-    """A pool on a desk that is paused at first, and an empty laptop."""
-
-    def __init__(self, desk, laptop):
-        self.desk = desk
-        self.laptop = laptop
-        self.queue = Queue(desk.home / ".config/coterie/pool")
-        desk.run("pause")
-        self.pool = desk.start("pool")
-
-    def join(self, **variables):
-        self.laptop.env |= variables
-        at = ["--at", f"{self.desk.address}:7391"]
-        self.laptop.start("join", self.pool.await_output(CODE)[1], *at, "--stay", "--accept-code")
-
+class Site(PausedPool):
     def write(self, files):
         for name, text in files.items():
             (path := self.desk.folder / name).parent.mkdir(parents=True, exist_ok=True)

@@ -87,7 +87,7 @@ def chat(
 
         coterie chat support
         coterie chat support "How do I reset my password?"
-        cat notes.txt | coterie chat support "When is the meeting?" --document -
+        coterie chat support "When is the meeting?" --document notes.txt
     """
     with command_output(as_json) as write_output, rare_collections(), ExitStack() as stack:
         message = with_document(message, options.document) if options.document else message
