@@ -338,7 +338,7 @@ def test_predict_applies_the_template_unless_told_otherwise(folder, tmp_path):
     for use, prompt in ((), "u:Hello<end>a:"), (("--use", "chat_template=false"), "Hello"):
         arguments = ["predict", str(folder), str(file), "--json", "--use", "max_tokens=6", *use]
         (found,) = json.loads(CliRunner().invoke(cli, arguments).stdout)["answers"]
-        assert found == {"output": reference(folder, prompt, 6)[0]}
+        assert found == {"output": reference(folder, prompt, 6)[0], "finish_reason": "length"}
 
 
 def test_the_length_limit_of_a_served_model_is_the_default_of_its_requests(folder):

@@ -99,7 +99,7 @@ class Responder:
         text = parsed.text.removeprefix(" " * (is_chat and model.starts_with_space))
         has_thought = model.separates_reasoning and isinstance(cell, list)
         thought = {"reasoning": parsed.reasoning} if has_thought else {}
-        return {OUTPUT: text, **thought, FINISH_REASON: reason}
+        return {OUTPUT: text, **thought} | ({FINISH_REASON: reason} if self._uses_engine else {})
 
     def _request(self, cell: Any) -> tuple[Request, bool]:
         """Return a row's request, and whether it has the chat template."""
