@@ -95,7 +95,7 @@ class DataFile:
                 yield line
 
     def mentions(self, word: bytes) -> bool:
-        """Check whether the content has a word in any case, in UTF-8 or UTF-16."""
+        """Check whether the file contains `word`, ignoring case. It may be UTF-8 or UTF-16."""
         last = b""
         for chunk in [self.read_bytes()] if self.suffix == EXCEL else self._chunks():
             if word in (last := last[-len(word) :] + chunk.replace(b"\0", b"").lower()):

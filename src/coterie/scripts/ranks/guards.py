@@ -83,7 +83,7 @@ class RankGuards:
         threading.Event().wait()  # The agent kills this process.
 
     def _watch_accelerate(self, module: ModuleType) -> None:
-        """Make `PartialState` follow ACCELERATE_USE_CPU as `Accelerator` does, to see all ranks."""
+        """Make `PartialState` join the process group on CPUs, as `Accelerator` does."""
         original = module.PartialState.__init__
 
         @functools.wraps(original)

@@ -35,7 +35,7 @@ class RowReader(Protocol):
         """Return only the IDs."""
 
     def pieces(self, file: DataFile) -> Iterator[Piece]:
-        """Divide a file, or raise `Indivisible`."""
+        """Yield groups of a file's rows. Raise `Indivisible` if it must be read whole."""
 
 
 @dataclass(frozen=True)

@@ -133,7 +133,7 @@ class Results:
             )
 
     def write(self, path: Path) -> None:
-        """Replace a file once all predictions are on the disk."""
+        """Write all predictions to `path`. An existing file is replaced only at the end."""
         if self.suffix not in (".parquet", ".npy"):
             write_predictions(self, path, self.csv_lines)
             return

@@ -1,4 +1,4 @@
-"""The service of an agent that computes the chunks of a batch job."""
+"""Runs on an agent, where it loads a batch job's model and predicts the rows that it is sent."""
 
 from __future__ import annotations
 

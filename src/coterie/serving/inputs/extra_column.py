@@ -58,7 +58,7 @@ def matching_cells(reader: FileReader, path: DataFile, column: str, num_samples:
 
 
 def input_columns(form: Form, path: DataFile, column: str) -> tuple[str, ...]:
-    """Return the other columns of a table, for a model that would read all of them."""
+    """Return all column names except `column`, for a numeric model without named inputs."""
     if form[0].datatype == "BYTES" or path.suffix not in TABLE_FILES:
         return ()
 

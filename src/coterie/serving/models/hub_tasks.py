@@ -40,7 +40,7 @@ NUM_PROMPT_TOKENS = 4  # with which Whisper begins each window
 
 @dataclass(eq=False)
 class HubTask:
-    """A task whose `fields` are added to a model's outputs. `place` has its processors."""
+    """Adds `fields` to a model's outputs. `place` is the folder or Hub ID of its processors."""
 
     name: ClassVar[str]
     fields: ClassVar[tuple[str, ...]]

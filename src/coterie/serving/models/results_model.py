@@ -14,7 +14,7 @@ NUM_SPECIAL_TOKENS = 32  # A text has at most one token for each byte, apart fro
 
 @dataclass(frozen=True)
 class ResultsModel:
-    """A model for the callers that can show more than its declared tensors."""
+    """Wraps a model so that `predict` also returns task results and truncation warnings."""
 
     plain: Any
 

@@ -164,7 +164,7 @@ class TaskEvaluation:
 
 
 def average_precisions(coco: Coco, objects: Sequence[Any]) -> Metrics:
-    """Return COCO's mean average precision, also for an overlap of only 0.5."""
+    """Return COCO's mAP over the IoU thresholds from 0.5 to 0.95, and at 0.5 alone."""
     from pycocotools.coco import COCO
     from pycocotools.cocoeval import COCOeval
 
