@@ -11,7 +11,7 @@ from coterie.config.job import load_job
 from coterie.runs.log.event_log import read
 from coterie.runs.time_account import TimeAccount
 from coterie.training.job_setup import setup_from_job
-from tests.support.llm.chats import byte_tokenizer, transformers
+from tests.support.llm.chats import byte_tokenizer
 from tests.support.llm.finetuning import base_model as base_model
 from tests.support.llm.finetuning import finetune
 from tests.support.simulate import simulate
@@ -109,11 +109,6 @@ def test_lora_warns_if_the_template_ends_responses_with_another_token_than_the_m
     byte_tokenizer().save_pretrained("base")
     assert "own end token" in finetune("--dry-run")[1]
     assert "own end token" not in finetune("--dry-run", "--full")[1]
-
-
-def test_an_encoder_decoder_model_is_refused():
-    transformers.T5Config().save_pretrained("base")
-    assert "encoder-decoder" in finetune()[0]["error"]
 
 
 def test_options_reach_the_job_and_an_edited_job_is_kept():

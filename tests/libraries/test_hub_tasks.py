@@ -189,7 +189,8 @@ def test_audio_files_are_transcribed(parts, seconds, options):
     wanted = library(np.float32(samples / 32768), **options)["text"].strip()
     assert coterie.predict("model", "clips")[0]["text"] == wanted != ""
     request = {"path": "/v1/audio/transcriptions", "files": {"file": ("a.wav", audio)}}
-    assert post(**request)["text"] == wanted
+    response = post(**request, data={"language": "de"})
+    assert (response["text"], "no choice of language" in response["warnings"][0]) == (wanted, True)
     assert post(**request, data={"prompt": "Hi"}, status=400)["error"]["param"] == "prompt"
     assert (
         coterie.evaluate("model", table(file_name=["clips/一.WAV"], label=f"{wanted}!"))["wer"] == 0
@@ -253,3 +254,14 @@ def test_a_doubtful_label_gets_no_score(head, label, problem):
     save_bert(head, "ab", problem_type="multi_label_classification")
     with pytest.raises(JobError, match=problem):
         coterie.evaluate("model", table(text=["w3"], label=[label]))
+
+
+def test_an_id_may_have_the_name_of_a_field_of_the_task(capsys):
+    save_bert("Sequence", "ab", problem_type="multi_label_classification")
+    (row,) = coterie.predict("model", table(text=["w3"], labels=["mine"]), id="labels")
+    assert (row["labels"], "replaces the field" in capsys.readouterr().err) == ("mine", True)
+
+
+def test_a_tagger_says_that_a_pair_gets_no_entities():
+    save_bert("Token", ["O", "B-PER"])
+    assert "no entities" in post(json={"instances": [["w3", "w4"]]})["warnings"][0]

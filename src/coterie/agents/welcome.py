@@ -8,6 +8,7 @@ import torch
 
 import coterie
 from coterie.config.data_names import listed
+from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -95,6 +96,8 @@ def describe_work(job: Job) -> str:
         work = f"trains a policy in {job.task.environment_name}"
     elif isinstance(job.task, LanguageModelSpec):
         work = f"fine-tunes {job.task.model} on {', '.join(listed(job.task.train))}"
+    elif isinstance(job.task, Seq2SeqSpec | DetectionSpec):
+        work = f"fine-tunes {job.task.pretrained} on {', '.join(listed(job.task.train))}"
     elif isinstance(job.task, ImagesSpec):
         model = job.task.model.call if job.task.model else job.task.pretrained
         work = f"trains {model or 'a small network'} on the images in {job.task.train}"

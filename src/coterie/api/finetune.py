@@ -19,7 +19,7 @@ from coterie.errors import JobError
 from coterie.launch.display.joining import showing_how_to_join
 from coterie.launch.display.output import write_lines
 from coterie.launch.display.screens import SCREEN_HEADER, showing_run
-from coterie.launch.finetuning import Finetuning, write_job
+from coterie.launch.finetuning import Finetuning, ReadyJob, write_job
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.options import checked_options
 from coterie.launch.result import RunResult
@@ -52,6 +52,8 @@ class Options(TypedDict, total=False):
     validation: Any
     encoding: str
     columns: Mapping[ColumnRole, str]
+    label: str
+    objective: Literal["classification", "regression"]
     keep: str | Sequence[str]
     ignore: str | Sequence[str]
     template_options: Mapping[str, JsonValue]
@@ -90,7 +92,7 @@ class Options(TypedDict, total=False):
 
 
 def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options]) -> RunResult:
-    """Fine-tune a language model on texts, preferences or rewards, as `coterie finetune` does.
+    """Fine-tune a Hugging Face model, as `coterie finetune` does.
 
     The job file NAME.yaml is written into the working directory. Records that are in memory are
     saved beside it as JSON Lines, so that agents can read them and the run can be resumed.
@@ -114,6 +116,8 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         rounds: The number of rounds with `guests`.
         encoding: The encoding of files that are not in Unicode. By default it is detected.
         columns: Your own names for the parts of a record, such as `{"prompt": "ticket"}`.
+        label: The column that an encoder or an encoder-decoder learns to predict.
+        objective: Whether an encoder's labels are classes or numbers.
         keep: The conditions that a response must meet to be trained on, such as `"rating>=4"`.
         full_modules: The modules that are trained in full beside the adapter, such as `"lm_head"`.
         ignore: The fields that have no meaning for training.
@@ -194,7 +198,7 @@ def _settings(given: dict[str, Any]) -> FinetuneSettings:
 
 @outliving_terminal()
 def _train(
-    run: Finetuning, runs: Path, show: EventCallback | None, has_dashboard: bool, invites: bool
+    run: ReadyJob, runs: Path, show: EventCallback | None, has_dashboard: bool, invites: bool
 ) -> RunResult:
     own_screen = showing_run(write_lines, has_dashboard, as_json=False)
     with (

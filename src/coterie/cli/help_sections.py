@@ -54,7 +54,8 @@ OPTION_SECTIONS = {
     "finetune": {
         EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
         "Training": "steps batch lr full-modules max-length seed compare trust-remote-code set",
-        "Data": "validation encoding columns keep ignore system-prompt template-option",
+        "Data": "validation encoding columns label objective keep ignore system-prompt "
+        "template-option",
         "Rewards and teachers": "reward tool teacher teacher-bits group-size max-new-tokens "
         "temperature kl-penalty skip-cut-off",
         "Federated learning": "guests rounds",

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from coterie.config.data_names import is_on_hub, listed, split_part
+from coterie.config.hub_specs import HubSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -17,7 +18,7 @@ HUB_PERMISSION = "hub-datasets"  # No module has this name, so allowing it allow
 
 def data_paths(job: Job) -> dict[str, list[str]]:
     """Return the names of a built-in task's data by their keys."""
-    if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec):
+    if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec | HubSpec):
         return {}
     values = job.task.model_dump(include={"train", "validation", "test"})
     return {key: listed(value) for key, value in values.items() if isinstance(value, str | list)}
@@ -25,7 +26,7 @@ def data_paths(job: Job) -> dict[str, list[str]]:
 
 def model_paths(job: Job) -> dict[str, list[str]]:
     """Return the names of a built-in task's pretrained models, which may be folders, by key."""
-    if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec):
+    if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec | HubSpec):
         return {}
     values = job.task.model_dump(include={"model", "adapter", "pretrained", "distillation"})
     distillation = values.pop("distillation", None) or {}

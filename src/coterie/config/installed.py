@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from coterie.config.hub_specs import HubSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.trackers import TRACKERS, tracker_names
@@ -124,6 +125,10 @@ def needed_packages(job: Job) -> Iterator[tuple[str, str]]:
             yield package, "fine-tuning a language model"
         if job.task.lora and job.task.bits in (4, 8):
             yield "bitsandbytes", f"storing weights in {job.task.bits} bits"
+    if isinstance(job.task, HubSpec):
+        yield "transformers", f"the model {job.task.pretrained}"
+        for package in ("PIL", "scipy", "pycocotools") if job.task.kind == "detection" else ():
+            yield package, "training a detector"
     if job.knowledge is not None and job.knowledge.store and job.agents.num_requested != 1:
         yield "confluent_kafka", "knowledge.store"
 

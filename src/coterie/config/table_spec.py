@@ -12,7 +12,7 @@ from pydantic import Field, model_validator
 
 from coterie.config.column_spec import ColumnSpec, DecimalMark, Name, Number, check_unique
 from coterie.config.data_names import DataNames, Encoding
-from coterie.config.fields import CallableRef, JobSection, Positive, omitted_if_none
+from coterie.config.fields import CallableRef, Flag, JobSection, Positive, omitted_if_none
 from coterie.errors import JobError
 
 
@@ -67,11 +67,16 @@ class TableSpec(JobSection):
     pretrained: Name | None = None
     """The Hub ID or folder of an encoder, such as BERT, that is fine-tuned on the text columns. By
     default, word embeddings are trained from scratch."""
+    pretrained_head: Flag | None = None
+    """Whether the encoder gets its usual head from transformers instead of `model`. It then reads
+    only one text column, and can be exported for `from_pretrained`."""
     model: CallableRef = CallableRef(call="coterie.tasks.tabular:network")
     """A function of `(num_inputs, num_outputs)` that returns a `torch.nn.Module`. The default is a
     multilayer perceptron with the arguments `width`, `depth` and `dropout`."""
 
-    _serialize = omitted_if_none("encoding", "data_version", "missing", "label_missing")
+    _serialize = omitted_if_none(
+        "encoding", "data_version", "missing", "label_missing", "pretrained_head"
+    )
 
     @property
     def scores(self) -> tuple[str, ...]:
@@ -111,6 +116,11 @@ class TableSpec(JobSection):
             raise JobError("All `columns` are ignored. Give one of them another `type`.")
         if self.pretrained and all(column.kind != "text" for column in self.columns):
             raise JobError("`pretrained` needs a column with `type: text`. Add one, or remove it.")
+        has_more = self.inputs[1:] or self.model != TableSpec.model_fields["model"].default
+        if self.pretrained_head and (has_more or not self.pretrained):
+            raise JobError(
+                "`pretrained_head` needs `pretrained`, one input column and no `model`. Remove it."
+            )
         return self
 
     @model_validator(mode="after")

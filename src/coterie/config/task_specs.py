@@ -23,6 +23,7 @@ from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema
 
 from coterie.config.fields import NAME_RULE, SLUG, CallableRef, JobSection, Positive
+from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
@@ -392,6 +393,8 @@ AnySpec = (
     | ImagesSpec
     | TableSpec
     | LanguageModelSpec
+    | Seq2SeqSpec
+    | DetectionSpec
 )
 KINDS: tuple[str, ...] = tuple(spec.model_fields["kind"].default for spec in get_args(AnySpec))
 

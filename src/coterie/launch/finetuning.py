@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from coterie.config.job import Job
     from coterie.launch.evaluation.probes import Probe
     from coterie.launch.jobs.finetune import FinetuningJob
+    from coterie.launch.jobs.task_job import TaskJob
     from coterie.training.learner import ModelLearner
 
 MAX_SHOWN_CHARS = 300
@@ -48,11 +49,12 @@ def write_job(
     runs: Path,
     write_output: WriteOutput,
     is_dry_run: bool = False,
-) -> tuple[Path, FinetuningJob]:
+) -> tuple[Path, FinetuningJob | TaskJob]:
     """Check the model and the data, and write the job file into the working directory."""
     from coterie.config.installed import require_package
     from coterie.data.files.sources import DataSource
     from coterie.launch.jobs.finetune import federated_job, finetuning_job, names_in_job
+    from coterie.launch.jobs.model_kind import find_kind
     from coterie.launch.jobs.post_training_job import check_functions
 
     settings.check_data(bool(data))
@@ -67,6 +69,18 @@ def write_job(
         warn_if_newer_run(model, runs)
         task |= start.start_keys(settings)
         write_output(None, start.describe("starting point"))
+    elif found := find_kind(model):
+        from coterie.launch.jobs.task_job import task_job
+
+        other = task_job(model, *found, source, settings, is_dry_run)
+        path = write_numbered_job(other.values, overrides)
+        write_output(None, [*other.description, f"The job is in {path}. {_how_to_change(path)}"])
+        return path, other
+    if settings.label or settings.objective:
+        raise JobError(
+            "A language model takes neither --label nor --objective. Name its data with "
+            "--columns prompt=NAME,response=NAME."
+        )
     if teacher := earlier_run.earlier_teacher(settings, runs, resumed):
         task["distillation"] |= teacher.teacher_keys(settings.teacher_bits)
         write_output(None, teacher.describe("teacher") + teacher.teacher_warning(settings))
@@ -89,14 +103,17 @@ def write_job(
     if settings.compare and not prepared.spec.objective:
         prepared.values["task"]["evaluate_start"] = True
     path = write_numbered_job(prepared.values, overrides)
-    command = "train" if source else "federate"
-    advice = f"To change it, edit the file and run: coterie {command} {shell_words(path)}"
+    advice = _how_to_change(path, "train" if source else "federate")
     if prepared.spec.online and needs_caller(prepared.spec.online.functions):
         advice = "Only coterie.finetune can run it, because it uses functions of this program."
     write_output(None, [*prepared.description, *trial, f"The job is in {path}. {advice}"])
     if prepared.sample and not is_dry_run:  # Later, collections of garbage would slow this down.
         importlib.import_module("peft" if prepared.spec.lora else "transformers.modeling_utils")
     return path, prepared
+
+
+def _how_to_change(path: Path, command: str = "train") -> str:
+    return f"To change it, edit the file and run: coterie {command} {shell_words(path)}"
 
 
 def _resumed_folders(settings: FinetuneSettings, runs: Path, name: str) -> list[Path]:
@@ -125,13 +142,28 @@ def _resumed_task(settings: FinetuneSettings, runs: Path, job: Job) -> LanguageM
 
 
 @dataclass
-class Finetuning:
-    """A job that is ready to run, and the comparison of its result with its starting point."""
+class ReadyJob:
+    """A job that is ready to run."""
 
     job: Job
     resume_path: Path | None
-    prepared: FinetuningJob
     write_output: WriteOutput
+
+    def on_built(self, learner: ModelLearner) -> None:
+        """Receive the model that is about to train in this process."""
+
+    def finish(self, run_folder: Path) -> dict[str, Any]:
+        """Say how to use the result, and return more fields for the JSON summary."""
+        command = f"coterie export {shell_words(run_folder)} --to huggingface"
+        self.write_output(None, [f"Export the model with: {command}"])
+        return {}
+
+
+@dataclass
+class Finetuning(ReadyJob):
+    """The job of a language model, and the comparison of its result with its starting point."""
+
+    prepared: FinetuningJob
     compares: bool
     before: Probe | None = None  # unless the run itself evaluates its start, or is too large
     serve_options: list[str] | None = None  # for a model that is split
@@ -142,14 +174,15 @@ class Finetuning:
     def start(
         cls,
         path: Path,
-        prepared: FinetuningJob,
+        prepared: FinetuningJob | TaskJob,
         settings: FinetuneSettings,
         runs: Path,
         write_output: WriteOutput,
-    ) -> Finetuning:
+    ) -> ReadyJob:
         """Load the job file, and show the base model's response unless `on_built` will."""
         from coterie.config.job import load_job
         from coterie.launch.evaluation.probes import can_reuse_model
+        from coterie.launch.jobs.finetune import FinetuningJob
         from coterie.launch.split.split_choice import is_split
         from coterie.runs.checkpoints.checkpoint import load_resumable
         from coterie.runs.folder.job_runs import JobRuns
@@ -158,7 +191,9 @@ class Finetuning:
         own = JobRuns(job, path, runs, is_generated=True)
         resume_path = own.resume_path(settings.resume, settings.resume_from)
         job = own.recorded(resume_path)
-        run = cls(job, resume_path, prepared, write_output, settings.compare)
+        if not isinstance(prepared, FinetuningJob):
+            return ReadyJob(job, resume_path, write_output)
+        run = cls(job, resume_path, write_output, prepared, settings.compare)
         if job.federation:
             return replace(run, compares=False)
         saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None

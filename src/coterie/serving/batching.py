@@ -155,7 +155,7 @@ class Batcher:
         """Fail the requests of a model that hangs, and report when it hangs or recovers."""
         self._next_check = self._loop.call_later(CHECK_S, self._check)
         was_hung = self._watchdog.is_hung
-        tasks = (getattr(request.model, "task", None) for request in self._taken)
+        tasks = (getattr(request.model, "hub_task", None) for request in self._taken)
         self._watchdog.check(sum(getattr(each, "num_passes", 0) for each in tasks))
         if self._watchdog.is_hung == was_hung:
             return

@@ -54,7 +54,7 @@ from coterie.model_split import Training
 from coterie.runs.signature import InputTensor, Signature
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.datasets.samples import read_samples
-from coterie.tasks.hooks import Progress, TrainingHooks
+from coterie.tasks.hooks import NormClipping, Progress, TrainingHooks
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.types import Batch
 
@@ -255,10 +255,7 @@ class LanguageModel:
 
     def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:
         """Return the hooks that clip the gradient."""
-        if self.spec.max_grad_norm is None:
-            return TrainingHooks()
-        trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        return _Clipping(trained, self.spec.max_grad_norm)
+        return NormClipping(model, self.spec.max_grad_norm)
 
     def remarks(self, model: nn.Module) -> Sequence[str]:
         """Return the warnings about the data, packing, the memory and the precision."""
@@ -324,12 +321,3 @@ def max_length(spec: LanguageModelSpec, root: str | Path) -> int:
         )
     context = max_positions(config.get_text_config())
     return min(spec.max_length, context) if context > 0 else spec.max_length
-
-
-@dataclass
-class _Clipping(TrainingHooks):
-    parameters: list[nn.Parameter]
-    max_norm: float
-
-    def before_step(self) -> None:
-        nn.utils.clip_grad_norm_(self.parameters, self.max_norm)

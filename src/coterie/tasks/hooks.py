@@ -51,6 +51,18 @@ class TrainingHooks:
         """Run after training has ended and the final state is saved."""
 
 
+class NormClipping(TrainingHooks):
+    """Clips the norm of the gradient as Hugging Face's Trainer does, unless `max_norm` is None."""
+
+    def __init__(self, model: nn.Module, max_norm: float | None) -> None:
+        self._parameters = [each for each in model.parameters() if each.requires_grad]
+        self._max_norm = max_norm
+
+    def before_step(self) -> None:
+        if self._max_norm is not None:
+            nn.utils.clip_grad_norm_(self._parameters, self._max_norm)
+
+
 @runtime_checkable
 class HookedTask(Protocol):
     """A task whose models have hooks."""

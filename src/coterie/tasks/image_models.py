@@ -21,6 +21,7 @@ from coterie.errors import JobError
 from coterie.machine.torch_internals import BatchNorm
 from coterie.tasks.building.references import instantiate, resolve
 from coterie.tasks.datasets.samples import built
+from coterie.tasks.hub.model import with_classes
 from coterie.tasks.optimizers import IS_HEAD
 
 WIDTHS = (16, 32, 64, 128)  # channels of the small network's blocks; later blocks repeat the last
@@ -101,12 +102,7 @@ def locate_model(name: str, root: str | Path, with_weights: bool = False) -> str
 
 def pretrained_classifier(source: str, classes: Sequence[str], is_pretrained: bool) -> nn.Module:
     """Load a transformers or timm model with a head for these classes."""
-    config = load_config(
-        source,
-        num_labels=len(classes),
-        id2label=dict(enumerate(classes)),
-        label2id={name: number for number, name in enumerate(classes)},
-    )
+    config = with_classes(source, classes)
     import transformers
 
     if type(config) not in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING:

@@ -69,7 +69,7 @@ class TableFeatures(nn.Module):
         start = len(codes)
         for column in filter(num_tokens, columns):
             if encoder is not None and column.kind == "text":
-                _check_length(column, encoder)
+                check_length(column, encoder)
                 self.num_features += encoder.config.hidden_size
             else:
                 width = column.width or DEFAULT_WIDTH
@@ -143,7 +143,7 @@ def max_encoder_tokens(encoder: Any) -> int:
     return int(limit if padding is None else limit - padding - 1)
 
 
-def _check_length(column: ColumnSpec, encoder: Any) -> None:
+def check_length(column: ColumnSpec, encoder: Any) -> None:
     if num_tokens(column) > (limit := max_encoder_tokens(encoder)):
         raise JobError(
             f"The pretrained model reads at most {limit} tokens. Set `max_tokens: {limit}` for "

@@ -5,7 +5,7 @@ Shape suffixes: B is the number of texts, T of tokens, and E the width of an emb
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,7 +16,7 @@ ROWS_AT_ONCE = 4096  # Counting the tokens of a whole table must not copy it.
 PASS_TOKENS = 48  # On a CPU, one more pass over the weights costs about as much as these tokens.
 
 
-def length_groups(lengths: Sequence[int]) -> list[list[int]]:
+def length_groups(lengths: Sequence[int], pass_tokens: int = PASS_TOKENS) -> list[list[int]]:
     """Return the indices of each group, with its longest text last, at the lowest total cost.
 
     >>> length_groups([200, 5, 9, 190]), length_groups([9, 5])
@@ -27,7 +27,7 @@ def length_groups(lengths: Sequence[int]) -> list[list[int]]:
     best = {0: (0, 0)}  # the cost of the shortest texts, and where their last group starts
     for length, stop in stops.items():
         best[stop] = min(
-            (c + PASS_TOKENS + length * (stop - at), at) for at, (c, _) in best.items()
+            (c + pass_tokens + length * (stop - at), at) for at, (c, _) in best.items()
         )
     groups = []
     while order:
@@ -49,16 +49,19 @@ def text_lengths(tokens_BT: Tensor) -> list[int]:
     return torch.cat(parts).clamp(min=1).tolist()
 
 
-def encode_texts(encoder: Any, tokens_BT: Tensor) -> Tensor:
-    """Return the mean of the encoder's outputs for each text."""
+def encode_texts(
+    encoder: Any, tokens_BT: Tensor, pool: Callable[[Any, Tensor], Tensor] | None = None
+) -> Tensor:
+    """Return a vector for each text, which is the mean of the encoder's outputs by default."""
+    pool = pool or _mean_output
     # Reading the lengths would wait for a GPU, and an export cannot trace it.
     if not tokens_BT.is_cpu or torch.compiler.is_compiling() or not len(tokens_BT):
-        return _mean_output(encoder, tokens_BT)
+        return pool(encoder, tokens_BT)
     lengths = text_lengths(tokens_BT)
     groups = length_groups(lengths)
     parts = [tokens_BT[group, : lengths[group[-1]]] for group in groups]
     with _one_lookup(encoder.get_input_embeddings(), [each.clamp(min=0) for each in parts]):
-        means_BE = torch.cat([_mean_output(encoder, each) for each in parts])
+        means_BE = torch.cat([pool(encoder, each) for each in parts])
     return means_BE[torch.tensor([index for group in groups for index in group]).argsort()]
 
 

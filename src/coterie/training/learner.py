@@ -47,6 +47,7 @@ from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
+from coterie.tasks.hub.seq2seq import Seq2Seq
 from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.supervised import Supervised
 from coterie.training.baseline import Baseline
@@ -226,7 +227,7 @@ class ModelLearner:
         """The relative work for each training sample, or () if it is not known to vary."""
         task = self.task
         is_grouped = isinstance(task, EncodedTableTask) and self.setup.device == "cpu"
-        return task.sample_costs if is_grouped or isinstance(task, LanguageModel) else ()  # type: ignore[attr-defined]
+        return task.sample_costs if is_grouped or isinstance(task, LanguageModel | Seq2Seq) else ()  # type: ignore[attr-defined]
 
     def padding_fraction(self, batches: Sequence[Sequence[int]]) -> float:
         """Return how much of the work on these batches is known to go into padding."""

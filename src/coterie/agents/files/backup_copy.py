@@ -11,6 +11,7 @@ from pathlib import Path
 from coterie.agents.files.models import ModelReceiver
 from coterie.config.data_names import DataNames, split_part
 from coterie.config.data_paths import data_paths
+from coterie.config.hub_specs import HubSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -111,7 +112,7 @@ class BackupCopy:
             name = task.model
             revision = task.revision
             runs_code = task.trust_remote_code
-        elif isinstance(task, ImagesSpec | TableSpec) and task.pretrained:
+        elif isinstance(task, ImagesSpec | TableSpec | HubSpec) and task.pretrained:
             key = "pretrained"
             name = task.pretrained
             revision = None

@@ -20,6 +20,7 @@ from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
 from coterie.tasks.fine_tuning import LanguageModel
+from coterie.tasks.hub.detection import ObjectDetection
 from coterie.tasks.images import ImagesTask
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import sample_order_of
@@ -271,7 +272,9 @@ def _is_small_batch_enough(learner: ModelLearner, warm_up_s: float, effort: Effo
     It does for steps that consist of micro-batches, and for images that each keep a CPU busy. The
     warm-up does not, because it can take twice as long as later passes.
     """
-    has_images = isinstance(learner.task, ImagesTask) and learner.setup.device == "cpu"
+    has_images = (
+        isinstance(learner.task, ImagesTask | ObjectDetection) and learner.setup.device == "cpu"
+    )
     return (has_images or learner.accumulating_task is not None) and warm_up_s > effort.max_sample_s
 
 

@@ -1,4 +1,4 @@
-"""The `finetune` command, which writes and runs the job that fine-tunes a language model."""
+"""The `finetune` command, which writes and runs the job that fine-tunes a pretrained model."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from coterie.cli.output import (
     WriteOutput,
     command_output,
 )
+from coterie.cli.training.data_job import Objective
 from coterie.cli.training.objective_options import ObjectiveOptions
 from coterie.cli.training.train import (
     FederateFlags,
@@ -48,6 +49,7 @@ from coterie.runs.log.event_text import printable
 
 if TYPE_CHECKING:
     from coterie.launch.jobs.finetune import FinetuningJob
+    from coterie.launch.jobs.task_job import TaskJob
 
 PEEKED_BYTES = 1 << 16
 
@@ -126,6 +128,17 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             help="Your own names for the parts of a record, which are prompt, response, context, "
             "system, messages, tools, text, chosen and rejected.",
         ),
+    ] = None
+    label: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COLUMN",
+            help="The column that an encoder or an encoder-decoder learns to predict.",
+        ),
+    ] = None
+    objective: Annotated[
+        Objective | None,
+        typer.Option(metavar="KIND", help="Train an encoder for `classification` or `regression`."),
     ] = None
     keep: Annotated[
         list[str] | None,
@@ -274,8 +287,8 @@ def finetune(
         list[str] | None,
         typer.Argument(
             metavar="DATA...",
-            help="JSONL, JSON, CSV, Excel, Parquet or text files, which may be compressed, or "
-            "hf://datasets/OWNER/NAME.",
+            help="JSONL, JSON, CSV, Excel, Parquet or text files, which may be compressed, "
+            "hf://datasets/OWNER/NAME, or a folder of images.",
         ),
     ] = None,
     *,
@@ -284,7 +297,7 @@ def finetune(
     as_json: AsJson = False,
     as_lines: AsLines = False,
 ) -> None:
-    """Fine-tune a language model on texts, preferences, rewards or a teacher.
+    """Fine-tune a language model, a classifier, a translator or a detector.
 
     Records may hold `messages`, ShareGPT's `conversations`, Alpaca's `instruction` and `output`,
     `prompt` and `completion`, `question` and `answer`, or `text`. Records with `chosen` and
@@ -292,6 +305,10 @@ def finetune(
     records' prompts itself. The command writes the job file NAME.yaml and trains it. For a gated
     model, set the variable `HF_TOKEN`.
 
+    An encoder or an encoder-decoder learns a `--label` for each text, and a detector learns from a
+    folder in COCO's format. They train all their weights, and their job files show their defaults.
+
+        coterie finetune google-t5/t5-small pairs.csv --label german
         coterie finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --name support
         coterie finetune models/base faq.csv --full --epochs 2
         coterie finetune models/base problems.jsonl --reward number
@@ -327,11 +344,12 @@ def finetune(
         launch_and_exit(run.job, launching, screen, write_output, run.finish, options.invite)
 
 
-def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput) -> None:
+def _show_dry_run(path: Path, prepared: FinetuningJob | TaskJob, write_output: WriteOutput) -> None:
     """Show an example, and the warnings that the run would otherwise show."""
+    from coterie.launch.jobs.finetune import FinetuningJob
     from coterie.llm.training_data.example_text import example_lines
 
-    if "federation" in prepared.values:  # Only the guests have examples.
+    if not isinstance(prepared, FinetuningJob) or "federation" in prepared.values:
         write_output({"job": str(path)}, [])
         return
     heading = "This is the first example. Only the lines marked TRAINED count towards the loss."

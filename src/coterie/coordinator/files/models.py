@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from coterie.config.hub_specs import HubSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -48,7 +49,7 @@ class ModelOffer:
             # The agent first has to see whether the model really has code of its own.
             is_whole = not task.trust_remote_code
             needed = [ModelRequest(name=task.model, revision=task.revision, with_weights=is_whole)]
-        elif isinstance(task, ImagesSpec | TableSpec) and task.pretrained:
+        elif isinstance(task, ImagesSpec | TableSpec | HubSpec) and task.pretrained:
             needed = [ModelRequest(name=task.pretrained)]
         names = set(_strings(job.model_dump(include={"task", "script"})))
         for text in read_sources(job).values():

@@ -91,10 +91,12 @@ def fit_table(
     split: Split | None = None,
     unused: str = "",
     missing: Sequence[str] = (),
+    text: str = "",
 ) -> FittedTable:
     """Choose the type of each column, and fit its encoding without the held-out rows.
 
     The column `unused` serves only to split the rows, and `missing` are marks for missing values.
+    The column `text` is read as text, whatever it holds.
     """
     if len(table.names) > MAX_COLUMNS:
         raise JobError(
@@ -107,6 +109,7 @@ def fit_table(
     used = table.select([name for name in table.names if name != unused]) if unused else table
     inputs, notes = infer_types(used, label, is_classification, date_order)
     target = inputs.pop(label)
+    inputs |= {text: TypedColumn({"type": "text"}, table.cells(text))} if text else {}
     notes += note_marks(marks)
     keys, targets_S, rows_S = _read_label(table, label, target, is_classification, notes)
     keys |= {"label_missing": marks[label]} if label in marks else {}

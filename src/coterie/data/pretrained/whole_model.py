@@ -70,7 +70,8 @@ def load_model(
         model = model.base_model
         missing = set()
     check_weights(source, missing, [m for m in report["mismatched_keys"] if m[0] not in new])
-    if not new and (unused := [n for n in report["unexpected_keys"] if ".pooler." not in f".{n}"]):
+    unexpected = (name for name in report["unexpected_keys"] if not name.endswith(COMPUTED))
+    if not new and (unused := [name for name in unexpected if ".pooler." not in f".{name}"]):
         text = "%s does not use %d of the tensors in %s, such as %s."
         _logger.warning(text, type(model).__name__, len(unused), source, min(unused))
     return model.eval() if device == "cpu" or "device_map" in options else model.to(device).eval()

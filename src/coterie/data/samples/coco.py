@@ -1,10 +1,14 @@
-"""Reads images with boxes in the format of COCO, in the layouts that labelling tools export."""
+"""Reads images with boxes in the format of COCO, and scores detections against them."""
 
 from __future__ import annotations
 
+import io
 import json
 import re
+from collections.abc import Sequence
+from contextlib import redirect_stdout
 from dataclasses import dataclass
+from os.path import abspath
 from pathlib import Path, PureWindowsPath
 from typing import Annotated, Any
 
@@ -28,6 +32,8 @@ class _Annotation(BaseModel):
 class _Image(BaseModel):
     id: int | str
     file_name: str
+    width: int | float | None = None
+    height: int | float | None = None
 
 
 class _Category(BaseModel):
@@ -48,6 +54,12 @@ class Coco:
     classes: list[str]
     paths: list[Path]
     annotations: list[list[dict[str, Any]]]
+    sizes: list[tuple[float | None, float | None]]  # the width and height that the file states
+
+    @property
+    def used_classes(self) -> list[str]:
+        numbers = {box["category_id"] for boxes in self.annotations for box in boxes}
+        return [self.classes[number] for number in sorted(numbers)]
 
 
 def annotation_files(path: Path) -> list[Path]:
@@ -57,9 +69,10 @@ def annotation_files(path: Path) -> list[Path]:
         return [p for p in found if all(map(DataFile(p, str(p)).mentions, KEYS))]
 
 
-def read_coco(path: Path) -> Coco:
-    """Read a file of annotations, and find its images."""
+def read_coco(path: Path, within: Path | None = None) -> Coco:
+    """Read a file of annotations, and find its images. All must lie `within` a given folder."""
     with reading(path):
+        _check_within([path], within)
         try:
             file = _File.model_validate(json.loads(path.read_bytes()))
         except ValidationError as error:
@@ -81,7 +94,14 @@ def read_coco(path: Path) -> Coco:
             about = {"category_id": numbers[each.category_id], "iscrowd": each.iscrowd}
             by_image[str(each.image_id)].append(box | about)
         paths = _find_images(path, [each.file_name for each in file.images])
-    return Coco(classes, paths, [*by_image.values()])
+        _check_within(paths, within)
+    return Coco(classes, paths, [*by_image.values()], [(i.width, i.height) for i in file.images])
+
+
+def _check_within(paths: list[Path], folder: Path | None) -> None:
+    for path in paths:
+        if folder and not Path(abspath(path)).is_relative_to(abspath(folder)):
+            raise JobError(f"{path} is outside the job's folder {folder}. Move it there.")
 
 
 def split_name(file: Path) -> str:
@@ -94,7 +114,7 @@ def _find_images(file: Path, names: list[str]) -> list[Path]:
     parsed = map(PureWindowsPath, names)
     relative = [Path(p.name) if p.anchor or ".." in p.parts else Path(*p.parts) for p in parsed]
     split = split_name(file)
-    for root in (file.parent, file.resolve().parent.parent):
+    for root in (file.parent, Path(abspath(file)).parent.parent):
         for folder in (root / each for each in (split, f"images/{split}", "", "images", "data")):
             paths = [folder / name for name in relative]
             if not (missing := [each for each in paths if not each.is_file()]):
@@ -102,3 +122,35 @@ def _find_images(file: Path, names: list[str]) -> list[Path]:
             if len(missing) < len(paths):
                 raise JobError(f"The image {missing[0]} is missing. Add it, or remove its entry.")
     raise JobError(f"The image {names[0]} was not found. Put the images into {file.parent}.")
+
+
+def average_precisions(annotations: Sequence[Any], objects: Sequence[Any]) -> dict[str, float]:
+    """Return COCO's mAP over the IoU thresholds from 0.5 to 0.95, and at 0.5 alone.
+
+    For each image, `objects` lists the category, the score and the corners of each detection.
+    """
+    from pycocotools.coco import COCO
+    from pycocotools.cocoeval import COCOeval
+
+    def as_annotation(category: int, score: float, corners: Any) -> dict[str, Any]:
+        left, top, right, bottom = corners
+        box = [left, top, right - left, bottom - top]
+        return {"bbox": box, "area": box[2] * box[3], "category_id": category, "score": score}
+
+    def indexed(by_image: Any) -> Any:
+        boxes = [{**box, "image_id": n} for n, each in enumerate(by_image) for box in each]
+        (index := COCO()).dataset = {
+            "images": [{"id": number} for number in range(len(annotations))],
+            "categories": [{"id": number} for number in {box["category_id"] for box in boxes}],
+            "annotations": [{**box, "id": number} for number, box in enumerate(boxes, 1)],
+        }
+        index.createIndex()
+        return index
+
+    found = ([as_annotation(*one) for one in each] for each in objects)
+    with redirect_stdout(io.StringIO()):
+        evaluation = COCOeval(indexed(annotations), indexed(found), "bbox")
+        evaluation.evaluate()
+        evaluation.accumulate()
+        evaluation.summarize()
+    return {"map": float(evaluation.stats[0]), "map_50": float(evaluation.stats[1])}

@@ -117,7 +117,7 @@ def find_earlier_run(model: str, runs: Path) -> Source | None:
     if not isinstance(source.spec, LanguageModelSpec):
         raise JobError(
             f"The run {source.path} has no task of the kind `language_model`. If it has trained "
-            f"such a model, pass the folder from: coterie export {model} --to huggingface"
+            f"a Hugging Face model, pass the folder from: coterie export {model} --to huggingface"
         )
     return None if source.spec.model == model else source  # A run may be named after its model.
 

@@ -113,7 +113,7 @@ def _draft(
         raise JobError("Fine-tuning with `federation` needs --guests in place of the data.")
     job = parse_job({**draft, "until": draft.get("until") or {"epochs": 1}}, "The job")
     if not isinstance(job.task, LanguageModelSpec):
-        raise JobError("coterie finetune trains only language models. Do not set `task.kind`.")
+        raise JobError("coterie finetune chooses the task by the model. Do not set `task.kind`.")
     return job, job.task, bool(draft.get("until"))
 
 
@@ -222,11 +222,34 @@ def _complete_values(
     steps_per_epoch = math.ceil(num_train / job.batch)
     until = job.until if has_limit else {}
     default = _epochs(steps_per_epoch, 1 if spec.objective else MIN_EPOCHS)
-    default = {} if until.keys() & {"epochs", "steps", "minutes"} else default
-    limits = {**default, **until}
-    num_steps = min(limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf))
+    default, num_steps = with_default_limit(until, default, steps_per_epoch)
     values = _job_values(name, task, lr, default, num_steps)
     return {**values, "batch": min(values["batch"], num_train)}
+
+
+def with_default_limit(
+    until: Mapping[str, float], default: dict[str, int], steps_per_epoch: int
+) -> tuple[dict[str, int], float]:
+    """Return the default limit unless the user's replaces it, and the run's number of steps."""
+    default = {} if until.keys() & {"epochs", "steps", "minutes"} else default
+    limits = {**default, **until}
+    return default, min(
+        limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf)
+    )
+
+
+def linear_decay(num_steps: float) -> dict[str, Any]:
+    """Return the key `scheduler` of a job, or nothing if its number of steps is not known."""
+    if not math.isfinite(num_steps):
+        return {}
+    decay = {
+        "start_factor": 1.0,
+        "end_factor": FINAL_LR_FACTOR,
+        "total_iters": math.ceil(num_steps),
+    }
+    return {
+        "scheduler": {"call": "torch.optim.lr_scheduler:LinearLR", "with": decay, "every": "step"}
+    }
 
 
 def _job_values(
@@ -237,15 +260,8 @@ def _job_values(
         "task": {"kind": "language_model", **task},
         "optimizer": {"call": "torch.optim:AdamW", "with": {"lr": lr, "weight_decay": 0.0}},
     }
-    if math.isfinite(num_steps):
-        decay = {"start_factor": 1.0, "end_factor": FINAL_LR_FACTOR}
-        values["scheduler"] = {
-            "call": "torch.optim.lr_scheduler:LinearLR",
-            "with": {**decay, "total_iters": math.ceil(num_steps)},
-            "every": "step",
-        }
     batch = GRPO_BATCH if task.get("grpo") else DEFAULT_BATCH
-    return {**values, "batch": batch, "until": dict(until)}
+    return {**values, **linear_decay(num_steps), "batch": batch, "until": dict(until)}
 
 
 def _epochs(steps_per_epoch: int, least: int = MIN_EPOCHS) -> dict[str, int]:
@@ -287,8 +303,8 @@ def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:
     config = load_config(source, revision, spec.trust_remote_code)
     if config.is_encoder_decoder:
         raise JobError(
-            f"{spec.model} is an encoder-decoder model, but coterie finetune trains causal "
-            "language models. Choose one such as HuggingFaceTB/SmolLM2-135M-Instruct."
+            f"{spec.model} is an encoder-decoder model with an adapter or with its own code, which "
+            "coterie finetune cannot train. Choose one such as google/flan-t5-base."
         )
     return config.get_text_config(), load_tokenizer(source, revision, spec.trust_remote_code)
 

@@ -54,6 +54,21 @@ class FinetuneSettings(RunSettings):
     resume_from: Path | None = None
     guests: str | None = None  # their number, or their names with commas
     rounds: int | None = None
+    label: str | None = None
+    objective: str | None = None  # of an encoder
+
+    @property
+    def fraction_or_file(self) -> float | str | None:
+        return None if self.validation is None else _fraction_or_file(str(self.validation))
+
+    @property
+    def fraction(self) -> float | None:
+        """The fraction to hold out, if `validation` is one."""
+        return found if isinstance(found := self.fraction_or_file, float) else None
+
+    @property
+    def ignored_names(self) -> list[str]:
+        return [name.strip() for each in self.ignore or () for name in each.split(",")]
 
     @property
     def full_module_names(self) -> list[str]:
@@ -76,13 +91,11 @@ class FinetuneSettings(RunSettings):
         rank = None if self.full else self.lora or (ONLINE_RANK if objective else DEFAULT_RANK)
         system = {} if self.system_prompt is None else {SYSTEM_PROMPT: self.system_prompt}
         optional = {
-            "validation": None
-            if self.validation is None
-            else _fraction_or_file(str(self.validation)),
+            "validation": self.fraction_or_file,
             "encoding": self.encoding or None,
             "columns": dict(self.columns or {}) or None,
             "keep": list(self.keep or ()) or None,
-            "ignore": [n.strip() for each in self.ignore or () for n in each.split(",")] or None,
+            "ignore": self.ignored_names or None,
             "template_options": {**(self.template_options or {}), **system} or None,
             "max_length": self.max_length,
             "stages": self.stages,
@@ -104,7 +117,7 @@ class FinetuneSettings(RunSettings):
             raise JobError("The data is missing. Name a file after the model, or add --guests.")
         if (self.epochs or self.steps) if self.guests else self.rounds:
             raise JobError("Use --rounds with --guests, and --epochs or --steps without them.")
-        has_file = isinstance(_fraction_or_file(str(self.validation or 0)), str)
+        has_file = isinstance(self.fraction_or_file, str)
         about_files = self.validation or self.columns or self.keep or self.ignore or self.encoding
         if self.guests and about_files and not has_file:
             raise JobError(

@@ -24,6 +24,7 @@ class HeldOutOptions:
     validation: str = ""
     time: str = ""
     group: str = ""
+    fraction: float | None = None
 
     def __post_init__(self) -> None:
         if sum(map(bool, (self.validation, self.time, self.group))) > 1:
@@ -39,12 +40,12 @@ class HeldOutOptions:
         """Return the validation file, or else the validation split of a dataset on the Hub."""
         if self.validation:
             return DataSource.of(self.validation)
-        return None if self.column else train.held_out_split()
+        return None if self.column or self.fraction else train.held_out_split()
 
     def split(self, table: CsvTable, date_order: str | None) -> Split:
         """Return the split of a table whose last column is the label."""
         if not self.column:
-            return Split()
+            return Split(fraction=self.fraction) if self.fraction else Split()
         name = table.names[find_columns(table.names, [self.column])[0]]
         if name == table.names[-1]:
             raise JobError(f"The rows cannot be split by their label {name}. Name another column.")

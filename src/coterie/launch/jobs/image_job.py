@@ -37,7 +37,11 @@ FINAL_RATE = 0.05  # the learning rate of the last epoch, relative to the first
 
 
 def image_job(
-    folder: Path, model: str, root: Path, validation: Path | None = None
+    folder: Path,
+    model: str,
+    root: Path,
+    validation: Path | None = None,
+    holdout: float | None = None,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the keys of a job in the folder `root`, and lines that describe it.
 
@@ -49,16 +53,16 @@ def image_job(
     for file in annotation_files(folder):
         problem = "It has boxes in COCO's format, but this command classifies whole images."
         if (folder / split_name(file)).is_dir() and split_name(file) != file.stem:
-            raise JobError(f"{file}: {problem} Train a detector with a script and `coterie run`.")
+            raise JobError(f"{file}: {problem} Use `coterie finetune` with a detector.")
         warn(file, [problem])
     train_folder, test_folder, notes = find_splits(folder)
-    test_folder = validation or test_folder
+    test_folder = None if holdout else validation or test_folder
     warn(folder, notes)
     train = _list_and_warn(train_folder)
     classes = _classes_of(train, train_folder)
     task: dict[str, Any] = {"kind": "images", "train": relative_path(train_folder, root)}
     if test_folder is None:
-        task["holdout"] = min(HOLDOUT, float(f"{MAX_HELD_OUT / len(train):.1g}"))
+        task["holdout"] = holdout or min(HOLDOUT, float(f"{MAX_HELD_OUT / len(train):.1g}"))
         task["split"] = "distinct"
         train, test = hold_out_distinct(train, task["holdout"])
     else:

@@ -37,6 +37,8 @@ class SchemaOptions:
     model: str = ""
     encoding: str = ""
     missing: Sequence[str] = ()
+    text: str = ""  # a column that the user has chosen as text
+    max_tokens: int | None = None
 
 
 def table_job(
@@ -64,7 +66,14 @@ def table_job(
         is_unused = held_out.group or spelling(held_out.time) in map(spelling, ignored)
         unused = (split.column or "") if is_unused else ""
         fitted = fit_table(
-            table, table.names[-1], is_classification, schema.date_order, split, unused, missing
+            table,
+            table.names[-1],
+            is_classification,
+            schema.date_order,
+            split,
+            unused,
+            missing,
+            schema.text,
         )
     fitted = with_validation(fitted, test) if test else fitted
     split_keys = {"test": test.job_value(root)} if test else fitted.split.job_keys()
@@ -75,7 +84,7 @@ def table_job(
     task = {"kind": "table", "train": train, **rules, **split_keys, "model": model}
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
     if schema.model:
-        values = with_encoder(values, table, schema.model, root)
+        values = with_encoder(values, table, schema.model, root, schema.max_tokens)
     else:
         values = with_embeddings(values)
     return values, [

@@ -85,7 +85,9 @@ def with_embeddings(job: dict[str, Any]) -> dict[str, Any]:
     return job
 
 
-def with_encoder(job: dict[str, Any], table: CsvTable, name: str, root: Path) -> dict[str, Any]:
+def with_encoder(
+    job: dict[str, Any], table: CsvTable, name: str, root: Path, max_tokens: int | None = None
+) -> dict[str, Any]:
     """Return the keys of a job that fine-tunes a pretrained encoder on the table's texts."""
     import torch
 
@@ -105,7 +107,9 @@ def with_encoder(job: dict[str, Any], table: CsvTable, name: str, root: Path) ->
     assert tokenize is not None
     for column in texts:
         lengths = [*map(len, tokenize(sample_cells(table.cells(column["name"])), limit))]
-        column["max_tokens"] = min(limit, 32 * math.ceil(np.quantile(lengths, 0.99) / 32))
+        column["max_tokens"] = max_tokens or min(
+            limit, 32 * math.ceil(np.quantile(lengths, 0.99) / 32)
+        )
         del column["buckets"]
         column.pop("subwords", None)
     if all(column["type"] in ("text", "ignored") for column in columns):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.fields import CallableRef, JobSection
+from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
@@ -154,10 +155,13 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, JobSection | dict):
         skipped = set(UNSCORED_KEYS if isinstance(value, JobSection) else ())
         skipped -= {"train"} if isinstance(value, PrototypesSpec) else set()
-        if isinstance(value, TableSpec | ImagesSpec):
+        if isinstance(value, TableSpec | ImagesSpec | Seq2SeqSpec | DetectionSpec):
             skipped.add("test")  # The same data may have moved.
             with suppress(JobError, OSError):  # The run reports files that cannot be read.
-                yield "the test data", _content(DataSource.of(value.test or value.train, job.root))
+                data = DataSource.of(value.test or value.train, job.root)
+                if isinstance(value, DetectionSpec):
+                    data = DataSource.of(value.test_annotations or value.annotations, data.path)
+                yield "the test data", _content(data)
         for name in sorted(dict(value).keys() - skipped):
             yield from _settings(dict(value)[name], f"{key}.{name}".lstrip("."), job)
     else:

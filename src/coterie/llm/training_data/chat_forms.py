@@ -57,13 +57,13 @@ def is_filled(value: object) -> bool:
     return value not in (None, "", []) and not (isinstance(value, float) and math.isnan(value))
 
 
-def parse_cell(value: object) -> Any:
+def parse_cell(value: object, starts: tuple[str, ...] = ("{'", "[{'")) -> Any:
     """Parse objects that a cell holds as JSON, or as pandas prints them. Keep any other value."""
     if not isinstance(value, str) or not (text := value.strip()).startswith(("{", "[")):
         return value
     with suppress(ValueError, RecursionError):
         return json.loads(value)
-    if text.startswith(("{'", "[{'")) and len(value) <= MAX_LITERAL_CHARS:
+    if text.startswith(starts) and len(value) <= MAX_LITERAL_CHARS:
         with (
             suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError),
             warnings.catch_warnings(action="ignore"),

@@ -20,6 +20,8 @@ TRAINING_KEYS = ("task", "optimizer", "scheduler", "seed", "batch", "privacy", "
 FINETUNE_KEYS = (
     *("task.model", "task.adapter", "task.lora", "optimizer", "seed"),
     *("task.train", "task.validation", "task.columns", "task.keep"),
+    *("task.pretrained", "task.text", "task.label", "task.test", "task.holdout"),
+    *("task.annotations", "task.test_annotations"),
     *("task.grpo.rewards", "task.distillation.teacher", "task.distillation.teacher_adapter"),
 )
 COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")

@@ -10,6 +10,7 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from coterie.config.hub_specs import HubSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job, dump_job, load_job
 from coterie.config.table_spec import TableSpec
@@ -28,9 +29,10 @@ from coterie.runs.log.event_log import FREQUENT_KINDS, WARNING_PREFIX, StoredEve
 Count = Annotated[int, Field(ge=0)]
 Epoch = Annotated[str, Field(pattern=r"^[0-9]{1,18}$")]
 
-# The keys of a table or image task that give the model's inputs and outputs their meaning.
+# The keys of a built-in task that give the model's inputs and outputs their meaning.
 PREPROCESSING_KEYS = {
     "label",
+    "text",
     "label_mean",
     "label_std",
     "label_missing",
@@ -108,7 +110,7 @@ def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
 
 def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
     """Refuse a change under which the run's existing weights would give wrong predictions."""
-    if not isinstance(job.task, TableSpec | ImagesSpec):
+    if not isinstance(job.task, TableSpec | ImagesSpec | HubSpec):
         return
     try:
         previous = type(job.task).model_validate(read_mapping(previous_job_file, "job").get("task"))

@@ -55,7 +55,7 @@ class Predictor:
     def __init__(self, model: Any, order: Order, num_replicas: int = 1) -> None:
         if order.is_pooled and getattr(model, "pooled", None):
             model = replace(model.pooled, name=model.name)
-        self._model, task = with_results(model), getattr(model, "task", None)
+        self._model, task = with_results(model), getattr(model, "hub_task", None)
         self._device = device_of(model.module)
         self._kept = {*order.outputs}
         self._responder = Responder(model, order, num_replicas)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from ast import literal_eval
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -59,6 +58,12 @@ class Results:
         if self.suffix == ".npy":
             self._array(part)
 
+    @property
+    def _id_hides_field(self) -> bool:
+        """Whether the ID takes the place of a field that earlier releases did not write."""
+        added = [FINISH_REASON] if self.model.is_language_model else self.model.task_fields
+        return self.id_column in added and self.id_column not in self.model.outputs
+
     def _values(self, part: Part) -> dict[str, Any]:
         model = self.model
         columns = class_columns(
@@ -77,6 +82,8 @@ class Results:
                 *(n for n in columns.keys() - part.outputs if PROBABILITIES in n),
             ]
             return {name: columns[name] for name in names}
+        if self._id_hides_field:
+            columns.pop(self.id_column, None)
         if self.suffix == ".csv" and model.is_language_model:  # Programs may count its columns.
             columns.pop(FINISH_REASON, None)
         return columns
@@ -107,13 +114,19 @@ class Results:
 
     def csv_lines(self) -> Iterator[str]:
         # The number of logits may vary, and their columns stay together.
-        last = {*self.model.task_fields, ERROR} - {*self.outputs} if self.model.task_fields else ()
+        last = (
+            {*self.model.task_fields, ERROR} - {*self.outputs, self.id_column}
+            if self.model.task_fields
+            else ()
+        )
         first = ({n: row[n] for n in row if n not in last} for row in self._examples())
         return as_csv(self, chain(first, islice(self._examples(), 1)))
 
     def warnings(self) -> Iterator[str]:
         """Report responses that were cut off, and rows whose logits choose no class."""
         model, total = self.model, len(self.spool)
+        if self._id_hides_field and not self.outputs:
+            yield f"The ID replaces the field {self.id_column}. To get both, rename its column."
         num_cut = num_undecided = first = 0
         for start, part in self.parts() if model.logits or model.max_response_tokens else ():
             num_cut += [*part.outputs.get(FINISH_REASON, ())].count("length")
@@ -167,7 +180,7 @@ class Results:
         def table(start: int, part: Part) -> Any:
             columns = self._columns(start, part)
             if self.id_type != "string":
-                parse: Any = literal_eval if self.id_type == "binary" else str
+                parse: Any = _as_bytes if self.id_type == "binary" else str
                 columns[self.id_column] = [parse(t) if t else None for t in columns[self.id_column]]
             return pyarrow.table({name: _as_arrow(each) for name, each in columns.items()})
 
@@ -193,6 +206,11 @@ class Results:
                 if is_full or start + part.num_rows == len(self.spool):
                     writer.write_table(pyarrow.concat_tables(group))
                     group, num_bytes = [], 0
+
+
+def _as_bytes(text: str) -> bytes:
+    """Return the bytes that Python prints as this text."""
+    return text[2:-1].encode().decode("unicode_escape").encode("latin-1")
 
 
 def _first_row(part: Part) -> Part:

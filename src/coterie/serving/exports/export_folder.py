@@ -8,8 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from coterie.config.hub_specs import DetectionSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.table_spec import TableSpec
 from coterie.data.pretrained.model_files import ADAPTER_FILE
 from coterie.errors import JobError
 from coterie.llm.export.folder import (
@@ -32,6 +34,8 @@ from coterie.serving.loading.load_engine import find_tokenizer, is_language_mode
 from coterie.serving.models import huggingface
 from coterie.serving.models.sentence_embeddings import sentence_files
 from coterie.serving.outputs.text_formats import writing
+from coterie.tasks.hub.classifier import TextClassifier
+from coterie.tasks.hub.model import processor_of
 from coterie.tasks.images import processor_config
 
 
@@ -47,6 +51,13 @@ def export_folder(
         JobError: If the folder does not reproduce the trained weights.
     """
     module: Any = uncompiled(trained.module)
+    if isinstance(module, TextClassifier):
+        module = module.exported()
+    elif isinstance(spec := trained.source.spec, TableSpec) and spec.pretrained:
+        raise JobError(
+            "transformers has no class for the head of this model. Export it with --to onnx, or "
+            "train it with `coterie finetune`."
+        )
     if not hasattr(module, "save_pretrained"):
         raise JobError(
             f"{type(module).__name__} is not a transformers or peft model. Export it with --to "
@@ -74,6 +85,8 @@ def _save_processing(trained: TrainedModel, folder: Path) -> None:
     if isinstance(spec := trained.source.spec, ImagesSpec):
         settings = json.dumps(processor_config(spec), indent=2)
         (folder / "preprocessor_config.json").write_text(settings, encoding="utf-8")
+    if isinstance(spec, DetectionSpec):
+        processor_of(spec, trained.source.root).save_pretrained(folder)
     if not trained.source.is_huggingface:
         return
     source = trained.source.path
@@ -91,6 +104,11 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
         return
     if isinstance(source.spec, LanguageModelSpec):
         load_run_tokenizer(source).save_pretrained(folder)
+        return
+    if isinstance(module, TextClassifier):
+        own = huggingface.load_tokenizer(huggingface.tokenizer_name(module.model), source.root)
+        own.model_max_length = module.num_tokens  # It then truncates texts as the run does.
+        own.save_pretrained(folder)
         return
     reads_tokens = getattr(module, "main_input_name", None) == huggingface.TOKENS
     has_own = (source.path / "tokenizer_config.json").is_file()  # as an adapter's folder may

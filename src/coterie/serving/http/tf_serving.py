@@ -161,7 +161,7 @@ def _results(outputs: Arrays, model: Any) -> dict[str, Any]:
     if not hasattr(getattr(model, "module", None), "save_pretrained"):
         return {}
     columns = class_columns(outputs, model.class_names, getattr(model, "logits", frozenset()))
-    names = model.task.fields if task_name(model) else (PREDICTION, PROBABILITY)
+    names = model.hub_task.fields if task_name(model) else (PREDICTION, PROBABILITY)
     found = {name: columns[name] for name in names if name in columns}
     return {"results": [*as_rows(found)]} if found else {}
 

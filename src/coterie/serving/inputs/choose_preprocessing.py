@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from coterie.config.hub_specs import DetectionSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateTask, TaskSpec
@@ -208,6 +209,7 @@ def choose_image_inputs(
     """
     tensors = read_tensors(signature)
     has_processor = source.is_huggingface and any(source.path.glob("*processor_config.json"))
+    has_processor |= isinstance(source.spec, DetectionSpec)
     if use.content != "image" and (use.content or not has_processor):
         return tensors
     try:

@@ -44,8 +44,8 @@ def longest_input(model: OpenedModel) -> LongestInput:
     if isinstance(model, SpeechGenerator):
 
         def transcribe(num_files: int) -> list[Tensor]:  # Files run one at a time.
-            rate_hz = model.task.pipeline.feature_extractor.sampling_rate
-            model.task.pipeline(np.zeros(WINDOW_S * rate_hz, np.float32))
+            rate_hz = model.hub_task.pipeline.feature_extractor.sampling_rate
+            model.hub_task.pipeline(np.zeros(WINDOW_S * rate_hz, np.float32))
             return []
 
         return LongestInput(transcribe, "audio of an assumed hour", decoding_bytes=AUDIO_BYTES)

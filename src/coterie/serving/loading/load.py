@@ -15,6 +15,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
+from coterie.config.hub_specs import HubSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
@@ -49,6 +50,7 @@ from coterie.tasks.building.references import instantiate
 from coterie.tasks.building.table_task import build_model
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.samples import built
+from coterie.tasks.hub.model import build_hub_model
 from coterie.tasks.image_models import build_image_model
 from coterie.tasks.lightning.task import set_up_module
 from coterie.tasks.multi_task.network import MultiTaskNet
@@ -102,6 +104,8 @@ def build_from_job(source: Source, weights: Weights, signature: Signature) -> nn
             case MultiSpec():
                 network = {n: v for n, v in weights.items() if not n.startswith("balance.")}
                 return load_weights(_build_network(spec, root, weights), network)
+            case HubSpec():
+                return load_weights(build_hub_model(spec, root, weights), weights)
             case ImagesSpec():
                 return load_weights(build_image_model(spec, root, is_pretrained=False), weights)
             case TableSpec():

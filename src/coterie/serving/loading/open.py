@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from coterie.config.hub_specs import Seq2SeqSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
@@ -137,7 +138,7 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     trained = with_served_actions(trained, use_spec)
     transcribes = task_of(module) is Transcription and not (use_spec.shape or use_spec.transform)
     if (
-        found.is_huggingface
+        found.has_own_processor
         and (transcribes or huggingface.can_generate(module))
         and not use_spec.raw
     ):
@@ -160,14 +161,17 @@ def _generator(trained: TrainedModel, use: UseSpec) -> huggingface.TextGenerator
         task.language_options(use.language)
         given = found.name, trained.version, module, task.pipeline.tokenizer
         return SpeechGenerator(
-            *given, Batching("audio files differ in length"), columns=columns, task=task
+            *given, Batching("audio files differ in length"), columns=columns, hub_task=task
         )
     if module.main_input_name != huggingface.TOKENS:
         raise JobError(
             f"{found.name} generates text from `{module.main_input_name}`, which is not supported. "
             "Use it in a script, and start that with `coterie run`."
         )
-    tokenizer = huggingface.load_tokenizer(use.tokenizer or str(found.path), found.root)
+    place = str(found.path)
+    if isinstance(found.spec, Seq2SeqSpec):
+        place, columns = found.spec.pretrained, columns or (found.spec.text,)
+    tokenizer = huggingface.load_tokenizer(use.tokenizer or place, found.root)
     generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
     generator = replace(generator, max_tokens=use.max_tokens, columns=columns)
     return replace(generator, batching=generator_batching(generator))
@@ -196,7 +200,7 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
         ),
         logits=_logits(trained, outputs),
         metrics=trained.metrics,
-        task=task,
+        hub_task=task,
     )
     if isinstance(task, Detection):  # Testing its batches would take a minute on a CPU.
         return replace(model, batching=Batching("a detector reads one image at a time"))
@@ -269,7 +273,7 @@ def _find_signature(trained: TrainedModel, use: UseSpec) -> Signature:
         return huggingface.with_any_length(trained.signature)
     if trained.signature.inputs:
         return trained.signature
-    if source.is_huggingface:
+    if source.has_own_processor:
         return huggingface.describe_inputs(trained.module)
     if source.spec is not None:
         found = describe_data(from_spec(source.name, source.spec, source.root))

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from coterie.config.hub_specs import HubSpec
 from coterie.config.job import Job, load_run_job
 from coterie.config.task_specs import AnySpec, SeparateSpec
 from coterie.config.user_code import called_names
@@ -108,6 +109,11 @@ class Source:
     def is_huggingface(self) -> bool:
         """Whether it is a folder that `save_pretrained` wrote."""
         return any((self.path / name).is_file() for name in (CONFIG_FILE, ADAPTER_FILE))
+
+    @property
+    def has_own_processor(self) -> bool:
+        """Whether the model reads its inputs as its Hugging Face library does."""
+        return self.is_huggingface or isinstance(self.spec, HubSpec)
 
     @property
     def is_adapter(self) -> bool:

@@ -25,6 +25,7 @@ from coterie.data.samples.images import convert_image, decode_image
 from coterie.errors import JobError
 from coterie.machine.torch_modules import base_model, device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_text
+from coterie.serving.loading.load import say_once
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
 from coterie.serving.models.model import NOTICE, RERANKING, SPEECH, Arrays
@@ -89,7 +90,11 @@ class Ranking(HubTask):
             or getattr(config, "sbert_ce_default_activation_function", None)
             or ("Identity" if config.problem_type == "regression" else "Sigmoid")
         )
-        return getattr(torch.nn, named.rpartition(".")[2], torch.nn.Sigmoid)()
+        package, _, name = named.rpartition(".")
+        if package.partition(".")[0] in ("", "torch") and hasattr(torch.nn, name):
+            return getattr(torch.nn, name)()
+        say_once(f"The activation {named!r:.80} is not PyTorch's, so `score` uses a sigmoid.")
+        return torch.nn.Sigmoid()
 
     def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
         if INPUT in inputs and inputs[INPUT].ndim == 1:
@@ -146,6 +151,15 @@ class Tagging(PipelineTask):
         strategy = "first" if getattr(model, "continuing_subword_prefix", "") else "simple"
         options = {"aggregation_strategy": strategy, "stride": stride}
         return self._pipeline("TokenClassification", tokenizer=tokenizer, **options)
+
+    def accepts(self, inputs: Arrays) -> bool:
+        return True
+
+    def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
+        if super().accepts(inputs):
+            return super().predict(inputs, plain)
+        notice = "A pair of texts gets logits for its first tokens, and no entities. Send one text."
+        return {**(found := plain(inputs)), NOTICE: np.full(len(found[OUTPUT]), notice, object)}
 
     def find(self, raw: Any) -> list[dict[str, Any]]:
         return [each | {"score": float(each["score"])} for each in self.pipeline(as_text(raw))]
@@ -217,6 +231,8 @@ class Transcription(PipelineTask):
         limit = 0 if is_long else options.get("max_new_tokens", 0)
         is_cut = limit and len(pipeline.tokenizer(text, verbose=False).input_ids) >= limit
         notice = f"The transcript was cut off at {limit} tokens. Divide the audio." * is_cut
+        if (language or self.use.language) and "language" not in options:
+            notice = f"The model has no choice of language, so `language` has no effect. {notice}"
         return {"text": text, "segments": segments, "duration": duration_s, NOTICE: notice}
 
 
@@ -224,14 +240,14 @@ class Transcription(PipelineTask):
 class SpeechGenerator(huggingface.TextGenerator):
     """A model for speech recognition, whose only tensor is its transcript."""
 
-    task: Any = None
+    hub_task: Any = None
 
     inputs = (TensorSpec(INPUT, "BYTES", (-1,), "audio"),)
     outputs = (TensorSpec("text", "BYTES", (-1,), "text"),)
     preprocessing = Preprocessing(inputs, dict)
 
     def predict(self, inputs: Arrays) -> dict[str, Any]:
-        return {"text": self.task.predict(inputs, dict)["text"]}
+        return {"text": self.hub_task.predict(inputs, dict)["text"]}
 
 
 def find_task(module: Any, source: Source, use: UseSpec, content: str) -> HubTask | None:

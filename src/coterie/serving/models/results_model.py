@@ -22,11 +22,11 @@ class ResultsModel:
         return getattr(self.plain, name)
 
     def predict(self, inputs: Arrays) -> dict[str, Any]:
-        task = getattr(self.plain, "task", None)
+        task = getattr(self.plain, "hub_task", None)
         predict = getattr(self.plain, "predict_with_notices", self.plain.predict)
         applies = task is not None and task.accepts(inputs)
-        outputs = dict(self.task.predict(inputs, predict) if applies else predict(inputs))
-        if _truncates(self.plain) and not (applies and self.task.reads_long_inputs):
+        outputs = dict(self.hub_task.predict(inputs, predict) if applies else predict(inputs))
+        if _truncates(self.plain) and not (applies and self.hub_task.reads_long_inputs):
             outputs[NOTICE] = self._truncations(inputs) + outputs.get(NOTICE, "")
         return outputs
 
@@ -46,13 +46,13 @@ class ResultsModel:
 
 def with_results(model: Any) -> Any:
     """Wrap a model if it can have results or notices."""
-    has_more = getattr(model, "task", None) or hasattr(model, "predict_with_notices")
+    has_more = getattr(model, "hub_task", None) or hasattr(model, "predict_with_notices")
     is_wrapped = (has_more or _truncates(model)) and not is_language_model(model)
     return ResultsModel(model) if is_wrapped else model
 
 
 def task_name(model: Any) -> str:
-    return getattr(getattr(model, "task", None), "name", "")
+    return getattr(getattr(model, "hub_task", None), "name", "")
 
 
 def sample_warnings(outputs: Arrays, noun: str = "Sample") -> dict[str, list[str]]:

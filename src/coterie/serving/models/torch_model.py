@@ -54,7 +54,7 @@ class TorchModel:
     batching: Batching = field(default_factory=Batching)
     # The same model with only its sentence embedding, for which requests can share a batch.
     pooled: TorchModel | None = None
-    task: Any = None  # a `HubTask`, which `with_results` applies
+    hub_task: Any = None  # a `HubTask`, which `with_results` applies
     _device: torch.device = field(init=False, repr=False)
 
     def __post_init__(self) -> None:

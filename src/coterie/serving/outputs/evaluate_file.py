@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.config.chat_options import ChatOptions
+from coterie.config.hub_specs import DetectionSpec
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
@@ -87,8 +88,13 @@ def evaluate_file(
         return _evaluate_conversations(trained, path, merged, predict if has_agents else None)
     require_package("sklearn", "evaluation on a file", "tables")
     model = describe_model(trained, use)
-    if not isinstance(model, TorchModel) or (model.task and not _has_plain_scores(trained, model)):
-        return TaskEvaluation(model, DataSource.of(path), label or DEFAULT_LABEL, predict).scores()
+    if not isinstance(model, TorchModel) or (
+        model.hub_task and not _has_plain_scores(trained, model)
+    ):
+        label = label or getattr(trained.source.spec, "label", DEFAULT_LABEL)
+        return TaskEvaluation(
+            model, DataSource.of(path), label, predict, trained.source.spec
+        ).scores()
     if len(model.outputs) != 1:
         raise _not_comparable(model.name)
     if isinstance(spec := trained.source.spec, TableSpec):
@@ -111,12 +117,14 @@ def evaluate_file(
 
 def _has_plain_scores(trained: TrainedModel, model: TorchModel) -> bool:
     """Check whether a model with one output is a regression or a classifier, and does not rank."""
-    return model.task.name == RERANKING and bool(_loss_name(trained))
+    return model.hub_task.name == RERANKING and bool(_loss_name(trained))
 
 
 def warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
     """Warn if a file is among those of the model's run."""
     train = getattr(trained.source.spec, "train", None)
+    if isinstance(spec := trained.source.spec, DetectionSpec):
+        train = str(Path(spec.train, spec.annotations))
     own = DataSource.of(train if isinstance(train, str | list) else [], trained.source.root)
     if DataSource.of(path).overlaps(own):
         warn(path, ["The model was trained on this data, so it will score worse on new data."])

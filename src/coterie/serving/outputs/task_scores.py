@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import io
-import json
-from ast import literal_eval
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
@@ -16,20 +13,21 @@ from unicodedata import category
 
 import numpy as np
 
+from coterie.config.hub_specs import Seq2SeqSpec
 from coterie.config.installed import require_package
+from coterie.config.task_specs import TEST_LOSS
 from coterie.data.files.sources import DataSource, reading
 from coterie.data.samples.arrays import as_objects
-from coterie.data.samples.coco import Coco, annotation_files, read_coco
+from coterie.data.samples.coco import annotation_files, average_precisions, read_coco
 from coterie.data.samples.sample_files import warn
-from coterie.data.tables.csv_table import find_columns
-from coterie.data.tables.records import read_records as read_cells
 from coterie.errors import JobError
-from coterie.llm.training_data.chat_records import read_records
-from coterie.llm.training_data.chat_tokens import naming_place
-from coterie.serving.inputs.extra_column import TABLE_FILES
+from coterie.llm.training_data.chat_forms import parse_cell
+from coterie.llm.training_data.labelled_records import cell_text, read_labelled, text_pair
+from coterie.machine.torch_modules import eval_mode
 from coterie.serving.models.hub_tasks import Detection, Labelling, Ranking, Tagging, Transcription
 from coterie.serving.outputs.scores import Scores
 from coterie.tasks.datasets.data_signature import INPUT
+from coterie.tasks.hub.seq2seq import pair_losses, tokenize_pairs
 
 Metrics = dict[str, float]
 Span = tuple[int, int, str]
@@ -44,7 +42,8 @@ class TaskEvaluation:
     data: DataSource
     label: str
     predict: Callable[..., Any]
-    _num_samples: int = 0
+    spec: object = None  # the task of the model's run
+    _inputs: Sequence[Any] = ()
 
     def scores(self) -> Scores:
         methods: dict[type, Callable[[], Metrics]] = {
@@ -54,47 +53,39 @@ class TaskEvaluation:
             Ranking: self._ranking,
             Detection: self._objects,
         }
-        metrics = methods.get(type(getattr(self.model, "task", None)), self._texts)()
-        return Scores({n: float(v) for n, v in metrics.items()}, {"samples": self._num_samples})
+        metrics = methods.get(type(getattr(self.model, "hub_task", None)), self._texts)()
+        return Scores({n: float(v) for n, v in metrics.items()}, {"samples": len(self._inputs)})
 
     def _compare(self, columns: Sequence[str], output: str, parse: Callable[..., Any]) -> Any:
         """Return all labels and outputs. `parse` turns a folder and cells into input and label."""
-        names, rows = [*(self.model.columns or columns), self.label], []
+        names = [*(self.model.columns or columns), self.label]
         if len(names) != len(columns) + 1:
             raise JobError(f"`columns` must name {len(columns)} of the file's columns. Correct it.")
-        for file in self.data.files():
-            with reading(file):
-                if file.suffix in TABLE_FILES:  # This reader names a missing column.
-                    read_cells(file, names)
-                records, notes = read_records(file, [tuple(names)])
-                warn(file, notes)
-                for place, record in records:
-                    with naming_place(place):
-                        cells = record if isinstance(record, dict) else {}
-                        chosen = ([*cells.values()][n] for n in find_columns([*cells], names))
-                        rows.append((*parse(file.path.parent, *chosen), f"{file}, {place}"))
-        if not rows:
-            raise JobError(f"{self.data} has no records. Add some.")
-        inputs, labels, places = zip(*rows, strict=True)
-        self._num_samples = len(rows)
-        found = self.predict(self.model, {INPUT: np.array(inputs, object)}, places, output)
+        self._inputs, labels, places = zip(*read_labelled(self.data, names, parse), strict=True)
+        found = self.predict(self.model, {INPUT: np.array(self._inputs, object)}, places, output)
         return [*labels], [*found]
 
     def _texts(self) -> Metrics:
         require_package("sacrebleu", "the evaluation of generated texts")
         from sacrebleu import corpus_chrf
 
-        wanted, found = self._compare(["text"], "output", lambda _, *cells: map(_text, cells))
-        return {"chrf": corpus_chrf(found, [wanted]).score}
+        wanted, found = self._compare(["text"], "output", text_pair)
+        metrics, module = {"chrf": corpus_chrf(found, [wanted]).score}, self.model.module
+        if isinstance(self.spec, Seq2SeqSpec):  # Its run has printed the loss.
+            given = self.model.tokenizer, module.config, self.spec.max_length
+            pairs, _ = tokenize_pairs(self._inputs, wanted, *given)
+            with eval_mode(module):
+                metrics[TEST_LOSS] = float(sum(pair_losses(module, pairs)))
+        return metrics
 
     def _speech(self) -> Metrics:
         require_package("jiwer", "the evaluation of transcripts")
         import jiwer
 
         def parse(folder: Path, name: Any, label: Any) -> tuple[Path, str]:
-            if not (path := folder / _text(name)).is_file():
+            if not (path := folder / cell_text(name)).is_file():
                 raise JobError(f"There is no file {path}. Correct its name.")
-            return path, _text(label)
+            return path, cell_text(label)
 
         both = self._compare(["file_name"], "text", parse)
         wanted, found = ([*map(_spoken, each)] for each in both)
@@ -117,8 +108,8 @@ class TaskEvaluation:
         is_image = self.model.inputs[0].content == "image"
 
         def parse(folder: Path, cell: Any, label: Any) -> tuple[Any, set[str]]:
-            _check_known(names := [*map(str, _list(label))], self.model.task.classes)
-            return folder / _text(cell) if is_image else _text(cell), {*names}
+            _check_known(names := [*map(str, _list(label))], self.model.hub_task.classes)
+            return folder / cell_text(cell) if is_image else cell_text(cell), {*names}
 
         wanted, found = self._compare(["file_name" if is_image else "text"], "labels", parse)
         return _overlap(wanted, [{each["label"] for each in row} for row in found])
@@ -127,7 +118,7 @@ class TaskEvaluation:
         from sklearn.metrics import ndcg_score
 
         def parse(_: Path, query: Any, document: Any, label: Any) -> Any:
-            pair = [_text(query), _text(document)]
+            pair = [cell_text(query), cell_text(document)]
             with suppress(ValueError, TypeError):
                 if 0 <= float(label) < np.inf:
                     return pair, (query, float(label))
@@ -152,50 +143,19 @@ class TaskEvaluation:
         if len(files) != 1:
             choices = f" among {', '.join(map(str, files))}" * bool(files)
             raise JobError(f"A detector needs boxes in COCO's format. Name one JSON file{choices}.")
-        coco, task = read_coco(files[0]), self.model.task
-        used = [coco.classes[box["category_id"]] for each in coco.annotations for box in each]
+        coco, task = read_coco(files[0]), self.model.hub_task
         with reading(files[0]):
-            _check_known(used, self.model.module.config.id2label.values())
+            _check_known(coco.used_classes, self.model.module.config.id2label.values())
         use = {"threshold": task.use.threshold or 0.0}  # The metric covers all thresholds.
-        model = replace(self.model, task=replace(task, use=task.use.model_copy(update=use)))
-        self._num_samples, places = len(coco.paths), [*map(str, coco.paths)]
+        model = replace(self.model, hub_task=replace(task, use=task.use.model_copy(update=use)))
+        self._inputs, places = coco.paths, [*map(str, coco.paths)]
         found = self.predict(model, {INPUT: as_objects(coco.paths)}, places, "objects", use)
-        return average_precisions(coco, found)
-
-
-def average_precisions(coco: Coco, objects: Sequence[Any]) -> Metrics:
-    """Return COCO's mAP over the IoU thresholds from 0.5 to 0.95, and at 0.5 alone."""
-    from pycocotools.coco import COCO
-    from pycocotools.cocoeval import COCOeval
-
-    def as_annotation(found: Any) -> dict[str, Any]:
-        left, top, right, bottom = found["box"].values()
-        box = [left, top, right - left, bottom - top]
-        number = coco.classes.index(found["label"])
-        return {
-            "bbox": box,
-            "area": box[2] * box[3],
-            "category_id": number,
-            "score": found["score"],
-        }
-
-    def indexed(by_image: Any) -> Any:
-        boxes = ({**box, "image_id": n} for n, each in enumerate(by_image) for box in each)
-        (index := COCO()).dataset = {
-            "images": [{"id": number} for number in range(len(coco.paths))],
-            "categories": [{"id": number} for number in range(len(coco.classes))],
-            "annotations": [{**box, "id": number} for number, box in enumerate(boxes, 1)],
-        }
-        index.createIndex()
-        return index
-
-    found = ([as_annotation(o) for o in each if o["label"] in coco.classes] for each in objects)
-    with redirect_stdout(io.StringIO()):
-        evaluation = COCOeval(indexed(coco.annotations), indexed(found), "bbox")
-        evaluation.evaluate()
-        evaluation.accumulate()
-        evaluation.summarize()
-    return {"map": evaluation.stats[0], "map_50": evaluation.stats[1]}
+        numbers = {name: number for number, name in enumerate(coco.classes)}
+        objects = [
+            [(numbers.get(o["label"], -1), o["score"], o["box"].values()) for o in each]
+            for each in found
+        ]
+        return average_precisions(coco.annotations, objects)
 
 
 def labelled_spans(text: Any, labels: list[Any]) -> tuple[str, set[Span]]:
@@ -257,17 +217,9 @@ def _check_known(names: Sequence[str], known: Any) -> None:
         raise JobError(f"The model has no class {min(unknown)!r:.60}. Use one of {choices:.400}.")
 
 
-def _text(cell: Any) -> str:
-    if not isinstance(cell, str | int | float) or not str(cell).strip():
-        raise JobError(f"A text is expected instead of {cell!r:.60}. Add it, or remove the record.")
-    return str(cell)
-
-
 def _list(cell: Any) -> list[Any]:
     """Read a list, which a table holds as JSON, as Python's text or as names with commas."""
     if cell is None or not (text := str(cell).strip()):
         raise JobError("The label is missing. Write [] if none applies, or remove the record.")
-    for parse in (json.loads, literal_eval) if text[0] == "[" else ():
-        with suppress(ValueError, TypeError, SyntaxError, RecursionError):
-            return [*parse(cell)]
+    cell = parse_cell(cell, starts=("[",))
     return cell if isinstance(cell, list) else [*filter(None, map(str.strip, text.split(",")))]

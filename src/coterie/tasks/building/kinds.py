@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
+from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -40,6 +41,8 @@ from coterie.tasks.collecting import collector_of
 from coterie.tasks.datasets.columns import temporary_ray_client
 from coterie.tasks.datasets.passes import seeded_rng
 from coterie.tasks.fine_tuning import LanguageModel
+from coterie.tasks.hub.detection import ObjectDetection
+from coterie.tasks.hub.seq2seq import Seq2Seq
 from coterie.tasks.images import images_task
 from coterie.tasks.lightning import Lightning
 from coterie.tasks.multi_task.task import MultiTask, UnfitTask
@@ -95,7 +98,7 @@ def from_spec(
     if use is not None and use.transform:
         resolve(use.transform, root)  # fail now instead of after training
     with temporary_ray_client():
-        return validate_task(adapt(_build_task(name, spec, root)))
+        return validate_task(adapt(build_task(name, spec, root)))
 
 
 def load_task_data(job: Job) -> None:
@@ -107,7 +110,7 @@ def load_task_data(job: Job) -> None:
             if isinstance(spec, LanguageModelSpec):
                 LanguageModel(name, spec, job.root)
             elif not isinstance(spec, ReinforcementSpec):
-                _build_task(name, spec, job.root)
+                build_task(name, spec, job.root)
 
 
 def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> NamedTask:
@@ -118,7 +121,8 @@ def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> 
     return _build_on_datasets(name, spec, root, lambda ref, _: train if ref is spec.train else test)
 
 
-def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
+def build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
+    """Read the data of a task, without building its model."""
     match spec:
         case MultiSpec():
             return _build_multitask(name, spec, root)
@@ -126,6 +130,10 @@ def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
             return load_table_task(name, spec, root)
         case ReinforcementSpec():
             return reinforcement_task(name, spec, root)
+        case Seq2SeqSpec():
+            return Seq2Seq(name, spec, root)
+        case DetectionSpec():
+            return ObjectDetection(name, spec, root)
         case ImagesSpec():
             return images_task(name, spec, root)
         case SeparateSpec():

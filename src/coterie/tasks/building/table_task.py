@@ -33,6 +33,7 @@ from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
+from coterie.tasks.hub.classifier import TextClassifier
 from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
@@ -91,6 +92,8 @@ def _digest(dataset: object) -> str:
 
 def build_model(spec: TableSpec, root: str, is_pretrained: bool = True) -> nn.Module:
     """Create the model of a table task. Without `is_pretrained`, no weights are downloaded."""
+    if spec.pretrained_head:
+        return TextClassifier(spec, root, is_pretrained)
     encoder = load_encoder(spec.pretrained, root, is_pretrained) if spec.pretrained else None
     features = TableFeatures(spec.inputs, encoder)
     sizes = features.num_features, len(spec.classes or [0])

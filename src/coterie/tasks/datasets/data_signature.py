@@ -16,6 +16,7 @@ from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import MAX_NAME_CHARS, MAX_NAMES, InputTensor, Signature
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.fine_tuning import LanguageModel
+from coterie.tasks.hub.base import HubTraining
 from coterie.tasks.huggingface import LABELS
 from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.outputs import ANSWER_SPAN
@@ -51,6 +52,8 @@ def describe_data(task: IndexedTask) -> Signature:
     """
     if isinstance(task, LanguageModel | PostTrainingData):
         return task.signature
+    if isinstance(task, HubTraining):  # The model's own processor describes its inputs.
+        return Signature()
     datasets = [*datasets_of(task, "train"), *datasets_of(task, "test")]
     inputs: tuple[InputTensor, ...] = ()
     raw: dict[str, Any] = {}

@@ -1,0 +1,71 @@
+"""The `task` sections that fine-tune an encoder-decoder or a detector. No torch is imported."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from coterie.config.data_names import DataNames, Encoding
+from coterie.config.fields import JobSection, Positive
+from coterie.config.images_spec import Name
+
+
+class HubSpec(JobSection):
+    """The keys that the tasks with a Hugging Face model's own loss share."""
+
+    pretrained: Name
+    """The Hub ID or folder of the model to fine-tune."""
+    holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] | None = None
+    """The fraction of the samples that is held out if the job names no test data. The default is
+    0.05, but at most 200 samples."""
+    max_grad_norm: Positive | None = 1.0
+    """The norm to which gradients are clipped."""
+
+    @property
+    def scores(self) -> tuple[str, ...]:
+        return ()
+
+
+class Seq2SeqSpec(HubSpec):
+    """Fine-tuning of an encoder-decoder, such as T5 or BART, on pairs of texts."""
+
+    kind: Literal["seq2seq"] = "seq2seq"
+    """Selects training on pairs of texts."""
+    train: DataNames
+    """The training data: a file or pattern relative to `root`, a dataset on the Hub, or a list of
+    these."""
+    test: DataNames | None = None
+    """The data on which the model is evaluated. By default, a part of `train` is held out."""
+    encoding: Encoding | None = None
+    """The encoding of the files that are not in Unicode."""
+    text: Name = "text"
+    """The column that the model reads."""
+    label: Name = "label"
+    """The column that the model learns to write."""
+    max_length: Annotated[int, Field(strict=True, ge=2)] | None = None
+    """The number of tokens after which training truncates a text or a label. The default is the
+    model's limit."""
+
+
+class DetectionSpec(HubSpec):
+    """Fine-tuning of an object detector, such as DETR, on boxes in COCO's format."""
+
+    kind: Literal["detection"] = "detection"
+    """Selects object detection."""
+    train: Name
+    """The folder that holds the images and their annotations, relative to `root`."""
+    annotations: Name
+    """The JSON file with the training annotations, relative to `train`."""
+    test: Name | None = None
+    """The folder that holds the test data. The default is `train`."""
+    test_annotations: Name | None = None
+    """The JSON file on which the model is evaluated, relative to `test`. By default, some training
+    images are held out."""
+    classes: Annotated[list[Name], Field(min_length=1)] | None = None
+    """The names of the categories, in the order of the model's outputs. By default, the model keeps
+    its own classes."""
+
+    @property
+    def scores(self) -> tuple[str, ...]:
+        return "map", "map_50"

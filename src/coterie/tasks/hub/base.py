@@ -1,0 +1,95 @@
+"""What the tasks with a Hugging Face model's own loss share."""
+
+from __future__ import annotations
+
+import abc
+import hashlib
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Any, ClassVar
+
+from torch import Tensor, nn
+
+from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
+from coterie.errors import JobError
+from coterie.llm.training_data.validation_split import held_out_records
+from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.runs.verdict import BASE_MODEL
+from coterie.tasks.datasets.samples import read_samples
+from coterie.tasks.hooks import NormClipping, Progress, TrainingHooks
+from coterie.tasks.hub.model import build_hub_model, processor_of
+from coterie.tasks.sharing.loading import LoadedData, load_data
+from coterie.types import Batch
+
+
+class HubTraining(abc.ABC):
+    """A task whose batches are lists of samples, which its loss passes to the model's processor."""
+
+    kind: ClassVar[str]
+    score_batch_size: int
+    is_divisible = True
+
+    def __init__(self, name: str, spec: Seq2SeqSpec | DetectionSpec, root: str) -> None:
+        self.name, self.spec, self.root = name, spec, root
+        self.args = spec.model_dump(exclude={"kind"})
+        self.processor = processor_of(spec, root)
+        data = load_data(f"{spec.train} for {name}", self.read)
+        (self.train, self.test), self.summary = data.datasets, data.summary
+        self.num_train, self.num_test = map(len, data.datasets)
+        self.examples_digest = data.summary["digests"][0]
+
+    @abc.abstractmethod
+    def read(self) -> LoadedData:
+        """Return the training and test samples, with their `digests` in the summary."""
+
+    @abc.abstractmethod
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor: ...
+
+    @abc.abstractmethod
+    def score_batch(self, model: nn.Module, batch: Batch) -> Any:
+        """Return what `combine_scores` needs from a test batch."""
+
+    @abc.abstractmethod
+    def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]: ...
+
+    def hold_out(self, samples: Sequence[Any], keys: Sequence[Hashable]) -> list[list[Any]]:
+        """Return the training and test samples. Those with equal keys stay on one side."""
+        if len(held := held_out_records(keys, self.spec.holdout)) == len(samples):
+            raise JobError(f"{self.spec.train} has too few samples to hold some out. Add more.")
+        return [[s for n, s in enumerate(samples) if (n in held) == side] for side in (False, True)]
+
+    def build(self) -> nn.Module:
+        model: nn.Module = build_hub_model(self.spec, self.root)
+        return model.train()
+
+    def fetch(self, indices: Sequence[int]) -> Batch:
+        return Batch(read_samples(self.train, indices), len(indices))
+
+    def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:
+        return NormClipping(model, self.spec.max_grad_norm)
+
+    def score(self, model: nn.Module) -> dict[str, float]:
+        with eval_mode(model):
+            return self.combine_scores(output for _, output in self.score_batches(model))
+
+    def score_batches(
+        self, model: nn.Module, bounds: Sequence[int] = ()
+    ) -> Iterator[tuple[int, Any]]:
+        bounds = bounds or [*range(0, self.num_test, self.score_batch_size), self.num_test]
+        for start, stop in pairwise(bounds):
+            batch = Batch(read_samples(self.test, range(start, stop)), stop - start)
+            yield batch.size, self.score_batch(model, batch)
+
+    def trivial_scores(self, model: nn.Module) -> tuple[str, dict[str, float]]:
+        """Evaluate the pretrained model, unless it has other classes."""
+        if getattr(self.spec, "classes", None):
+            return "", {}
+        return BASE_MODEL, self.score(self.build().to(device_of(model)))
+
+
+def digest(samples: Iterable[Any]) -> str:
+    """Return a hash of plain values, by which agents detect that their data differs."""
+    total = hashlib.sha256()
+    for sample in samples:
+        total.update(ascii(sample).encode())
+    return total.hexdigest()

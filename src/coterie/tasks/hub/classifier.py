@@ -1,0 +1,76 @@
+"""The model of a table whose one text goes through a pretrained encoder with its own head."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.config.table_spec import TableSpec
+from coterie.data.features.table_codes import num_tokens
+from coterie.data.pretrained.base_model import find_folder
+from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.whole_model import head_weights, load_model
+from coterie.tasks.hub.model import with_classes
+from coterie.tasks.optimizers import IS_HEAD
+from coterie.tasks.table_features import check_length
+from coterie.tasks.text_groups import encode_texts
+
+HEAD_STD = 0.02
+
+
+class TextClassifier(nn.Module):
+    """Passes the codes of a table to a model of `AutoModelForSequenceClassification`."""
+
+    def __init__(self, spec: TableSpec, root: str, is_pretrained: bool) -> None:
+        super().__init__()
+        assert spec.pretrained
+        source = find_folder(spec.pretrained, root, with_weights=is_pretrained) or spec.pretrained
+        problem = "single_label_classification" if spec.classes else "regression"
+        config = with_classes(str(source), spec.classes or [spec.label], problem_type=problem)
+        import transformers
+
+        kind = transformers.AutoModelForSequenceClassification
+        options = {"config": config, "dtype": torch.float32, "trust_remote_code": False}
+        if is_pretrained:
+            self.model: Any = load_model(source, kind.__name__, new_weights=_new_weights, **options)
+        else:
+            with pretrained_errors(source):
+                self.model = kind.from_config(**options)
+        if not spec.classes or load_config(source).id2label != config.id2label:
+            for parameter in _last_layer(self.model).parameters():  # It may know other classes.
+                nn.init.normal_(parameter, std=HEAD_STD * (parameter.dim() - 1))
+                vars(parameter)[IS_HEAD] = True
+        check_length(spec.inputs[0], self.model.base_model)
+        self.num_tokens = num_tokens(spec.inputs[0])
+        self.mean, self.std = spec.label_mean, spec.label_std
+        self.train()
+
+    def forward(self, codes: Tensor) -> Tensor:
+        logits = encode_texts(self.model, codes[:, -self.num_tokens :].long(), _logits)
+        return logits * self.std + self.mean
+
+    def exported(self) -> Any:
+        """Return a transformers model with the same outputs."""
+        layer = _last_layer(model := deepcopy(self.model))
+        layer.weight.data *= self.std
+        layer.bias.data = layer.bias.data * self.std + self.mean
+        return model
+
+
+def _logits(model: Any, tokens: Tensor) -> Any:
+    mask = tokens >= 0
+    tokens = tokens.clamp(min=0)
+    return model(input_ids=tokens, attention_mask=mask.long()).logits
+
+
+def _new_weights(model: Any) -> set[str]:
+    return head_weights(model) | {name for name in model.state_dict() if ".pooler." in name}
+
+
+def _last_layer(model: Any) -> nn.Linear:
+    layers = (each for each in model.modules() if isinstance(each, nn.Linear))
+    return [each for each in layers if each.out_features == model.config.num_labels][-1]

@@ -1,0 +1,104 @@
+"""Trains an object detector on boxes in COCO's format."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from torch import Tensor, nn
+
+from coterie.config.hub_specs import DetectionSpec
+from coterie.config.task_specs import TEST_LOSS
+from coterie.data.files.sources import reading
+from coterie.data.samples.coco import average_precisions, read_coco
+from coterie.data.samples.images import convert_image, decode_image
+from coterie.errors import JobError
+from coterie.machine.torch_modules import device_of
+from coterie.tasks.datasets.samples import to_device
+from coterie.tasks.hub.base import HubTraining, digest
+from coterie.tasks.hub.model import place_of, with_classes
+from coterie.tasks.sharing.loading import LoadedData
+from coterie.types import Batch
+
+Annotated = tuple[Path, list[dict[str, Any]]]
+
+
+@dataclass(frozen=True)
+class ImageFiles:
+    """The bytes of image files with their annotations, which are smaller to send than pixels."""
+
+    samples: Sequence[Annotated]
+
+    def __len__(self) -> int:
+        return len(self.samples)
+
+    def __getitem__(self, index: int) -> tuple[bytes, Any]:
+        path, boxes = self.samples[index]
+        with reading(path):
+            return path.read_bytes(), boxes
+
+
+class ObjectDetection(HubTraining):
+    """Minimises the model's own loss on each agent's part of a batch."""
+
+    kind = "detection"
+    spec: DetectionSpec
+    score_batch_size = 1  # Padding would make the scores differ from those of `predict`.
+
+    def read(self) -> LoadedData:
+        spec = self.spec
+        train = self._read(spec.train, spec.annotations)
+        if spec.test_annotations:
+            sides = [train, self._read(spec.test or spec.train, spec.test_annotations)]
+        elif spec.test:
+            raise JobError("`task.test` needs `task.test_annotations`. Name its JSON file.")
+        else:
+            contents = [hashlib.sha256(path.read_bytes()).digest() for path, _ in train]
+            sides = self.hold_out(train, contents)
+        for noun, side in zip(("training", "test"), sides, strict=True):
+            if not any(boxes for _, boxes in side):
+                raise JobError(f"No {noun} image has a box. Add some, or change --validation.")
+        digests = [digest((p.name, p.stat().st_size, boxes) for p, boxes in s) for s in sides]
+        return LoadedData([*map(ImageFiles, sides)], {"digests": digests})
+
+    def _read(self, folder: str, name: str) -> list[Annotated]:
+        """Read a file of annotations, and number its categories as the model does."""
+        coco = read_coco(path := Path(self.root, folder, name), within=Path(self.root, folder))
+        config = with_classes(place_of(self.spec, self.root), self.spec.classes)
+        numbers = {name: number for number, name in config.id2label.items()}
+        if unknown := [each for each in coco.used_classes if each not in numbers]:
+            raise JobError(f"{path} has the category {unknown[0]!r:.60}. Add it to `task.classes`.")
+        return [
+            (
+                image,
+                [box | {"category_id": numbers[coco.classes[box["category_id"]]]} for box in own],
+            )
+            for image, own in zip(coco.paths, coco.annotations, strict=True)
+        ]
+
+    def _forward(self, model: nn.Module, batch: Batch) -> tuple[Any, list[tuple[int, int]]]:
+        """Return the model's outputs, and the height and width of each image."""
+        images = [convert_image(decode_image(content), "RGB") for content, _ in batch.data]
+        annotations = [{"image_id": 0, "annotations": boxes} for _, boxes in batch.data]
+        inputs = dict(self.processor(images=images, annotations=annotations, return_tensors="pt"))
+        inputs["labels"] = [*map(dict, inputs["labels"])]
+        return model(**to_device(inputs, device_of(model))), [each.size[::-1] for each in images]
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        loss: Tensor = self._forward(model, batch)[0].loss
+        return loss
+
+    def score_batch(self, model: nn.Module, batch: Batch) -> Any:
+        outputs, sizes = self._forward(model, batch)
+        (found,) = self.processor.post_process_object_detection(outputs, 0.0, sizes)
+        columns = found["labels"], found["scores"], found["boxes"].int()  # as its pipeline does
+        objects = [*zip(*(each.tolist() for each in columns), strict=True)]
+        return outputs.loss.item(), batch.data[0][1], objects
+
+    def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
+        losses, annotations, objects = zip(*outputs, strict=True)
+        return average_precisions(annotations, objects) | {TEST_LOSS: fmean(losses)}

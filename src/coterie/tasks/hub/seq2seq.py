@@ -1,0 +1,150 @@
+"""Trains an encoder-decoder on pairs of texts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from statistics import fmean
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
+
+from coterie.config.hub_specs import Seq2SeqSpec
+from coterie.config.task_specs import TEST_LOSS
+from coterie.data.files.sources import DataSource
+from coterie.data.pretrained.loading import load_config, max_positions
+from coterie.data.samples.sample_files import warn
+from coterie.errors import JobError
+from coterie.llm.training_data.labelled_records import read_labelled, text_pair
+from coterie.machine.torch_modules import IGNORED, device_of
+from coterie.tasks.base import MAX_COSTS
+from coterie.tasks.hub.base import HubTraining, digest
+from coterie.tasks.hub.model import place_of
+from coterie.tasks.sharing.loading import LoadedData
+from coterie.tasks.text_groups import length_groups
+from coterie.types import Batch
+
+Pair = tuple[list[int], list[int]]  # the tokens of a text and of its label
+MICRO_BATCH_TOKENS = 4096
+PASS_TOKENS = 256  # A pass also adds up the gradients of all weights.
+TEXTS_AT_ONCE = 1024
+
+
+class Seq2Seq(HubTraining):
+    """Minimises the mean cross-entropy of all label tokens in a batch."""
+
+    kind = "seq2seq"
+    spec: Seq2SeqSpec
+    score_batch_size = 8
+    is_weighted = True
+    _max_tokens = MICRO_BATCH_TOKENS
+
+    def read(self) -> LoadedData:
+        train = self._read(self.spec.train)
+        if self.spec.test:
+            test = self._read(self.spec.test)
+            seen = {tuple(text) for text, _ in train}
+            if num := sum(tuple(text) in seen for text, _ in test):
+                note = f"{num:,} of its texts are also trained on, so the test loss is too low."
+                warn(DataSource.of(self.spec.test), [note])
+        else:
+            train, test = self.hold_out(train, [tuple(text) for text, _ in train])
+        test.sort(key=_length)
+        costs = [*map(_length, train)] if len(train) <= MAX_COSTS else []
+        return LoadedData([train, test], {"digests": [digest(train), digest(test)], "costs": costs})
+
+    def _read(self, names: str | list[str]) -> list[Pair]:
+        spec = self.spec
+        data = DataSource.of(names, self.root).read_as(spec.encoding)
+        texts, labels, _ = zip(
+            *read_labelled(data, [spec.text, spec.label], text_pair), strict=True
+        )
+        config = load_config(place_of(spec, self.root))
+        pairs, notes = tokenize_pairs(texts, labels, self.processor, config, spec.max_length)
+        warn(data, notes)
+        return pairs
+
+    @cached_property
+    def sample_costs(self) -> tuple[int, ...]:
+        return tuple(self.summary["costs"])
+
+    def weight(self, model: nn.Module, batch: Batch) -> float:
+        return float(_num_labels(batch.data))
+
+    def partial_losses(self, model: nn.Module, batch: Batch) -> Iterator[Tensor]:
+        return pair_losses(model, batch.data, self._max_tokens)
+
+    def use_less_memory(self) -> bool:
+        self._max_tokens //= 2
+        return self._max_tokens > 0
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        return torch.stack([*self.partial_losses(model, batch)]).sum()
+
+    def score_batch(self, model: nn.Module, batch: Batch) -> tuple[float, float]:
+        return self.loss(model, batch).item(), self.weight(model, batch)
+
+    def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
+        return {TEST_LOSS: fmean(*zip(*outputs, strict=True))}
+
+
+def tokenize_pairs(
+    texts: Sequence[str], labels: Sequence[str], tokenizer: Any, config: Any, max_length: int | None
+) -> tuple[list[Pair], list[str]]:
+    """Return the tokens of each pair, and warnings about what the tokens do not cover."""
+    if hasattr(tokenizer, "src_lang") and not getattr(tokenizer, "tgt_lang", None):
+        raise JobError(
+            "The model's tokenizer needs to know the languages. Load it with `src_lang` and "
+            "`tgt_lang`, save it beside the model with save_pretrained, and name that folder."
+        )
+    limit = min(filter(None, [tokenizer.model_max_length, max_positions(config)]))
+    if max_length and max_length > limit:
+        raise JobError(f"The model reads at most {limit} tokens. Lower --max-length.")
+    limit = max_length or limit
+    sides, notes = [], []
+    for noun, key, given in (("texts", "text", texts), ("labels", "text_target", labels)):
+        parts = (given[n : n + TEXTS_AT_ONCE] for n in range(0, len(given), TEXTS_AT_ONCE))
+        rows = [ids for p in parts for ids in tokenizer(**{key: [*p]}, verbose=False).input_ids]
+        for n in (long := [n for n, ids in enumerate(rows) if len(ids) > limit]):
+            rows[n] = tokenizer(**{key: given[n]}, truncation=True, max_length=limit).input_ids
+        if long:
+            notes.append(f"{len(long):,} of {len(rows):,} {noun} are truncated to {limit} tokens.")
+        unknown_id = tokenizer.unk_token_id
+        if unknown := [text for text, ids in zip(given, rows, strict=True) if unknown_id in ids]:
+            notes.append(
+                f"{len(unknown):,} of {len(rows):,} {noun}, such as {unknown[0][:60]!r}, have "
+                "characters that the model can neither read nor write. If they matter, choose a "
+                "model for that language."
+            )
+        sides.append(rows)
+    return [*zip(*sides, strict=True)], notes
+
+
+def pair_losses(
+    model: Any, pairs: Sequence[Pair], max_tokens: int = MICRO_BATCH_TOKENS
+) -> Iterator[Tensor]:
+    """Yield the terms of the mean loss, for micro-batches of similar length."""
+    device, total = device_of(model), _num_labels(pairs)
+    lengths = [*map(_length, pairs)]
+    for group in length_groups(lengths, PASS_TOKENS if device.type == "cpu" else max_tokens):
+        size = max(1, max_tokens // lengths[group[-1]])
+        for start in range(0, len(group), size):
+            part = [pairs[n] for n in group[start : start + size]]
+            tokens, labels = (
+                pad_sequence([*map(torch.tensor, side)], True, IGNORED).to(device)
+                for side in zip(*part, strict=True)
+            )
+            mask = tokens != IGNORED
+            tokens = tokens.where(mask, model.config.pad_token_id or 0)
+            outputs = model(tokens, attention_mask=mask.long(), labels=labels, use_cache=False)
+            yield outputs.loss * (_num_labels(part) / total)
+
+
+def _length(pair: Pair) -> int:
+    return sum(map(len, pair))
+
+
+def _num_labels(pairs: Iterable[Pair]) -> int:
+    return sum(len(label) for _, label in pairs)

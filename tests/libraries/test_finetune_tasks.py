@@ -1,0 +1,186 @@
+"""`finetune` trains a model for what it is for, and the result reproduces the printed score."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from typer.testing import CliRunner
+
+import coterie
+from coterie.cli import app
+from coterie.config.job import load_job
+from coterie.launch.jobs.model_kind import find_kind
+from coterie.tasks.building.kinds import build_task
+from coterie.tasks.sharing.codec import decode, encode
+from coterie.training.job_setup import setup_from_job
+from coterie.types import Batch
+from tests.libraries.tiny_models import save_with_words, transformers
+from tests.support.llm.finetuning import finetune
+from tests.support.simulate import simulate
+from tests.support.simulated_jobs import world
+
+pd = pytest.importorskip("pandas")
+SIZES = {
+    "hidden_size": 16,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "intermediate_size": 16,
+}
+TEXTS = [" ".join(f"w{3 + (n + k) % 29}" for k in range(1 + n * n // 4)) for n in range(24)]
+LABELS = [" ".join(["w4"] * (1 + n % 3)) for n in range(24)]
+
+
+@pytest.fixture(autouse=True)
+def _in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    torch.manual_seed(0)
+    pd.DataFrame({"原文": TEXTS, "label": LABELS}).to_csv("rows.csv", index=False)
+
+
+def bert():
+    config = transformers.BertConfig(vocab_size=32, initializer_range=0.5, **SIZES)
+    save_with_words(transformers.BertForMaskedLM(config), Path("base"))
+
+
+def t5():
+    sizes = {"d_model": 16, "d_kv": 8, "d_ff": 16, "num_layers": 1, "num_heads": 2}
+    config = transformers.T5Config(
+        vocab_size=32, decoder_start_token_id=0, dropout_rate=0.0, **sizes
+    )
+    model = transformers.T5ForConditionalGeneration(config)
+    model.lm_head.weight = torch.nn.Parameter(torch.randn(32, 16))  # untied, as in Flan-T5
+    model.generation_config.max_new_tokens = 3
+    save_with_words(model, Path("base"))
+
+
+def yolos(box=(10, 15, 20, 30), width=40):
+    config = transformers.YolosConfig(
+        **SIZES, num_detection_tokens=3, id2label={0: "ant", 1: "cat"}
+    )
+    transformers.YolosForObjectDetection(config).save_pretrained("base")
+    settings = {
+        "image_processor_type": "YolosImageProcessor",
+        "size": {"shortest_edge": 32, "longest_edge": 64},
+    }
+    Path("base/preprocessor_config.json").write_text(json.dumps(settings))
+    Path("coco/annotations").mkdir(parents=True)
+    for split, category in (("train2017", 7), ("val2017", 0)):
+        Path("coco", split).mkdir()
+        for n in range(4):
+            Image.new("RGB", (40, 60 + n), (category, 50 * n, 0)).save(f"coco/{split}/{n}.png")
+        coco = {
+            "images": [{"id": n, "file_name": f"{n}.png", "width": width} for n in range(4)],
+            "categories": [{"id": category, "name": "犬"}, {"id": 3, "name": "unused"}],
+            "annotations": [
+                {"image_id": n, "category_id": category, "bbox": box} for n in (1, 2, 3)
+            ],
+        }
+        Path(f"coco/annotations/instances_{split}.json").write_text(json.dumps(coco))
+
+
+def train(arguments):
+    """Train, resume and export, and return the scores of the last weights."""
+    for options in (["--steps=1"], ["--steps=2", "--resume"]):
+        summary, screen = finetune("--agents=1", "--name=run", *options, arguments=arguments)
+        assert "error" not in summary, screen
+    assert (summary["steps"], Path(summary["folder"]).name) == (2, "run")
+    result = CliRunner().invoke(app, "export run --to huggingface --step latest --out out")
+    assert result.exit_code == 0, result.output
+    return summary["metrics"]
+
+
+def written_job(arguments):
+    return load_job(finetune("--dry-run", arguments=arguments)[0]["job"])
+
+
+@pytest.mark.parametrize("labels", [LABELS, np.linspace(100, 200, 24)], ids=["classes", "numbers"])
+def test_an_encoder_becomes_a_classifier_of_transformers(labels):
+    bert()
+    pd.DataFrame({"text": TEXTS, "label": labels, "leak": labels}).to_csv("rows.csv", index=False)
+    train("base rows.csv --max-length 64" + " --objective classification" * (labels is LABELS))
+    rows = coterie.predict("run", "rows.csv", step="latest")
+    wanted = transformers.pipeline("text-classification", "out")(TEXTS, truncation=True)
+    found = [row.get("probability") or row["output"] for row in rows]
+    np.testing.assert_allclose(np.ravel(found), [each["score"] for each in wanted], rtol=1e-5)
+    assert [row.get("prediction", "label") for row in rows] == [each["label"] for each in wanted]
+
+
+def test_an_encoder_decoder_reproduces_its_loss_and_its_texts():
+    t5()
+    scores = train("base rows.csv --validation rows.csv")
+    found = coterie.evaluate("run", "rows.csv", step="latest")
+    model = transformers.AutoModelForSeq2SeqLM.from_pretrained("out")
+    tokenizer = transformers.AutoTokenizer.from_pretrained("out")
+    samples = [tokenizer(a, text_target=b) for a, b in zip(TEXTS, LABELS, strict=True)]
+    batch = transformers.DataCollatorForSeq2Seq(tokenizer)(samples)
+    wanted = pytest.approx(model(**batch).loss.item(), rel=1e-5)
+    assert (scores["test_loss"], found["test_loss"]) == (wanted, wanted)
+    del batch["labels"]
+    texts = tokenizer.batch_decode(model.generate(**batch), skip_special_tokens=True)
+    assert [row["output"] for row in coterie.predict("run", "rows.csv", step="latest")] == texts
+
+
+def test_two_agents_learn_pairs_as_one_does():
+    t5()
+    job = written_job("base rows.csv --steps=2 --strategy=all-reduce --set agents.use_all=true")
+    runs = [simulate(job, setup_from_job(job, "cpu"), world(names)) for names in ("a", "ab")]
+    weights = [run.workers["a"].learner.model.state_dict() for run in runs]
+    torch.testing.assert_close(*weights, atol=2e-5, rtol=0)
+
+
+def test_what_pairs_lose_is_reported():
+    t5()
+    pairs = [{"en": text, "de": "w4"} for text in [*TEXTS, "", "ü"]]
+    pd.DataFrame({"translation": pairs}).to_parquet("rows.parquet")
+    _, screen = finetune("--dry-run", arguments="base rows.parquet --label de --max-length 130")
+    for note in ("is missing: row 25", "1 of 25 texts are truncated", "such as 'ü'"):
+        assert note in screen
+
+
+def test_a_detector_reproduces_its_score_and_its_boxes():
+    yolos()
+    scores = train("base coco")
+    found = coterie.evaluate("run", "coco/annotations/instances_val2017.json", step="latest")
+    assert found["map"] == pytest.approx(scores["map"]) != 0
+    rows = coterie.predict("run", "coco/val2017", step="latest", use={"threshold": 0})
+    wanted = transformers.pipeline("object-detection", "out")("coco/val2017/0.png", threshold=0)
+    assert (rows[0]["objects"], wanted[0]["label"]) == (wanted, "犬")
+
+
+@pytest.mark.parametrize(("save", "data"), [(t5, "rows.csv"), (yolos, "coco")])
+def test_samples_can_be_sent_to_another_machine(save, data):
+    save()
+    task = build_task("run", written_job(f"base {data} --validation 0.5").task, ".")
+    model, batch = task.build(), task.fetch([0, 1])
+    assert task.loss(model, Batch(decode(encode(batch.data)), 2)) == task.loss(model, batch)
+
+
+@pytest.mark.parametrize(
+    ("save", "arguments", "problem"),
+    [
+        (bert, "rows.csv --lora 4", "--lora does not apply"),
+        (bert, "rows.csv --objective classification --max-length 600", "at most 512"),
+        (bert, "rows.csv --label german", "german"),
+        (t5, "rows.csv --reward number", "--reward does not apply"),
+        (t5, "rows.csv --columns system=a", "Remove system"),
+        (t5, "rows.csv --validation 0", "held-out"),
+        (yolos, "rows.csv", "COCO"),
+        (yolos, "coco --set task.annotations=../rows.csv", "outside"),
+        (lambda: yolos(box=(0.1, 0.1, 0.5, 0.5)), "coco", "in pixels"),
+        (lambda: yolos(width=60), "coco", "upright image"),
+        (lambda: transformers.WhisperConfig().save_pretrained("base"), "rows.csv", "cannot train"),
+        (lambda: transformers.Wav2Vec2Config().save_pretrained("base"), "rows.csv", "cannot train"),
+    ],
+)
+def test_a_dry_run_refuses_what_cannot_be_trained(save, arguments, problem):
+    save()
+    assert problem in finetune("--dry-run", arguments=f"base {arguments}")[0]["error"]
+    assert not [*Path().glob("*.yaml")]
+
+
+def test_an_encoder_that_was_trained_as_a_decoder_is_a_language_model():
+    transformers.BertConfig(is_decoder=True).save_pretrained("base")
+    assert find_kind("base") is None
