@@ -1,12 +1,14 @@
 """`finetune` trains a model for what it is for, and the result reproduces the printed score."""
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from PIL import Image
+from torch.utils.flop_counter import FlopCounterMode
 from typer.testing import CliRunner
 
 import coterie
@@ -14,6 +16,7 @@ from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.launch.jobs.model_kind import find_kind
 from coterie.tasks.building.kinds import build_task
+from coterie.tasks.hub import padding
 from coterie.tasks.sharing.codec import decode, encode
 from coterie.training.job_setup import setup_from_job
 from coterie.types import Batch
@@ -184,3 +187,31 @@ def test_a_dry_run_refuses_what_cannot_be_trained(save, arguments, problem):
 def test_an_encoder_that_was_trained_as_a_decoder_is_a_language_model():
     transformers.BertConfig(is_decoder=True).save_pretrained("base")
     assert find_kind("base") is None
+
+
+@pytest.mark.parametrize("num_labels", [3, 4])
+@pytest.mark.parametrize("kind", padding.KNOWN_TYPES)
+def test_skipping_the_padding_changes_no_gradient(kind, num_labels):
+    config = transformers.AutoConfig.for_model(kind, **SIZES, vocab_size=32, pad_token_id=0)
+    small = {"dropout": 0.0, "layers": 2, "heads": 2, "ffn_dim": 8, "start_token_id": 0}
+    config.update({k: v for k in config.to_dict() for part, v in small.items() if part in k})
+    config.decoder_start_token_id = 0
+    tokens, labels = (
+        torch.tensor([[5, 6, 7, 8], [9, 0, 0, 0], [3, 4, 0, 0]]),
+        torch.tensor([0, 1, 0]),
+    )
+    masks, auto = [tokens > 0], transformers.AutoModelForSequenceClassification
+    if config.is_encoder_decoder:
+        labels = tokens.where(masks[0], -100).roll(1, 0)[:, :num_labels].contiguous()
+        masks, auto = [*masks, labels > 0], transformers.AutoModelForSeq2SeqLM
+    model, gradients, flops = auto.from_config(config).train(), [], []
+    for context in (nullcontext(), padding.skipping_padding(model, *masks)):
+        with context:
+            loss = model(tokens, attention_mask=masks[0].long(), labels=labels).loss
+        with FlopCounterMode(display=False) as counter:
+            loss.backward()
+        flops.append(counter.get_total_flops())
+        gradients.append([each.grad for each in model.parameters()])
+        model.zero_grad()
+    torch.testing.assert_close(*gradients, atol=1e-5, rtol=1e-3)
+    assert flops[1] < flops[0]

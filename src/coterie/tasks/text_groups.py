@@ -50,7 +50,10 @@ def text_lengths(tokens_BT: Tensor) -> list[int]:
 
 
 def encode_texts(
-    encoder: Any, tokens_BT: Tensor, pool: Callable[[Any, Tensor], Tensor] | None = None
+    encoder: Any,
+    tokens_BT: Tensor,
+    pool: Callable[[Any, Tensor], Tensor] | None = None,
+    pass_tokens: int = PASS_TOKENS,
 ) -> Tensor:
     """Return a vector for each text, which is the mean of the encoder's outputs by default."""
     pool = pool or _mean_output
@@ -58,7 +61,7 @@ def encode_texts(
     if not tokens_BT.is_cpu or torch.compiler.is_compiling() or not len(tokens_BT):
         return pool(encoder, tokens_BT)
     lengths = text_lengths(tokens_BT)
-    groups = length_groups(lengths)
+    groups = length_groups(lengths, pass_tokens)
     parts = [tokens_BT[group, : lengths[group[-1]]] for group in groups]
     with _one_lookup(encoder.get_input_embeddings(), [each.clamp(min=0) for each in parts]):
         means_BE = torch.cat([pool(encoder, each) for each in parts])

@@ -193,7 +193,7 @@ def _needs_own_process(device: str) -> bool:
 
 def _serve_alone(session: ServeSession) -> None:
     """Serve requests in this process."""
-    from coterie.serving.http.descriptions import can_chat, context_of
+    from coterie.serving.http.descriptions import can_chat, context_of, task_path
     from coterie.serving.http.server import Server
 
     with (
@@ -202,7 +202,12 @@ def _serve_alone(session: ServeSession) -> None:
     ):
         model = app.model
         report = partial(
-            session.report, model.name, model.version, can_chat(model), context_of(model)
+            session.report,
+            model.name,
+            model.version,
+            can_chat(model),
+            context_of(model),
+            task_path(model),
         )
         Server(app, session.endpoint, report).run()
 

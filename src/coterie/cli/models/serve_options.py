@@ -298,18 +298,24 @@ class ServeSession:
         return source
 
     def report(
-        self, name: str, version: str, can_chat: bool = False, context: Context | None = None
+        self,
+        name: str,
+        version: str,
+        can_chat: bool = False,
+        context: Context | None = None,
+        path: str = "",
     ) -> None:
         """Log and print the server's address and the token that clients need."""
         if self.endpoint.sock.fileno() >= 0:  # It is closed if Ray Serve has taken over the port.
             self.endpoint.sock.listen()  # A pool reports before it accepts, so clients queue.
         url = self.endpoint.url
+        path = path or f"/v2/models/{name}/infer"
         token = self.access.token
         self.log.write(events.Run(name=name, model=name, version=version, url=url))
         lines = [
             f"Serving {name} ({describe_version(version)}) at {url} "
             "(open it in a browser to try it)",
-            f"Send requests to {url}/v2/models/{name}/infer (press Ctrl-C to stop)",
+            f"Send requests to {url}{path} (press Ctrl-C to stop)",
         ]
         if can_chat:
             lines[1] = f"OpenAI clients use the base URL {url}/v1 (press Ctrl-C to stop)"

@@ -32,8 +32,8 @@ def find_kind(model: str) -> tuple[ModelKind, Any] | None:
         return None
     from transformers.models.auto import modeling_auto
 
-    def class_for(task: str, part: Any = config) -> Any:
-        return getattr(modeling_auto, f"MODEL_FOR_{task}_MAPPING_NAMES").get(part.model_type)
+    def class_for(task: str) -> Any:
+        return getattr(modeling_auto, f"MODEL_FOR_{task}_MAPPING_NAMES").get(config.model_type)
 
     if class_for("OBJECT_DETECTION"):
         return ModelKind.DETECTOR, config
@@ -46,7 +46,11 @@ def find_kind(model: str) -> tuple[ModelKind, Any] | None:
         return None
     elif class_for("MASKED_LM") and class_for("SEQUENCE_CLASSIFICATION"):
         return ModelKind.ENCODER, config
-    elif class_for("CAUSAL_LM") or config.get_text_config() is not config:
+    elif (
+        class_for("CAUSAL_LM")
+        or class_for("IMAGE_TEXT_TO_TEXT")
+        or config.get_text_config() is not config
+    ):
         return None
     raise JobError(
         f"{model} is a {config.model_type} model, which coterie finetune cannot train. Choose a "

@@ -154,6 +154,12 @@ def has_openai_api(model: ServedModel) -> bool:
     )
 
 
+def task_path(model: ServedModel) -> str:
+    """Return the route that gives the results of a Hub model's task, or "" if it has no task."""
+    paths = {"": "", RERANKING: RERANK_PATHS[0], SPEECH: TRANSCRIPTIONS_PATH}
+    return paths.get(task_name(model), f"/v1/models/{model.name}:predict")
+
+
 def _client_paths(model: ServedModel) -> dict[str, Any]:
     """Describe the routes of the OpenAI and Anthropic APIs that this model supports."""
     routes = {path: route[:2] for path, route in LANGUAGE_ROUTES.items() if can_chat(model)}

@@ -15,9 +15,10 @@ from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.whole_model import head_weights, load_model
 from coterie.tasks.hub.model import with_classes
+from coterie.tasks.hub.padding import SKIPPING_PASS_TOKENS, can_skip_padding, skipping_padding
 from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.table_features import check_length
-from coterie.tasks.text_groups import encode_texts
+from coterie.tasks.text_groups import PASS_TOKENS, encode_texts
 
 HEAD_STD = 0.02
 
@@ -50,7 +51,8 @@ class TextClassifier(nn.Module):
         self.train()
 
     def forward(self, codes: Tensor) -> Tensor:
-        logits = encode_texts(self.model, codes[:, -self.num_tokens :].long(), _logits)
+        cost = SKIPPING_PASS_TOKENS if can_skip_padding(self.model) else PASS_TOKENS
+        logits = encode_texts(self.model, codes[:, -self.num_tokens :].long(), _logits, cost)
         return logits * self.std + self.mean
 
     def exported(self) -> Any:
@@ -63,8 +65,8 @@ class TextClassifier(nn.Module):
 
 def _logits(model: Any, tokens: Tensor) -> Any:
     mask = tokens >= 0
-    tokens = tokens.clamp(min=0)
-    return model(input_ids=tokens, attention_mask=mask.long()).logits
+    with skipping_padding(model, mask):
+        return model(input_ids=tokens.clamp(min=0), attention_mask=mask.long()).logits
 
 
 def _new_weights(model: Any) -> set[str]:

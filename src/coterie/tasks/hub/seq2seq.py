@@ -22,6 +22,7 @@ from coterie.machine.torch_modules import IGNORED, device_of
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.hub.base import HubTraining, digest
 from coterie.tasks.hub.model import place_of
+from coterie.tasks.hub.padding import SKIPPING_PASS_TOKENS, can_skip_padding, skipping_padding
 from coterie.tasks.sharing.loading import LoadedData
 from coterie.tasks.text_groups import length_groups
 from coterie.types import Batch
@@ -128,7 +129,8 @@ def pair_losses(
     """Yield the terms of the mean loss, for micro-batches of similar length."""
     device, total = device_of(model), _num_labels(pairs)
     lengths = [*map(_length, pairs)]
-    for group in length_groups(lengths, PASS_TOKENS if device.type == "cpu" else max_tokens):
+    cost = SKIPPING_PASS_TOKENS if can_skip_padding(model) else PASS_TOKENS
+    for group in length_groups(lengths, cost if device.type == "cpu" else max_tokens):
         size = max(1, max_tokens // lengths[group[-1]])
         for start in range(0, len(group), size):
             part = [pairs[n] for n in group[start : start + size]]
@@ -138,7 +140,8 @@ def pair_losses(
             )
             mask = tokens != IGNORED
             tokens = tokens.where(mask, model.config.pad_token_id or 0)
-            outputs = model(tokens, attention_mask=mask.long(), labels=labels, use_cache=False)
+            with skipping_padding(model, mask, labels != IGNORED):
+                outputs = model(tokens, attention_mask=mask.long(), labels=labels, use_cache=False)
             yield outputs.loss * (_num_labels(part) / total)
 
 
