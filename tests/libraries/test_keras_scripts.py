@@ -2,6 +2,7 @@
 
 import functools
 import importlib.util
+import multiprocessing
 import os
 import sys
 import types
@@ -11,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.launch.start.choose_trainer import script_job
 from coterie.runs.load_code import weights_summary
 from coterie.runs.log.event_log import read
@@ -20,6 +22,7 @@ from coterie.scripts.adapters.keras.state import KerasState
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE
 from coterie.tasks.keras import KerasNet
+from coterie.transport.control.messages import CodeRaised, RunFailed
 from tests.support import ordered_scripts
 from tests.support.ordered_scripts import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 from tests.support.refusals import refusal
@@ -143,6 +146,7 @@ def test_a_model_that_relates_its_samples_keeps_whole_batches(build, obstacle):
 
 # -- single scripts -------------------------------------------------------------------------------
 
+PLAIN_RUN = "--script-mode real-ranks --ranks 1"
 HEAD = """import numpy as np, tensorflow as tf
 from tensorflow.keras.layers import Dense
 x = np.ones((8, 2), "float32")
@@ -254,6 +258,70 @@ def test_what_cannot_be_shared_is_refused(run_script, text, message, detail):
     report = run_script(text)
     assert message in report
     assert detail in report
+    assert PLAIN_RUN in report
+
+
+@pytest.mark.parametrize("line", ["model(x).numpy()", "tf.saved_model.save(model, 'saved')"])
+def test_a_failure_after_fit_lets_the_run_save_and_names_the_options(run_script, tmp_path, line):
+    stop = STOP.model_copy(update={"at_once": True})
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), stop)
+    with pytest.raises(AgentFailed):
+        run(tmp_path, f"{HEAD}fit(model := build()); {line}", orders)
+    (raised,) = (each for each in orders.sent if isinstance(each, CodeRaised | RunFailed))
+    assert isinstance(raised, CodeRaised)  # After RunFailed, the coordinator saves nothing.
+    assert PLAIN_RUN in raised.remedy
+
+
+def test_an_exception_before_fit_names_the_options(run_script):
+    assert PLAIN_RUN in run_script("build()(x).numpy()")
+
+
+def test_a_failure_keeps_the_model_that_the_checkpoints_lack(run_script, tmp_path):
+    report = run_script("fit(build()); fit(m := build()); m.save('m.keras'); import keras; 1 / 0")
+    (path,) = tmp_path.glob("*.weights.h5")
+    assert path.name in report
+    assert "hold only the first model" in report
+    expected = keras.models.load_model("m.keras")
+    (found := keras.models.clone_model(expected)).load_weights(path)
+    np.testing.assert_equal(found.get_weights(), expected.get_weights())
+
+
+LOADER = """import random, threading
+own, threads = np.random.default_rng(0), set()
+class Batches(tf.keras.utils.PyDataset):
+    num_batches = 2
+    def __getitem__(self, index):
+        threads.add(threading.get_ident())
+        return x[:4], x[:4] + {noise}
+    def {hook}(self): pass
+data, validation = Batches({options}), Batches({options})
+build().fit(data, validation_data=validation, verbose=0)
+assert data.workers == 2
+assert (threads == {{threading.get_ident()}}) == {is_serial}"""
+
+
+@pytest.mark.parametrize(
+    ("noise", "hook", "options", "is_serial"),
+    [
+        ("(np.random.rand() > 1)", "on_epoch_end", "2", True),
+        ("np.random.default_rng(index).random()", "on_epoch_end", "2", False),
+        ("(random.random() > 1)", "on_epoch_end", "2", True),
+        ("own.random()", "on_epoch_end", "2", True),
+        ("0", "on_epoch_begin", "2", True),
+        ("np.random.rand()", "on_epoch_end", "2, True", True),
+        ("0", "on_epoch_end", "2, True", False),
+    ],
+    ids=["numpy", "by-index", "random", "own", "hook", "processes", "repeatable-processes"],
+)
+def test_a_dataset_keeps_its_workers_unless_their_timing_matters(
+    run_script, noise, hook, options, is_serial
+):
+    if "True" in options and multiprocessing.get_all_start_methods()[0] != "fork":
+        pytest.skip("The script has no guard for `__main__`.")
+    text = LOADER.format(noise=noise, hook=hook, options=options, is_serial=is_serial)
+    report = run_script(text, num_agents=2)
+    assert report.startswith(ENDED_LINE)
+    assert ("without `workers`" in report) == is_serial
 
 
 def test_an_installed_tensorflow_gets_data_but_no_values_of_the_model(run_script, monkeypatch):

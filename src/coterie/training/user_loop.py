@@ -77,10 +77,11 @@ class StepSkipped(NonFiniteError):
 class ScriptRaised(Exception):
     """The script with the user's own loop raised an exception, and has ended."""
 
-    def __init__(self, error: Exception, is_certain_elsewhere: bool) -> None:
+    def __init__(self, error: Exception, is_certain_elsewhere: bool, advice: str = "") -> None:
         super().__init__(str(error))
         self.error = error
         self.is_certain_elsewhere = is_certain_elsewhere  # other agents will raise it too
+        self.advice = advice  # follows the remedy for the error
 
 
 class UserLoop(Protocol):

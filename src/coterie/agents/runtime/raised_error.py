@@ -38,6 +38,8 @@ def describe_raised(error: Exception) -> CodeRaised:
     is_certain = isinstance(error, ScriptRaised) and error.is_certain_elsewhere
     raised = _raised_by(error)
     remedy = "then resume" if isinstance(error, UserCodeError) else remedy_for(raised)
+    if isinstance(error, ScriptRaised) and error.advice:
+        remedy = f"{remedy} {error.advice}".lstrip()
     return CodeRaised(
         reason=quoted(error if isinstance(error, UserCodeError) else raised)[:MAX_REASON_CHARS],
         remedy=str(error) if isinstance(error, SampleTooLarge) else remedy,

@@ -49,7 +49,7 @@ def adapters_installed(
     metrics_token = metrics_receiver.set(receiver)
     try:
         with (
-            nullcontext() if keeps_backend else on_torch_backend(path, context.job.seed, me.warn),
+            nullcontext() if keeps_backend else on_torch_backend(path, context.job.seed, me),
             launcher.watching_for_ranks(script),
             ddp.as_rank_zero(script) if script.has_ranks else nullcontext(),
             nullcontext()

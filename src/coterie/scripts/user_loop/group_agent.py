@@ -169,6 +169,9 @@ class GroupAgent(ScriptAgent):
         self._first_name = "agent-0"  # prints for all before there is a membership
         self.loop_variables: Callable[[], dict[str, Any]] = dict  # that a framework keeps
         self.describe_loop: Callable[[], LoopStatus] = self._describe_own_loop
+        # An adapter sets this if its refusals leave valid weights. It saves what the checkpoints
+        # lack, and returns advice for the user.
+        self.on_failure: Callable[[], str] | None = None
         # The script's threads and exit handlers see what its last line saw.
         self._final_status: ScriptStatus | None = None
         self._has_ended_first = False  # whether the script ended before the run
@@ -485,7 +488,7 @@ class GroupAgent(ScriptAgent):
     def has_had_batch(self) -> bool:
         return self._loop is not None and self._loop.has_had_batch
 
-    def end_by(self, error: Exception) -> bool:
+    def end_by(self, error: Exception, advice: str = "") -> bool:
         """Report the script's exception and wait to be released. Return False if no run is active.
 
         If the exception occurs during a step, other agents take over the samples, and raise it too
@@ -493,8 +496,9 @@ class GroupAgent(ScriptAgent):
         """
         if self._loop is None or not self._loop.has_begun or self._loop.is_over:
             return False
-        is_alone = is_machine_error(error) or self._loop.is_in_step
-        self._loop.end_by(error, is_certain_elsewhere=not is_alone)
+        is_refusal = isinstance(error, JobError)
+        is_alone = not is_refusal and (is_machine_error(error) or self._loop.is_in_step)
+        self._loop.end_by(error, is_certain_elsewhere=not is_alone, advice=advice)
         return True
 
     def _wrap(self, prepared: PreparedObjects, accumulate: int) -> dict[int, Any]:

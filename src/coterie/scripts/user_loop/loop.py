@@ -520,11 +520,11 @@ class ScriptLoop(StepSupply):
         self.edits.forget()
         self.optimizer.zero_grad(set_to_none)
 
-    def end_by(self, error: Exception, is_certain_elsewhere: bool) -> None:
+    def end_by(self, error: Exception, is_certain_elsewhere: bool, advice: str = "") -> None:
         """Report an exception of the script, and wait until the worker has ended."""
         if self.is_in_step and self.batch_ratio > 1 and SIZE_MISMATCH.search(str(error)):
             self._warn(CARRIED_STATE_WARNING)
-        self._answer_request(ScriptRaised(error, is_certain_elsewhere))
+        self._answer_request(ScriptRaised(error, is_certain_elsewhere, advice))
         self._refuse_requests()
 
     def _give_batch(self, request: StepRequest) -> Sequence[int]:

@@ -15,7 +15,7 @@ from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.installed import install_advice
 from coterie.config.user_code import shipped_code_advice
-from coterie.errors import CoterieError, quoted
+from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE
 from coterie.machine.output_relay import write_all
 from coterie.machine.torch_device import is_machine_error
@@ -63,18 +63,25 @@ def run_script(context: ScriptContext) -> str:
     except CoterieError as error:
         if context.get_lost_reason():
             raise
-        return _report_failure(context, agent, str(error), "")
+        advice = agent.on_failure() if agent.on_failure and isinstance(error, JobError) else ""
+        has_trained = agent.has_begun() and agent.loop.num_step_calls
+        if advice and has_trained and agent.end_by(error, advice):  # The run saves a checkpoint.
+            return "the run has ended"
+        return _report_failure(context, agent, f"{error} {advice}".rstrip(), "")
     except SystemExit as end:
         return _handle_exit(context, agent, end.code, prints.last_line)
     except Exception as error:
         is_reported = agent.has_had_batch() or is_machine_error(error)
-        if is_reported and agent.end_by(error):
+        advice = agent.on_failure() if agent.on_failure and not is_machine_error(error) else ""
+        if is_reported and agent.end_by(error, advice):
             return "the run has ended"
         traceback_text = describe_error(error)
         print(hide_secrets(traceback_text), file=sys.stderr)
         reason = f"the script raised {quoted(error)}"
         if remedy := _remedy(error):
             reason = reason.removesuffix(".") + remedy
+        if advice:
+            reason = f"{reason.removesuffix('.')}. {advice}"
         return _report_failure(context, agent, reason, traceback_text)
     return ENDED_LINE
 

@@ -23,8 +23,10 @@ from torch import Tensor
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.private_names import resolve
+from coterie.scripts.adapters.keras.failures import offer_plain_run
 from coterie.scripts.adapters.script_sources import imported_packages, read_modules
 from coterie.scripts.adapters.unsupported import script_place
+from coterie.scripts.user_loop.group_agent import GroupAgent
 
 BACKEND = "KERAS_BACKEND"
 BACKEND_WARNING = "Keras runs on the torch backend, although KERAS_BACKEND names TensorFlow."
@@ -101,7 +103,7 @@ def _guard(name: str, found: Any) -> Any:
 
 
 @contextmanager
-def on_torch_backend(script: Path, seed: int, warn: Callable[[str], None]) -> Iterator[None]:
+def on_torch_backend(script: Path, seed: int, me: GroupAgent) -> Iterator[None]:
     """Redirect the imports of a script that uses Keras or TensorFlow, but not PyTorch."""
     modules = read_modules(script)
     packages = imported_packages(modules)
@@ -114,8 +116,9 @@ def on_torch_backend(script: Path, seed: int, warn: Callable[[str], None]) -> It
         file = (globals or {}).get("__file__") if package in PACKAGES and not level else None
         if not file or Path(file).resolve() not in modules:
             return original(name, globals, locals, fromlist, level)
+        offer_plain_run(me)
         if (backend := os.environ.get(BACKEND)) == "tensorflow":
-            warn(BACKEND_WARNING)
+            me.warn(BACKEND_WARNING)
             os.environ[BACKEND] = "torch"
         elif backend != "torch":
             raise JobError(unsupported("keras/backend", f"found {backend}"))

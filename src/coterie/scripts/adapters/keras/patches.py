@@ -13,7 +13,9 @@ from typing import Any
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.atomic_file import replace_file
+from coterie.scripts.adapters.keras.failures import offer_plain_run
 from coterie.scripts.adapters.keras.fit import KerasFit
+from coterie.scripts.adapters.keras.loading import loading_repeatably
 from coterie.scripts.adapters.keras.steps import overrides
 from coterie.scripts.adapters.launcher import has_imported_framework
 from coterie.scripts.adapters.patching import AdaptedScript, Library
@@ -25,6 +27,10 @@ LIBRARY = Library("keras", (3, 14))
 ALONE_WARNING = (
     "From {place} on, each agent trains alone, because agents share only the calls of `fit` for "
     "one model with the same layers. To share this training too, give it a run of its own."
+)
+UNSAVED_WARNING = (
+    "The run's checkpoints and last weights hold only the first model, which ends at step "
+    "{number:,}. To keep what is trained from {place} on, call `model.save` in the script."
 )
 
 
@@ -47,9 +53,12 @@ def _continue_alone(script: AdaptedScript, row: str, detail: str) -> None:
     """Refuse a training that cannot be shared, unless a pool runs it or work would be lost."""
     fit = script.state(KerasFit)
     if fit.steps is None and not script.context.job.agents.in_pool:
+        offer_plain_run(script.me)
         raise JobError(unsupported(f"keras/{row}", detail))
     if fit.steps is not None and not script.me.is_alone:
         script.me.warn(ALONE_WARNING.format(place=script_place()))
+    if fit.steps is not None:
+        script.me.warn(UNSAVED_WARNING.format(place=script_place(), number=fit.steps.shared.number))
     fit.is_alone = True
     script.continue_alone()
 
@@ -69,9 +78,15 @@ def _fit(script: AdaptedScript, run: Original, model: Any, /, *args: Any, **opti
     callbacks = keras.tree.flatten(getattr(given, "callbacks", given))
     if not _trains_otherwise(script):
         LIBRARY.require_supported()
-        with fit.sharing(script.me, model, callbacks) as callbacks:
+        offer_plain_run(script.me)
+        with (
+            loading_repeatably(script.me, *map(call.arguments.get, ("x", "validation_data"))),
+            fit.sharing(script.me, model, callbacks) as callbacks,
+        ):
             call.arguments["callbacks"] = callbacks
             return run(*call.args, **call.kwargs)
+    if fit.steps is not None:
+        offer_plain_run(script.me, unshared_model=model)
     if fit.steps is not None and script.me.should_stop:
         stop = keras.callbacks.LambdaCallback(
             on_train_batch_end=lambda batch, logs: setattr(model, "stop_training", True)

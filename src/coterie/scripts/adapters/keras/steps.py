@@ -53,7 +53,8 @@ NORM_WARNING = (
 INPUTS_PROBLEM = "The agents' batches have other inputs, as after augmentation without a seed."
 BATCHES_ERROR = (
     "The agents have different batches or learning rates in step {number:,}. Give them the same "
-    "data, and give each random generator that shuffles or changes the targets a fixed seed."
+    "data, and seed each random generator that shuffles or changes the targets. If they have "
+    "seeds, load the batches without `workers` or `num_parallel_calls`."
 )
 LATE_WEIGHTS_ERROR = (
     "The layer {name} created weights during training, so the agents cannot share them. Call the "
@@ -61,10 +62,10 @@ LATE_WEIGHTS_ERROR = (
 )
 
 
-def overrides(model: Any, method: str) -> bool:
-    """Return whether a model has its own version of a method of `keras.Model`."""
-    default = getattr(sys.modules["keras"].Model, method)
-    return getattr(getattr(model, method), "__func__", None) is not default
+def overrides(owner: Any, method: str, base: type | None = None) -> bool:
+    """Return whether an object overrides a method of `base`, which defaults to `keras.Model`."""
+    default = getattr(base or sys.modules["keras"].Model, method)
+    return getattr(getattr(owner, method), "__func__", None) is not default
 
 
 class KerasSteps(Optimizer):
