@@ -16,7 +16,7 @@ from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.launch.start.choose_trainer import script_job
 from coterie.runs.load_code import weights_summary
 from coterie.runs.log.event_log import read
-from coterie.scripts.adapters.keras import imports
+from coterie.scripts.adapters.keras import imports, loading
 from coterie.scripts.adapters.keras.cuts import Cut, find_obstacle
 from coterie.scripts.adapters.keras.state import KerasState
 from coterie.scripts.user_loop.group_agent import GroupAgent
@@ -322,6 +322,17 @@ def test_a_dataset_keeps_its_workers_unless_their_timing_matters(
     report = run_script(text, num_agents=2)
     assert report.startswith(ENDED_LINE)
     assert ("without `workers`" in report) == is_serial
+
+
+def test_fit_never_rewinds_the_generators_that_tf_data_draws_from(run_script, monkeypatch):
+    stand_in = types.SimpleNamespace(data=types.SimpleNamespace(Dataset=np.ndarray))
+    modules = {"keras": keras, "tensorflow": stand_in}
+    monkeypatch.setattr(loading, "sys", types.SimpleNamespace(modules=modules))
+    text = """from unittest.mock import patch
+model = build()
+with patch.multiple(np.random, seed=None, set_state=None):
+    fit(model)"""
+    assert run_script(text).startswith(ENDED_LINE)
 
 
 def test_an_installed_tensorflow_gets_data_but_no_values_of_the_model(run_script, monkeypatch):

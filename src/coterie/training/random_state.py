@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from coterie.machine.python_random import seed_python_states, write_python_states
 from coterie.machine.torch_device import AcceleratorGenerator
 
 
@@ -111,12 +112,11 @@ def initial_seed(seed: int, *, cpu_only: bool = False) -> Iterator[None]:
     """
     (torch.default_generator if cpu_only else torch).manual_seed(seed)
     saved_states = _read_python_states()
-    np.random.seed(seed % 2**32)
-    random.seed(seed)
+    seed_python_states(seed % 2**32, seed)
     try:
         yield
     finally:
-        _write_python_states(saved_states)
+        write_python_states(saved_states)
 
 
 _PythonStates = tuple[Any, Any]  # of numpy's global generator, and of that of `random`
@@ -135,17 +135,12 @@ def _activate(state: RandomState | None) -> None:
         _active._python_states = _read_python_states()
     own_states = state._python_states if state is not None else None
     if own_states is not None or _active is not None:
-        _write_python_states(own_states or _process_python_states)
+        write_python_states(own_states or _process_python_states)
     _active = state
 
 
 def _read_python_states() -> _PythonStates:
     return np.random.get_state(), random.getstate()
-
-
-def _write_python_states(states: _PythonStates) -> None:
-    np.random.set_state(states[0])
-    random.setstate(states[1])
 
 
 def _pack_python_states(states: _PythonStates) -> dict[str, Any]:

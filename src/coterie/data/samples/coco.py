@@ -18,6 +18,7 @@ from coterie.data.files.data_file import DataFile, reading
 from coterie.errors import JobError
 
 KEYS = b'"images"', b'"annotations"', b'"categories"', b'"bbox"'
+JSON = "*.[jJ][sS][oO][nN]"
 Side = Annotated[FiniteFloat, Field(ge=0)]
 
 
@@ -64,7 +65,7 @@ class Coco:
 
 def annotation_files(path: Path) -> list[Path]:
     """Return the files with boxes in a folder and its subfolders, or the given file."""
-    found = sorted([*path.glob("*.json"), *path.glob("*/*.json")]) if path.is_dir() else [path]
+    found = sorted([*path.glob(JSON), *path.glob(f"*/{JSON}")]) if path.is_dir() else [path]
     with reading(path):
         return [p for p in found if all(map(DataFile(p, str(p)).mentions, KEYS))]
 

@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from coterie.errors import JobError
+from coterie.machine.python_random import seed_python_states, write_python_states
 from coterie.tasks.datasets.columns import Columnar
 from coterie.tasks.datasets.samples import MapStyle, resolve_dataset
 
@@ -82,8 +83,7 @@ def seeded_rng(*seed_parts: int) -> Iterator[None]:
     seeds = np.random.SeedSequence(seed_parts).generate_state(2)
     saved_states = get_rng_states()
     torch.default_generator.manual_seed(int(seeds[0]))
-    np.random.seed(seeds[1])
-    random.seed(int(seeds[0]))
+    seed_python_states(seeds[1], int(seeds[0]))
     try:
         yield
     finally:
@@ -98,8 +98,7 @@ def get_rng_states() -> tuple[Any, Any, Any]:
 def set_rng_states(states: tuple[Any, Any, Any]) -> None:
     """Restore what `get_rng_states` has returned."""
     torch.default_generator.set_state(states[0])
-    np.random.set_state(states[1])
-    random.setstate(states[2])
+    write_python_states(states[1:])
 
 
 class Streamed(_EpochAware):

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from coterie.machine.python_random import sharing_python_states
 from coterie.scripts.adapters.keras.state import keeping_random
 from coterie.scripts.adapters.keras.steps import overrides
 from coterie.scripts.user_loop.group_agent import GroupAgent
@@ -33,6 +34,8 @@ def loading_repeatably(me: GroupAgent, *datasets: Any) -> Iterator[None]:
     """Turn off the workers of these datasets within the block, where that is necessary."""
     with ExitStack() as stack:
         for dataset in datasets:
+            if (tf := sys.modules.get("tensorflow")) and isinstance(dataset, tf.data.Dataset):
+                stack.enter_context(sharing_python_states())  # Its threads cannot be turned off.
             if _depends_on_timing(dataset, me.is_alone):
                 me.warn(WORKERS_WARNING.format(name=type(dataset).__name__))
                 stack.callback(setattr, dataset, "workers", dataset.workers)

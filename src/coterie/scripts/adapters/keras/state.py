@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+from coterie.machine.python_random import write_python_states
 from coterie.machine.torch_device import active_generators
 from coterie.tasks.keras import KerasNet, global_seed_state, set_global_seed_state, weight_names
 from coterie.training.serialization import copy_to_cpu
@@ -163,8 +164,7 @@ def keeping_random() -> Iterator[State]:
         yield state
     finally:
         _write_random(state)
-        np.random.set_state(numpy_state)
-        random.setstate(python_state)
+        write_python_states((numpy_state, python_state))
 
 
 def as_plain(logs: Any) -> Any:

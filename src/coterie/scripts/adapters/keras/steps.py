@@ -54,7 +54,7 @@ INPUTS_PROBLEM = "The agents' batches have other inputs, as after augmentation w
 BATCHES_ERROR = (
     "The agents have different batches or learning rates in step {number:,}. Give them the same "
     "data, and seed each random generator that shuffles or changes the targets. If they have "
-    "seeds, load the batches without `workers` or `num_parallel_calls`."
+    "seeds, load the batches without `workers`, `prefetch` or `num_parallel_calls`."
 )
 LATE_WEIGHTS_ERROR = (
     "The layer {name} created weights during training, so the agents cannot share them. Call the "
