@@ -122,7 +122,7 @@ MODEL = ("--step", "--model", "--device", "--use")
 BATCH = ("--agents", "--invite", "--listen", "--keys", "--engine", "--ray-address", "--encoding")
 DATA = (
     *("--label", "--ignore", "--objective", "--missing", "--date-order", "--encoding", "--model"),
-    *("--validation", "--split-by-time", "--split-by-group"),
+    *("--validation", "--split-by-time", "--split-by-group", "--forecast", "--series", "--known"),
 )
 LEARN = (
     *("--invite", "--share-data", "--backup-on", "--no-encrypt"),

@@ -59,6 +59,21 @@ FEATURES = {
     "task": {"task": TASK},
     "task.blocks": {"task": {"blocks": "layers"}},
     "task.split_column": {"task": TableSpec(**TABLE, split="time", split_column="day")},
+    "task.forecast": {
+        "task": TableSpec(
+            **TABLE | {"columns": [{"name": "t", "type": "date"}]},
+            forecast={
+                "horizon": 1,
+                "time": "t",
+                "test_from": "2024-01",
+                "validation": 1,
+                "context": 1,
+            },
+        )
+    },
+    "task.columns": {
+        "task": TableSpec(**TABLE | {"columns": [{"name": "u", "type": "category", "factors": 4}]})
+    },
     "task.pretrained": {"task": TableSpec(**TABLE, pretrained="bert")},
     "task.kind": {"task": {"kind": "clusters"}},
     "optimizer": {"optimizer": "m:sgd"},

@@ -15,7 +15,7 @@ from coterie.data.features.table_encoding import (
     read_values,
     unfamiliar_values,
 )
-from coterie.data.features.table_fitting import fit_table
+from coterie.data.features.table_fitting import SchemaOptions, fit_table
 from coterie.data.features.table_split import Split
 from coterie.data.tables.csv_table import CsvTable, parse_csv
 from coterie.errors import JobError
@@ -61,7 +61,7 @@ def test_an_ambiguous_order_is_asked_for_once():
     cells = [f"{day}/{month}/2024" for day in range(1, 7) for month in range(2, 9)]
     with pytest.raises(JobError, match=r"'1/2/2024' in line 2.*--date-order dmy"):
         fit(cells)
-    column = fit(cells, date_order="dmy")
+    column = fit(cells, schema=SchemaOptions("dmy"))
     assert read(column, ["3/4/2024", "2024-04-03"]) == [parse_date("3 April 2024")] * 2
     with pytest.raises(JobError, match="'4/13/2024' in line 3, where a date such as 31/01/2024"):
         read(column, ["3/4/2024", "4/13/2024"])

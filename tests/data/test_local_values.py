@@ -12,7 +12,7 @@ import pytest
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.dates import parse_date, parse_time
 from coterie.data.features.table_encoding import read_columns
-from coterie.data.features.table_fitting import fit_table
+from coterie.data.features.table_fitting import SchemaOptions, fit_table
 from coterie.data.features.tags import find_combination
 from coterie.data.tables.csv_table import CsvTable, parse_csv
 from coterie.data.tables.sum_rows import without_sums
@@ -164,7 +164,7 @@ def test_words_that_may_have_a_meaning_must_be_declared():
     for inputs, labels in ((cells, None), (NUMBERS, [*NUMBERS[2:], "面议", "面议"])):
         with pytest.raises(JobError, match="--missing"):
             fit(inputs, labels)
-    spec, _ = fit([*cells, -999], missing=["面议", "无", "-999"])
+    spec, _ = fit([*cells, -999], schema=SchemaOptions(missing=["面议", "无", "-999"]))
     assert spec.columns[0].bins[0] >= 100
     assert np.isnan(read(spec, "无", "-999.0")).all()
     rows = encode_columns(spec.inputs[:1]).prepare({"x": np.array([-999, np.nan])})

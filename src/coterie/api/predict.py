@@ -86,7 +86,13 @@ def predict(
     given |= {"id_column": given.pop("id", ""), "outputs": ",".join(given.get("outputs", ()))}
     (settings := PredictSettings(**given, out=Path(out) if out else None)).check()
     suffix = settings.out.suffix.lower() if settings.out else ""
-    with keep_awake(), predictions(source_name(run), _paths(data), settings, runs, suffix) as rows:
+    paths = _paths(data)
+    if Source.find(source_name(run), runs).is_forecast:
+        from coterie.launch.inference.forecast import predict_future
+
+        _, future = predict_future(source_name(run), paths, settings, runs)
+        return settings.out or future
+    with keep_awake(), predictions(source_name(run), paths, settings, runs, suffix) as rows:
         return settings.out or [*rows]
 
 

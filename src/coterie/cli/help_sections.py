@@ -36,7 +36,7 @@ _TRAINING = {
 }
 _DATA = (
     "label ignore objective missing date-order encoding model validation split-by-time "
-    "split-by-group"
+    "split-by-group forecast series known"
 )
 _LOADING = {"Loading the model": "step device model use"}
 _LARGE = {"Large models": "agents memory stages bits context"}

@@ -37,7 +37,7 @@ DEFAULT_TOKENS = 128
 UNTYPED_KEYS = ("bins", "fill", "categories")
 KEYS_BY_TYPE = {
     "number": ("bins", "fill", "unit", "decimal"),
-    "category": ("categories", "other", "buckets", "width"),
+    "category": ("categories", "other", "buckets", "width", "factors"),
     "date": ("order", "first_year", "utc_offsets_h", "parts", "years"),
     "time": ("utc_offsets_h", "parts"),
     "text": ("buckets", "width", "max_tokens", "subwords"),
@@ -80,6 +80,9 @@ class ColumnSpec(JobSection):
     The default is 65,536 for a text, and for a category without `categories`."""
     width: Annotated[int, Field(strict=True, ge=1, le=256)] | None = None
     """The size of each embedding. The default is 16."""
+    factors: Annotated[int, Field(strict=True, ge=1, le=256)] | None = None
+    """The rank of a matrix factorisation among the columns that have this key, such as users and
+    items. Each of the `categories` then gets a vector instead of its own input."""
     max_tokens: Annotated[int, Field(strict=True, ge=4, le=8192)] | None = None
     """The number of distinct words, or of a pretrained model's tokens, after which a text is
     truncated. The default is 128."""
@@ -155,7 +158,7 @@ class ColumnSpec(JobSection):
 
 def is_compact(columns: Iterable[ColumnSpec]) -> bool:
     """Check whether the model reads codes. Without any `type`, it reads the expanded features."""
-    return any(column.type or column.buckets for column in columns)
+    return any(column.type or column.buckets or column.factors for column in columns)
 
 
 def check_unique(names: Iterable[str], where: str) -> None:

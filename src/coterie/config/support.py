@@ -404,6 +404,20 @@ _FEDERATIONS = _group(
     lambda job: job.federation,
     _setting("script", "Guests run a task, and are never sent a script."),
     Restriction(
+        "task.forecast",
+        "forecasts",
+        "A sample of a forecast reads many records.",
+        "Train without `federation`.",
+        applies=lambda job: getattr(job.task, "forecast", None),
+    ),
+    Restriction(
+        "task.columns",
+        "columns with `factors`",
+        "The job would send their IDs to every guest.",
+        "Remove `factors` and `categories` from these columns, so that their IDs are hashed.",
+        applies=lambda job: any(column.factors for column in getattr(job.task, "inputs", ())),
+    ),
+    Restriction(
         "task.split_column",
         "splits by time or by group",
         "Each guest holds out its own samples.",

@@ -13,6 +13,7 @@ from pydantic import Field, model_validator
 from coterie.config.column_spec import ColumnSpec, DecimalMark, Name, Number, check_unique
 from coterie.config.data_names import DataNames, Encoding
 from coterie.config.fields import CallableRef, JobSection, Positive, omitted_if_none
+from coterie.config.forecast_spec import ForecastSpec
 from coterie.errors import JobError
 
 
@@ -62,6 +63,8 @@ class TableSpec(JobSection):
     """The mean of a numeric label, which is added to the network's output."""
     label_std: Positive = 1.0
     """The standard deviation of a numeric label, by which the network's output is multiplied."""
+    forecast: ForecastSpec | None = None
+    """Predicts the label's next values from its past, instead of each row's label."""
     columns: Annotated[list[ColumnSpec], Field(min_length=1)]
     """The schema of the columns. Other columns of the file are ignored."""
     pretrained: Name | None = None
@@ -71,10 +74,12 @@ class TableSpec(JobSection):
     """A function of `(num_inputs, num_outputs)` that returns a `torch.nn.Module`. The default is a
     multilayer perceptron with the arguments `width`, `depth` and `dropout`."""
 
-    _serialize = omitted_if_none("encoding", "data_version", "missing", "label_missing")
+    _serialize = omitted_if_none("encoding", "data_version", "missing", "label_missing", "forecast")
 
     @property
     def scores(self) -> tuple[str, ...]:
+        if self.forecast:  # The test period must neither select weights nor stop the run.
+            return ()
         if not self.classes:
             return "r2", "negative_rmse"
         # A federated guest has no `train`, and shares only the scores that it has agreed to.
@@ -88,6 +93,18 @@ class TableSpec(JobSection):
         if not (marks := self.missing):
             return used
         return [c.model_copy(update={"missing": [*marks, *(c.missing or ())]}) for c in used]
+
+    @property
+    def history_columns(self) -> list[ColumnSpec]:
+        """The inputs and the label, which a forecast reads as a number of any size."""
+        label = ColumnSpec(
+            name=self.label,
+            bins=[-1e38, 1e38],
+            unit=self.label_unit,
+            decimal=self.label_decimal,
+            missing=self.missing_marks[self.label],
+        )
+        return [*self.inputs, label]
 
     @property
     def missing_marks(self) -> dict[str, list[str]]:
@@ -111,6 +128,20 @@ class TableSpec(JobSection):
             raise JobError("All `columns` are ignored. Give one of them another `type`.")
         if self.pretrained and all(column.kind != "text" for column in self.columns):
             raise JobError("`pretrained` needs a column with `type: text`. Add one, or remove it.")
+        if len({column.factors for column in self.inputs} - {None}) > 1:
+            raise JobError("The columns have different `factors`. Give them the same number.")
+        return self
+
+    @model_validator(mode="after")
+    def _check_forecast(self) -> TableSpec:
+        if self.forecast is None:
+            return self
+        for key in ("test", "holdout", "split", "classes", "pretrained"):
+            if getattr(self, key) != TableSpec.model_fields[key].default:
+                raise JobError(f"`{key}` does not apply to a `forecast`. Remove it.")
+        kinds = {self.forecast.time: "date", **dict.fromkeys(self.forecast.series, "category")}
+        for name, kind in kinds.items() - {(each.name, each.kind) for each in self.inputs}:
+            raise JobError(f"`forecast` reads {name}. List it in `columns` with `type: {kind}`.")
         return self
 
     @model_validator(mode="after")

@@ -12,13 +12,15 @@ from coterie.config.job import Job
 from coterie.config.task_specs import TEST_LOSS, MultiSpec, SeparateSpec
 from coterie.runs.checkpoints.best_weights import BestScore, best_file, logged_scores, read_score
 from coterie.runs.log.event_text import metrics_of
-from coterie.runs.log.shown_metrics import shown_name, shown_value
+from coterie.runs.log.shown_metrics import NAIVE_RMSE, shown_name, shown_value
 
 BaselineScores = dict[str, dict[str, list[float]]]  # as in `events.Scores.baseline`
 CONSTANT = "the best constant prediction"
 BASE_MODEL = "the base model"
 UNTRAINED = "the untrained model"
+NAIVE = "the seasonal naive forecast"
 REMEDIES = {
+    NAIVE: "Repeat the last season instead, or add earlier rows.",
     CONSTANT: "Check the inputs and labels, train for longer, or try another learning rate.",
     BASE_MODEL: "Keep the base model, or train again with a lower learning rate.",
 }
@@ -46,6 +48,9 @@ def compare_with_baselines(job: Job, run: Path) -> Iterator[dict[str, Any]]:
         best = best if best == job.best else best_metric_of(job.best, spec.scores)
         wanted = {prefix + best.metric.removeprefix(prefix): best.is_lower_better}
         wanted.setdefault(prefix + TEST_LOSS, True)  # The metric may be undefined for a constant.
+        if getattr(spec, "forecast", None) and NAIVE_RMSE in metrics:
+            wanted = {"negative_rmse": False}
+            baselines[model] = {NAIVE: {"negative_rmse": [-metrics[NAIVE_RMSE]]}}
         for name, values in baselines.get(model, {}).items():
             for metric in [each for each in wanted if each in values and each in metrics][:1]:
                 score = BestScore(metric, metrics[metric], wanted[metric], {}, 0, 0)

@@ -24,6 +24,7 @@ from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, without_warnings
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
+from coterie.tasks.table_factors import Factors
 from coterie.tasks.text_groups import encode_texts
 
 WORD_DROPOUT, NOISE_STD = 0.1, 0.4  # Both keep a network from memorising rows by their rare words.
@@ -66,11 +67,18 @@ class TableFeatures(nn.Module):
         self.bags = nn.ModuleDict()
         self.num_features = len(rules)
         self.spans: list[tuple[int, int]] = []
+        self.factor_spans: list[slice] = []  # among the features
         start = len(codes)
         for column in filter(num_tokens, columns):
             if encoder is not None and column.kind == "text":
                 _check_length(column, encoder)
                 self.num_features += encoder.config.hidden_size
+            elif column.factors:
+                width = column.factors + 1
+                num_ids = column.num_buckets + len(column.categories or ())
+                self.bags[str(len(self.spans))] = Factors(num_ids, width)
+                self.factor_spans.append(slice(self.num_features, self.num_features + width))
+                self.num_features += width
             else:
                 width = column.width or DEFAULT_WIDTH
                 self.bags[str(len(self.spans))] = HashedBag(column.num_buckets, width)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
 from itertools import islice
 from pathlib import Path
@@ -33,7 +33,8 @@ InputFiles = Annotated[
         metavar="FILE",
         help="The inputs: .npy, .npz, .csv, .xlsx, .parquet, .json, .jsonl or .txt files, "
         "which may be compressed, a dataset on the Hub, images, "
-        "or a folder of images. Defaults to ten samples of the run's test set.",
+        "or a folder of images. Defaults to ten samples of the run's test set. A forecast "
+        "continues the series in these files, or else those of its training data.",
     ),
 ]
 
@@ -62,9 +63,13 @@ def predict(
             import_torch("coterie.serving.batch.predictor")
             keep_freed_memory()
         from coterie.launch.inference.predict import predictions
+        from coterie.serving.loading.source import Source as ModelSource
 
         out = options.out
         suffix = out.suffix.lower() if out else ".json" if as_json else ".csv"
+        if ModelSource.find(source, runs).is_forecast:
+            _predict_future(source, files or (), options, runs, suffix, write_output)
+            return
         if not files:
             _predict_test_samples(source, options, runs, suffix, write_output)
             return
@@ -90,6 +95,24 @@ def _print(
         write_output({"model": model.name, "version": model.version, "answers": found}, ())
     while block := [*islice(lines or (), 1000)]:
         write_output(None, block)
+
+
+def _predict_future(
+    source: str,
+    files: Sequence[Path],
+    options: PredictOptions,
+    runs: Path,
+    suffix: str,
+    write_output: WriteOutput,
+) -> None:
+    from coterie.launch.inference.forecast import predict_future
+    from coterie.serving.outputs.text_formats import as_csv
+
+    model, rows = predict_future(source, files, options, runs)
+    if out := options.out:
+        write_output({"path": str(out), "samples": len(rows)}, [f"Wrote {out}."])
+    else:
+        _print(model, rows, as_csv(rows) if suffix == ".csv" else None, write_output)
 
 
 def _predict_test_samples(

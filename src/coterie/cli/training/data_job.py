@@ -25,7 +25,7 @@ TABLE_SUFFIXES = (
 UNSUPPORTED_SUFFIXES = (".xls", ".ods")  # These are never job files.
 TABLE_OPTIONS = (
     *("label", "ignore", "objective", "missing", "date_order", "encoding"),
-    *("split_by_time", "split_by_group"),
+    *("split_by_time", "split_by_group", "forecast", "series", "known"),
 )
 
 
@@ -105,6 +105,29 @@ class DataOptions:
             help="Hold out whole groups of rows, such as patients, that this column names.",
         ),
     ] = ""
+    forecast: Annotated[
+        int | None,
+        typer.Option(
+            metavar="HORIZON",
+            min=1,
+            help="Forecast the label this many time steps ahead, from its past values.",
+        ),
+    ] = None
+    series: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN",
+            help="A column that tells the series of a forecast apart. Can be repeated.",
+        ),
+    ] = None
+    known: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN",
+            help="An input of a forecast that is known in advance, such as a planned price. Can "
+            "be repeated.",
+        ),
+    ] = None
 
     def is_data(self, source: DataSource) -> bool:
         """Check whether the arguments name data. Raise JobError for an option that does not fit."""
@@ -147,7 +170,9 @@ class DataOptions:
             raise JobError(f"--validation applies only to data. Name the file in {path} instead.")
         return is_table or path.is_dir()
 
-    def job_values(self, data: DataSource, root: Path) -> tuple[dict[str, Any], list[str]]:
+    def job_values(
+        self, data: DataSource, root: Path, overrides: Sequence[str] = ()
+    ) -> tuple[dict[str, Any], list[str]]:
         """Return the keys of a job in the folder `root` for this data, and lines to show."""
         if data.is_image_folder():
             from coterie.launch.jobs.image_job import image_job
@@ -155,12 +180,28 @@ class DataOptions:
             return image_job(
                 data.path, self.model, root, Path(self.validation) if self.validation else None
             )
+        from coterie.data.features.table_fitting import SchemaOptions
+        from coterie.data.series.fitting import ForecastOptions
         from coterie.launch.jobs.held_out import HeldOutOptions
-        from coterie.launch.jobs.table_job import SchemaOptions, table_job
+        from coterie.launch.jobs.table_job import forecast_job, table_job
 
         is_classification = None if self.objective is None else self.objective == "classification"
         order = self.date_order and self.date_order.value
-        schema = SchemaOptions(order, self.model, self.encoding, self.missing or ())
+        finds_ids = not any(
+            each.strip().startswith(("federation", "privacy")) for each in overrides
+        )
+        schema = SchemaOptions(order, self.model, self.encoding, self.missing or (), finds_ids)
+        if self.forecast:
+            if is_classification or self.model or self.validation or self.split_by_group:
+                raise JobError(
+                    "A forecast predicts a number, and holds out the latest dates. Use it without "
+                    "--objective classification, --model, --validation and --split-by-group."
+                )
+            roles = self.split_by_time, self.series or (), self.known or ()
+            forecast = ForecastOptions(self.forecast, *roles)
+            return forecast_job(data, root, self.label, self.ignore or (), forecast, schema)
+        if self.series or self.known:
+            raise JobError("--series and --known describe a forecast. Add --forecast HORIZON.")
         held_out = HeldOutOptions(self.validation, self.split_by_time, self.split_by_group)
         return table_job(
             data, root, self.label, self.ignore or (), is_classification, schema, held_out
@@ -171,7 +212,7 @@ def write_data_job(
     data: DataSource, options: DataOptions, overrides: Sequence[str], write_output: WriteOutput
 ) -> Path:
     """Write a job file for the data into the working directory, and return its path."""
-    values, lines = options.job_values(data, Path())
+    values, lines = options.job_values(data, Path(), overrides)
     path = write_numbered_job({"name": job_name(data), **values}, overrides)
     advice = f"To change it, edit the file and run: coterie train {shell_words(path)}"
     write_output(None, [*lines, f"The job is in {path}. {advice}"])

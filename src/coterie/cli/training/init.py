@@ -133,7 +133,7 @@ def _write_for_data(
 ) -> tuple[Job, str]:
     from coterie.config.template import write_values
 
-    values, lines = options.job_values(data, path.parent)
+    values, lines = options.job_values(data, path.parent, overrides)
     job = write_values(path, {"name": job_name(path), **values}, overrides, schema)
     return job, "\n".join([*lines, f"Wrote {path}."])
 

@@ -43,6 +43,8 @@ def codes_of(column: ColumnSpec) -> list[Code]:
     >>> codes_of(ColumnSpec(name="age", bins=[0, 20, 60]))
     [Code(size=2, fill=1.25)]
     """
+    if column.factors:
+        return []
     codes = [Code(PART_SIZES[part]) for part in column.date_parts]
     if edges := column.bins or column.years:
         fill = (edges[0] + edges[-1]) / 2 if column.fill is None else column.fill
@@ -54,6 +56,8 @@ def num_tokens(column: ColumnSpec) -> int:
     """Return the number of token IDs that a column has in each row."""
     if column.kind == "text":
         return column.max_tokens or DEFAULT_TOKENS
+    if column.factors:
+        return 1
     return HASHES_PER_CATEGORY if column.num_buckets else 0
 
 
@@ -81,7 +85,7 @@ def encode_compact(
 
 
 def _codes(values: Any, column: ColumnSpec) -> Iterator[NDArray[Any]]:
-    if column.kind == "category":
+    if column.kind == "category" and not column.factors:
         yield category_indices(values, column.categories or ())
     for part in column.date_parts:
         yield np.where(np.isnan(values), MISSING, date_part(np.nan_to_num(values), part))
@@ -103,7 +107,9 @@ def _tokens(
     if column.kind == "category":
         indices_V = category_indices(cells, column.categories or ())
         for cell, index in zip(cells, indices_V, strict=True):
-            yield hash_category(spelling(cell), num_buckets) if index == UNKNOWN else []
+            is_hashed = index == UNKNOWN and num_buckets
+            hashes = hash_category(spelling(cell), num_buckets) if is_hashed else []
+            yield [num_buckets + index] if column.factors and index >= 0 else hashes[:limit]
     elif tokenize is None:
         yield from (hash_words(cell, num_buckets, limit, bool(column.subwords)) for cell in cells)
     else:

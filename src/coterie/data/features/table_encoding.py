@@ -37,6 +37,7 @@ from coterie.runs.log.event_text import join_some
 
 Columns = Mapping[str, Any]  # numbers with NaN for missing values, or cells
 RECORD_INPUT = "cells"
+EDGE_ROUNDING = 1e-3  # as a fraction of the narrowest bin
 RANGE_MARGIN = 0.1  # New data often exceeds the range of the bins by less than this fraction of it.
 
 
@@ -149,13 +150,28 @@ def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -
                 f"{table.line_numbers[rows[0]]}, but its bins range from {low:.12g} to "
                 f"{high:.12g}. The model reads numbers outside this range as its nearest edge."
             )
-    for name, (low, *_, high) in ((each.name, each.years) for each in columns if each.years):
+    for column in (each for each in columns if each.factors and not each.num_buckets):
+        indices_S = category_indices(raw[column.name], column.categories or ())
+        if len(rows := np.flatnonzero(indices_S == UNKNOWN)):
+            notes.append(
+                f"The model was not trained on the {column.name} of {len(rows):,} of "
+                f"{len(indices_S):,} rows, such as {locate(table, column.name, rows[0])}. It "
+                f"predicts them as for an average {column.name}."
+            )
+    for name, years in ((each.name, each.years) for each in columns if each.years):
+        low, high = years[0], years[-1]
         values_S = as_years(raw[name])
-        margin = high - low  # Somewhat later dates are expected.
+        margin = high - low
         if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
             notes.append(
                 f"The column {name} has {locate(table, name, rows[0])}, which is far from the "
                 "dates of the training data. The model does not extrapolate their trend."
+            )
+        elif len(rows := np.flatnonzero(values_S > high + EDGE_ROUNDING * np.diff(years).min())):
+            notes.append(
+                f"The column {name} has {locate(table, name, rows[0])}, which is after the dates "
+                "of the training data. The model does not extrapolate their trend. For a time "
+                "series, train with --forecast."
             )
     for column in (each for each in columns if each.kind in ("date", "time")):
         notes += note_other_times(table, column)

@@ -5,6 +5,7 @@ Shape suffixes: S is the number of samples, and V the number of distinct values.
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -34,6 +35,7 @@ from coterie.data.features.column_types import (
     of_words,
 )
 from coterie.data.features.dates import DAY_S, YEARLESS, as_years, date_part
+from coterie.data.features.id_columns import find_ids
 from coterie.data.features.leaks import (
     are_unique_integers,
     follows_label,
@@ -52,6 +54,9 @@ from coterie.runs.log.event_text import join_some
 MAX_BINS = 48
 ROWS_PER_BIN = 100
 MAX_CATEGORIES = 100
+MAX_ID_BYTES = 300_000  # Rarer IDs are hashed, because the size of a job file is limited.
+ID_INDENT_BYTES = 9
+NUM_FACTORS = 16
 MIN_CATEGORY_ROWS = 2
 MAX_FEATURES = 4000  # Wide tables get fewer bins and categories, to keep the job file small.
 MAX_COLUMNS = 4000
@@ -71,6 +76,22 @@ _ID_NAME = re.compile(r"(?i:(.*[\W_])?(id|index)|__index_level_\d+__|unnamed: 0)
 
 
 @dataclass(frozen=True)
+class SchemaOptions:
+    """How a table is written, and the pretrained model for its texts."""
+
+    date_order: str | None = None
+    model: str = ""
+    encoding: str = ""
+    missing: Sequence[str] = ()
+    finds_ids: bool = True  # A federated job goes to its guests, so it must not list IDs.
+
+    @property
+    def marks(self) -> list[str]:
+        """The marks for missing values that are not blank."""
+        return [mark for mark in self.missing if mark.strip()]
+
+
+@dataclass(frozen=True)
 class FittedTable:
     """The fitted keys of a table task, and what the user should know about them."""
 
@@ -87,15 +108,15 @@ def fit_table(
     table: CsvTable,
     label: str,
     is_classification: bool | None = None,
-    date_order: str | None = None,
     split: Split | None = None,
     unused: str = "",
-    missing: Sequence[str] = (),
+    schema: SchemaOptions = SchemaOptions(),
 ) -> FittedTable:
     """Choose the type of each column, and fit its encoding without the held-out rows.
 
-    The column `unused` serves only to split the rows, and `missing` are marks for missing values.
+    The column `unused` serves only to split the rows.
     """
+    missing = schema.marks
     if len(table.names) > MAX_COLUMNS:
         raise JobError(
             f"The table has {len(table.names):,} columns, and the limit is {MAX_COLUMNS:,}. "
@@ -105,7 +126,7 @@ def fit_table(
     marks = _fit_marks(table, label, is_classification, unused)
     table = without_marks(table, marks)
     used = table.select([name for name in table.names if name != unused]) if unused else table
-    inputs, notes = infer_types(used, label, is_classification, date_order)
+    inputs, notes = infer_types(used, label, is_classification, schema.date_order)
     target = inputs.pop(label)
     notes += note_marks(marks)
     keys, targets_S, rows_S = _read_label(table, label, target, is_classification, notes)
@@ -126,20 +147,48 @@ def fit_table(
             inputs[name] = replace(inputs[name], keys={**inputs[name].keys, "missing": marks[name]})
     labelled = LabelledRows(table, (), rows_S, targets_S[rows_S])
     fitted, is_held_S = _split_and_fit(inputs, labelled, split or Split())
+    if schema.finds_ids and (ids := _type_ids(inputs, fitted, is_held_S, targets_S, notes)):
+        inputs |= ids
+        fitted, is_held_S = _split_and_fit(inputs, labelled, fitted.split)
     train_S = rows_S[~is_held_S]
     labelled = fitted.labelled
     if "classes" in keys:
         notes += _note_untrained(keys["classes"], targets_S[train_S])
     else:
-        keys |= _fit_label(targets_S[train_S], label)
+        keys |= fit_label(targets_S[train_S], label)
     notes += [*fitted.notes, *labelled.describe(fitted.split, is_held_S)]
-    examined = (
-        train_S if fitted.split.kind == "random" else rows_S[~is_held_S & ~labelled.is_repeat_S]
-    )
+    examined = _examined_rows(fitted, is_held_S)
     notes += note_leaks(
         {name: inputs[name] for name in labelled.inputs}, label, targets_S, examined
     )
     return replace(fitted, keys={"label": label, **keys, **fitted.keys}, notes=notes)
+
+
+def _examined_rows(fitted: FittedTable, is_held_S: NDArray[Any]) -> NDArray[Any]:
+    """Return the training rows without duplicates."""
+    is_copy_S = fitted.split.kind != "random" and fitted.labelled.is_repeat_S
+    return fitted.labelled.rows_S[~(is_held_S | is_copy_S)]
+
+
+def _type_ids(
+    inputs: dict[str, TypedColumn],
+    fitted: FittedTable,
+    is_held_S: NDArray[Any],
+    targets_S: NDArray[Any],
+    notes: list[str],
+) -> dict[str, TypedColumn]:
+    """Return the columns of IDs as categories, which are factorised if there are several."""
+    rows = fitted.labelled
+    used = {name: inputs[name] for name in rows.inputs}
+    train = _examined_rows(fitted, is_held_S)
+    ids, decisions = find_ids(used, targets_S, train, rows.rows_S[is_held_S])
+    notes += decisions
+    keys: dict[str, Any] = {"type": "category"}
+    # Texts would overfit at the learning rate that factors need.
+    if len(ids) > 1 and all(column.keys["type"] != "text" for column in used.values()):
+        keys["factors"] = NUM_FACTORS
+    marks = {name: {k: v for k, v in used[name].keys.items() if k == "missing"} for name in ids}
+    return {name: TypedColumn(keys | marks[name], rows.table.cells(name)) for name in ids}
 
 
 def _fit_marks(
@@ -160,7 +209,7 @@ def _split_and_fit(
     split = labelled.fit_split(wanted, any(each.keys["type"] == "text" for each in inputs.values()))
     is_held_S = labelled.held_out(split)
     notes = list[str]()
-    columns, reasons = _fit_columns(inputs, labelled.rows_S[~is_held_S], notes)
+    columns, reasons = fit_columns(inputs, labelled.rows_S[~is_held_S], notes)
     if reasons.keys() & labelled.inputs:  # Without these columns, more rows may be duplicates.
         labelled = replace(labelled, inputs=[name for name in inputs if name not in reasons])
         if (labelled.held_out(split) != is_held_S).any():
@@ -266,7 +315,8 @@ def _fit_classes(cells: Column, label: str, notes: list[str]) -> list[str]:
     return sorted(classes, key=float) if all(map(str.isdecimal, classes)) else classes
 
 
-def _fit_label(values_S: NDArray[Any], label: str) -> dict[str, Any]:
+def fit_label(values_S: NDArray[Any], label: str) -> dict[str, Any]:
+    """Return the keys that standardise a numeric label."""
     if values_S.min() == values_S.max():
         raise JobError(f"The column {label} is constant, so it cannot be learned. Check --label.")
     mean, std = float(values_S.mean()), float(values_S.std())
@@ -279,7 +329,7 @@ def _rounded(value: float, scale: float) -> float:
     return int(rounded) if rounded.is_integer() and abs(rounded) < 2**53 else rounded
 
 
-def _fit_columns(
+def fit_columns(
     inputs: dict[str, TypedColumn], train_S: NDArray[Any], notes: list[str]
 ) -> tuple[list[dict[str, Any]], dict[str, str]]:
     """Return the keys of each column, and the reason for each one that is ignored."""
@@ -290,6 +340,9 @@ def _fit_columns(
         match column.keys["type"]:
             case "number":
                 fitted = _fit_bins(column.values[train_S], budget)
+            case "category" if "factors" in column.keys:
+                limit_bytes = MAX_ID_BYTES // sum("factors" in c.keys for c in inputs.values())
+                fitted = _fit_ids(column.values, name, train_S, limit_bytes, notes)
             case "category":
                 fitted = _fit_categories(column.values, name, train_S, budget, notes)
             case "date" | "time" as kind:
@@ -382,6 +435,20 @@ def _separate_outliers(edges: NDArray[Any], values_V: NDArray[Any]) -> NDArray[A
     reach = OUTLIER_IQRS * (high - low)
     usual = values_V[(values_V >= low - reach) & (values_V <= high + reach)]
     return np.union1d(edges, usual[[0, -1]])
+
+
+def _fit_ids(
+    cells: Column, name: str, train_S: NDArray[Any], limit_bytes: int, notes: list[str]
+) -> dict[str, Any]:
+    present = Counter({c: n for c, n in count_cells(cells, train_S).items() if not is_blank(c)})
+    counts = _merge_spellings(present, name, notes)
+    ids = [value for value, _ in counts.most_common()]
+    ends_bytes = np.cumsum([len(json.dumps(value)) + ID_INDENT_BYTES for value in ids])
+    listed = sorted(ids[: ends_bytes.searchsorted(limit_bytes)])
+    keys: dict[str, Any] = {"other": True}
+    if num_hashed := len(ids) - len(listed):
+        keys = {"buckets": _power_of_two(2 * num_hashed, 64, 4 * MAX_BUCKETS)}
+    return keys | {"categories": listed}
 
 
 def _fit_categories(

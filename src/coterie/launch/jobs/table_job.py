@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.data.features.column_cells import spelling
-from coterie.data.features.table_fitting import FittedTable, fit_table
+from coterie.data.features.table_fitting import FittedTable, SchemaOptions, fit_table
 from coterie.data.features.table_split import Split
 from coterie.data.files.sources import DataSource, choose_encoding
 from coterie.data.samples.sample_files import reading
+from coterie.data.series.fitting import ForecastOptions, fit_forecast
 from coterie.data.tables.csv_table import find_columns, list_columns
 from coterie.data.tables.kept_tables import keep_table
 from coterie.data.tables.records import read_all_columns
@@ -26,17 +26,11 @@ from coterie.runs.log.event_text import join_some
 MIN_STEPS = 1000
 MIN_EPOCHS = 10
 MAX_EPOCHS = 100
+ANNEALED_EPOCHS, ANNEALED_EPOCH_STEPS = 20, 50
+FACTORS_RATE, FORECAST_RATE = 0.02, 0.003
+FORECAST_WIDTH = 64
+DEFAULT_SCHEMA = SchemaOptions()
 DEFAULT_SPLIT = HeldOutOptions()
-
-
-@dataclass(frozen=True)
-class SchemaOptions:
-    """How a table is written, and the pretrained model for its texts."""
-
-    date_order: str | None = None
-    model: str = ""
-    encoding: str = ""
-    missing: Sequence[str] = ()
 
 
 def table_job(
@@ -45,7 +39,7 @@ def table_job(
     label: str,
     ignored: Sequence[str],
     is_classification: bool | None,
-    schema: SchemaOptions = SchemaOptions(),
+    schema: SchemaOptions = DEFAULT_SCHEMA,
     held_out: HeldOutOptions = DEFAULT_SPLIT,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the keys of a job in the folder `root`, and lines that describe the choices."""
@@ -55,7 +49,6 @@ def table_job(
     encoding, detected = choose_encoding([path, *filter(None, [test])], schema.encoding, names)
     path = DataSource.of(path).read_as(encoding, skips_sums=True)
     test = test and test.read_as(encoding, skips_sums=True)
-    missing = [mark for mark in schema.missing if mark.strip()]
     choose = partial(_choose_columns, label=label, ignored=ignored, split_column=held_out.column)
     with reading(path):
         table = read_all_columns(path, [label] if label else [], choose)
@@ -63,17 +56,14 @@ def table_job(
         # No held-out group is seen in training, so its name could not help.
         is_unused = held_out.group or spelling(held_out.time) in map(spelling, ignored)
         unused = (split.column or "") if is_unused else ""
-        fitted = fit_table(
-            table, table.names[-1], is_classification, schema.date_order, split, unused, missing
-        )
+        fitted = fit_table(table, table.names[-1], is_classification, split, unused, schema)
     fitted = with_validation(fitted, test) if test else fitted
     split_keys = {"test": test.job_value(root)} if test else fitted.split.job_keys()
     keep_table(path, table, table.names[-1])
-    train = DataSource.of(path).job_value(root)
-    model = {"call": "coterie.tasks.tabular:network", "with": {"width": 128, "depth": 2}}
-    rules = {**({"encoding": encoding} if encoding else {}), "data_version": 2}
-    task = {"kind": "table", "train": train, **rules, **split_keys, "model": model}
+    task = _task_keys(path, root, encoding, split_keys)
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
+    if any("factors" in column for column in fitted.keys["columns"]):
+        values |= _annealed_keys(fitted.num_train, FACTORS_RATE, weight_decay=0.0)
     if schema.model:
         values = with_encoder(values, table, schema.model, root)
     else:
@@ -83,7 +73,42 @@ def table_job(
         *_describe(fitted),
         *describe_schema(values["task"], fitted.reasons),
         *fitted.notes,
+        *_advice(fitted, is_classification),
     ]
+
+
+def forecast_job(
+    path: DataSource,
+    root: Path,
+    label: str,
+    ignored: Sequence[str],
+    options: ForecastOptions,
+    schema: SchemaOptions = DEFAULT_SCHEMA,
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the same as `table_job` for a forecast."""
+    require_package("sklearn", "training on a table", "tables")
+    names = [label, *ignored, options.time, *options.series, *options.known]
+    encoding, detected = choose_encoding([path], schema.encoding, names)
+    path = path.read_as(encoding, skips_sums=True)
+    choose = partial(_choose_columns, label=label, ignored=ignored, split_column=options.time)
+    with reading(path):
+        table = read_all_columns(path, [label] if label else [], choose)
+        keys, history, reasons, lines = fit_forecast(
+            table, options, schema.date_order, schema.marks
+        )
+        num_train = len(history.samples("training")[0])
+    task = _task_keys(path, root, encoding, {}) | keys
+    task["model"]["with"]["width"] = FORECAST_WIDTH
+    values = {"task": task, **_annealed_keys(num_train, FORECAST_RATE, weight_decay=0.3)}
+    return values, [*detected, lines[0], *describe_schema(task, reasons), *lines[1:]]
+
+
+def _task_keys(
+    path: DataSource, root: Path, encoding: str | None, split: dict[str, Any]
+) -> dict[str, Any]:
+    model = {"call": "coterie.tasks.tabular:network", "with": {"width": 128, "depth": 2}}
+    rules = {**({"encoding": encoding} if encoding else {}), "data_version": 2}
+    return {"kind": "table", "train": path.job_value(root), **rules, **split, "model": model}
 
 
 def _choose_columns(
@@ -110,6 +135,33 @@ def _training_keys(num_train: int) -> dict[str, Any]:
         "until": {"epochs": min(MAX_EPOCHS, max(MIN_EPOCHS, epochs))},
         "best": "test_loss",  # Accuracy on a small test set is too coarse to choose weights.
     }
+
+
+def _annealed_keys(num_train: int, lr: float, weight_decay: float) -> dict[str, Any]:
+    """Return the keys for noisy labels, which need large batches and a falling learning rate."""
+    arguments = {"lr": lr, "weight_decay": weight_decay, "fused": True}
+    return {
+        "optimizer": {"call": "torch.optim:AdamW", "with": arguments},
+        "scheduler": {"call": "torch.optim.lr_scheduler:ExponentialLR", "with": {"gamma": 0.85}},
+        "batch": min(4096, 2 ** int(math.log2(max(8, num_train // ANNEALED_EPOCH_STEPS)))),
+        "until": {"epochs": ANNEALED_EPOCHS},
+        "best": "test_loss",
+    }
+
+
+def _advice(fitted: FittedTable, is_classification: bool | None) -> Iterator[str]:
+    columns = fitted.keys["columns"]
+    classes = fitted.keys.get("classes", ())
+    dates = [column["name"] for column in columns if "years" in column]
+    if dates and fitted.split.kind in ("random", "distinct"):
+        forecast = "" if classes else ", or --forecast HORIZON for a time series"
+        yield (
+            f"Rows are held out at random, so the score does not measure predictions for later "
+            f"dates in {list_columns(dates)}. For those, pass --split-by-time COLUMN{forecast}."
+        )
+    may_be_ratings = len(classes) > 2 and all(map(str.isdecimal, classes))
+    if is_classification is None and may_be_ratings and any("factors" in c for c in columns):
+        yield "To predict ratings as numbers instead of classes, pass --objective regression."
 
 
 def _describe(fitted: FittedTable) -> list[str]:

@@ -57,6 +57,9 @@ def _details(column: ColumnSpec, pretrained: str | None) -> str:
         return f"up to {column.max_tokens} {tokens}{parts}"
     if column.kind == "category":
         names = [name[:20] for name in column.categories or ()]
+        if column.factors:
+            others = " and hashes of the others" * bool(column.buckets)
+            return f"{len(names):,} IDs{others}, with {column.factors} factors each"
         if column.buckets:
             return f"{len(names)} listed values, and embeddings for all others"
         return join_some(names, ", ")

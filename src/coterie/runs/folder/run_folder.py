@@ -44,6 +44,7 @@ PREPROCESSING_KEYS = {
     "std",
     "split",  # Another split would evaluate on rows that were trained on.
     "split_column",
+    "forecast",
 }
 
 

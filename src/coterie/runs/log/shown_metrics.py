@@ -7,7 +7,9 @@ from collections.abc import Mapping
 # The scores of the best constant prediction, which built-in tasks report among their metrics.
 TRIVIAL_ACCURACY = "trivial_accuracy"
 TRIVIAL_RMSE = "trivial_rmse"
+NAIVE_RMSE = "seasonal_naive_rmse"  # A forecast reports this instead.
 BASELINES = {
+    NAIVE_RMSE: "the seasonal naive forecast has an rmse of",
     TRIVIAL_ACCURACY: "always predicting the most frequent class has an accuracy of",
     TRIVIAL_RMSE: "always predicting the mean has an rmse of",
 }

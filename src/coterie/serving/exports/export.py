@@ -26,6 +26,7 @@ from coterie.machine.atomic_file import atomic_write
 from coterie.machine.onnx_runtime import import_onnxruntime
 from coterie.machine.torch_modules import device_of
 from coterie.runs.signature import Signature
+from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.made_up_inputs import BATCH, Axis, Case, Cases, axis_of, sizes_to_check
 from coterie.serving.inputs.preprocessing import arrange_inputs
 from coterie.serving.loading.open import OpenedModel, without_generation
@@ -64,7 +65,7 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
     Raises:
         JobError: If the model cannot be exported, or the export gives different outputs.
     """
-    model = without_generation(model)
+    model = model.network if isinstance(model, ForecastModel) else without_generation(model)
     if not isinstance(model, TorchModel):
         raise JobError(
             "A model that generates text cannot be exported in this format. Use a folder that "

@@ -100,6 +100,11 @@ class Source:
         return cls(folder, full_name, job, learner, students.get(learner, ""))
 
     @property
+    def is_forecast(self) -> bool:
+        """Whether the model predicts the rows that follow its input."""
+        return getattr(self.spec, "forecast", None) is not None
+
+    @property
     def is_run(self) -> bool:
         """Whether it is the folder of a run."""
         return self.path.is_dir() and not self.is_huggingface

@@ -22,6 +22,7 @@ from coterie.config.task_specs import TEST_LOSS
 from coterie.config.use_spec import UseSpec
 from coterie.data.features.column_cells import is_blank, lacks_label
 from coterie.data.files.sources import DataSource, files_of
+from coterie.data.metrics import rmse
 from coterie.data.pretrained.chat_settings import listed_ids
 from coterie.data.samples.arrays import as_objects
 from coterie.data.samples.datasets import class_number
@@ -35,7 +36,9 @@ from coterie.llm.training_data.chat_examples import image_files, tokenize_file
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_modules import device_of
 from coterie.runs.log.event_text import join_some
+from coterie.runs.log.shown_metrics import NAIVE_RMSE
 from coterie.serving.batch.messages import ENCODED, EXAMPLE
+from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.extra_column import read_with_column
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
@@ -45,7 +48,7 @@ from coterie.serving.models.model import RERANKING, Arrays
 from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.outputs.scores import Scores, classification_scores, regression_scores
 from coterie.serving.outputs.task_scores import TaskEvaluation
-from coterie.tasks.building.table_task import read_dataset
+from coterie.tasks.building.table_task import read_dataset, reading_history
 
 DEFAULT_LABEL = "label"
 DEFAULT_MAX_TOKENS = 1024  # for a model that states no limit
@@ -76,7 +79,8 @@ def evaluate_file(
     for file in files_of(path):
         with reading(file):
             file.path.stat()
-    warn_if_trained_on(trained, path)
+    if not trained.source.is_forecast:  # A forecast is scored only on dates after its training.
+        warn_if_trained_on(trained, path)
     if is_language_model(trained.module):
         if label or use.keys() - {"tokenizer", "template_options"}:
             raise JobError(
@@ -89,6 +93,10 @@ def evaluate_file(
     model = describe_model(trained, use)
     if not isinstance(model, TorchModel) or (model.task and not _has_plain_scores(trained, model)):
         return TaskEvaluation(model, DataSource.of(path), label or DEFAULT_LABEL, predict).scores()
+    if isinstance(model, ForecastModel):
+        if has_agents:
+            raise JobError("A forecast is evaluated in one process. Run the command directly.")
+        return _evaluate_forecast(model, path, label)
     if len(model.outputs) != 1:
         raise _not_comparable(model.name)
     if isinstance(spec := trained.source.spec, TableSpec):
@@ -171,6 +179,18 @@ def _evaluate_table(
     outputs_SK = predict(model, {ENCODED: inputs.numpy()}, _places(path, len(inputs)))
     classes = _classes_of(model, loss="") if spec.classes else ()
     return _score(outputs_SK, labels_S.flatten().numpy(), classes, True)
+
+
+def _evaluate_forecast(model: ForecastModel, path: Path | DataSource, label: str) -> Scores:
+    """Score whole forecasts from the start of the run's test period on."""
+    if label not in ("", model.spec.label):
+        raise JobError(f"This model forecasts the column {model.spec.label}. Remove --label.")
+    with reading_history(path, model.spec) as history:
+        inputs, targets = history.samples("test")
+    labels_S, naive_S, _ = targets.T
+    scores = regression_scores(model.compute(inputs), labels_S)
+    metrics = {name: scores.metrics[name] for name in ("rmse", "mae")}
+    return replace(scores, metrics=metrics | {NAIVE_RMSE: rmse(naive_S, labels_S)})
 
 
 def _loss_name(trained: TrainedModel) -> str:

@@ -77,6 +77,8 @@ class Outline:
     @classmethod
     def open(cls, source: Source, model: str = "", use: Mapping[str, Any] | None = None) -> Outline:
         """Outline a source's model, or raise `JobError` if it cannot be served in stages."""
+        if source.is_forecast:
+            raise JobError("A forecast cannot be split. Serve it without --stages and --memory.")
         module = build_untrained(source, model, NO_MEMORY)
         opened = describe_model(
             TrainedModel(module, "", source, source.signature() or Signature()), use

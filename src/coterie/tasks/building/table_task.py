@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -20,12 +21,16 @@ from coterie.data.features.table_encoding import (
     encode_labelled,
     known_values,
     labelled_rows,
+    read_values,
+    unfamiliar_values,
     unknown_categories,
 )
 from coterie.data.features.table_split import LabelledRows, Split
 from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.files.sources import Data, DataSource
 from coterie.data.samples.sample_files import reading, warn
+from coterie.data.series.history import History
+from coterie.data.series.lags import num_lag_features
 from coterie.data.tables.csv_table import CsvTable
 from coterie.data.tables.records import read_records
 from coterie.errors import JobError
@@ -33,12 +38,15 @@ from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
+from coterie.tasks.forecasting import FORECAST_METRICS, Forecaster, forecast_datasets, scaled_mse
 from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.table_factors import Factorised, Factors
 from coterie.tasks.table_features import TableFeatures, load_encoder
 from coterie.tasks.tabular import METRICS
 from coterie.tasks.text_groups import padded_tokens, text_lengths
+from coterie.types import Batch
 
 TEXT_TOKENS = 12  # A text also pays for some padding, and for a part of its pass.
 REMEDY = "Correct the file, or add the value to the job file."
@@ -82,6 +90,18 @@ class EncodedTableTask(Supervised):
         return _digest(self.train)
 
 
+class FactorisedTableTask(EncodedTableTask):
+    """A table task whose gradient includes the prior of its factors."""
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        loss = super().loss(model, batch)
+        parts = [each.divergence() for each in model.modules() if isinstance(each, Factors)]
+        penalty = torch.stack(parts).sum() / self.num_train
+        # A squared error is a negative log-likelihood times twice the variance that it estimates.
+        weight = 1 if self.criterion is F.cross_entropy else 2 * loss.detach()
+        return loss + weight * (penalty - penalty.detach())  # It stays comparable to `test_loss`.
+
+
 def _digest(dataset: object) -> str:
     total = hashlib.sha256()
     for tensor in getattr(dataset, "tensors", ()):
@@ -93,8 +113,13 @@ def build_model(spec: TableSpec, root: str, is_pretrained: bool = True) -> nn.Mo
     """Create the model of a table task. Without `is_pretrained`, no weights are downloaded."""
     encoder = load_encoder(spec.pretrained, root, is_pretrained) if spec.pretrained else None
     features = TableFeatures(spec.inputs, encoder)
-    sizes = features.num_features, len(spec.classes or [0])
+    num_lags = num_lag_features(spec.forecast) if spec.forecast else 0
+    sizes = features.num_features + num_lags, len(spec.classes or [0])
     network = built("model", functools.partial(instantiate, spec.model, root, *sizes))
+    if features.factor_spans:
+        network = Factorised(network, features.factor_spans, sizes[1])
+    if spec.forecast:
+        return Forecaster(features, network, num_lags)
     for parameter in (*features.bags.parameters(), *network.parameters()) if encoder else ():
         vars(parameter)[IS_HEAD] = True
     if is_compact(spec.inputs):
@@ -112,9 +137,15 @@ def table_task(
 ) -> Supervised:
     """Build the task on datasets that are already encoded."""
     mse = functools.partial(_standardised_mse, std=spec.label_std)
-    return EncodedTableTask(
+    kind = FactorisedTableTask if any(each.factors for each in spec.inputs) else EncodedTableTask
+    model = functools.partial(build_model, spec, root)
+    if spec.forecast:
+        task = kind(name, model, train, test, scaled_mse, metrics=FORECAST_METRICS)
+        vars(task)["constant_scores"] = ()  # The baseline is among the metrics.
+        return task
+    return kind(
         name,
-        functools.partial(build_model, spec, root),
+        model,
         train,
         test,
         F.cross_entropy if spec.classes else mse,
@@ -157,12 +188,26 @@ def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorData
         return DataSource.of(names, root).read_as(spec.encoding, spec.skips_sums)
 
     path = source(spec.train)
+    if spec.forecast:
+        with reading_history(path, spec) as history:
+            return forecast_datasets(history)
     if spec.test is None:
         return _read_and_split(path, spec, root)
     train = read_dataset(path, spec, root=root)
     if spec.test == spec.train:
         return train, train
     return train, read_dataset(source(spec.test), spec, is_training=False, root=root)
+
+
+@contextmanager
+def reading_history(path: Data, spec: TableSpec) -> Iterator[History]:
+    """Yield the series of a forecast, and print the warnings that their use has caused."""
+    with reading(path):
+        table = _read_table(path, spec)
+        values, notes = read_values(table, spec.history_columns)
+        yield (history := History(table, values, spec))
+    notes += unfamiliar_values(table, values, spec.inputs)
+    warn(path, [*table.notes, *notes, *history.notes])
 
 
 def _read_and_split(path: Data, spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:

@@ -1,0 +1,1 @@
+"""Time series in tables: their calendar, and the samples of a forecast."""

@@ -1,0 +1,102 @@
+"""Finds the regular time steps of a table's dates, and continues them into the future."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.config.forecast_spec import ForecastSpec
+from coterie.data.features.dates import DAY_S, YEAR_S, date_part, parse_date
+from coterie.errors import JobError
+
+UNITS_S = {"day": DAY_S, "hour": 3600, "minute": 60, "second": 1}
+WEEK_S = 7 * DAY_S
+MIN_CYCLES = 3  # A weekday or an hour that is absent this often is closed, and is not a gap.
+MAX_STEPS = 10_000_000
+
+
+def fit_calendar(times_s: NDArray[Any]) -> dict[str, Any]:
+    """Return the keys of `ForecastSpec` that describe these distinct, sorted times.
+
+    >>> fit_calendar(np.arange(9.0) * 2 * WEEK_S)
+    {'every': 14, 'unit': 'day', 'seasons': [26]}
+    """
+    for unit, shift_s in (("month_end", DAY_S), ("month", 0)):
+        months = _months(times_s + shift_s)
+        offsets_s = times_s + shift_s - _seconds(months)
+        if not np.ptp(offsets_s) and offsets_s[0] < (shift_s or 28 * DAY_S):
+            every = _usual_step(months.astype(np.int64))
+            return {"every": every, "unit": unit, "seasons": [12 // every]}
+    step_s = _usual_step(times_s)
+    unit = next(name for name, unit_s in UNITS_S.items() if step_s % unit_s == 0)
+    keys: dict[str, Any] = {"every": step_s // UNITS_S[unit], "unit": unit}
+    if DAY_S % step_s:
+        return keys | {"seasons": [round(YEAR_S / step_s)]}
+    week_s = times_s[0] + np.arange(0, WEEK_S, step_s)
+    for part, cycle_s in (("weekday", WEEK_S), ("hour", DAY_S)):
+        seen = np.unique(date_part(times_s, part))
+        is_open = np.isin(date_part(week_s, part), seen)
+        if np.ptp(times_s) >= MIN_CYCLES * cycle_s and not is_open.all():
+            keys[f"{part}s"] = seen.tolist()
+            week_s = week_s[is_open]
+    num_days = len(keys.get("weekdays", range(7)))
+    return keys | {"seasons": [len(week_s), len(week_s) // num_days, 52 * len(week_s)]}
+
+
+def _usual_step(times: NDArray[Any]) -> int:
+    steps, counts = np.unique(np.diff(times), return_counts=True)
+    return max(1, int(steps[counts.argmax()]))
+
+
+def _months(times_s: NDArray[Any]) -> NDArray[Any]:
+    return times_s.astype(np.int64).astype("datetime64[s]").astype("datetime64[M]")
+
+
+def _seconds(months: NDArray[Any]) -> NDArray[Any]:
+    return months.astype("datetime64[s]").astype(np.float64)
+
+
+def start_of_test_s(spec: ForecastSpec) -> float:
+    """Return the start of the test period, from which all time steps are counted."""
+    if (start_s := parse_date(spec.test_from)) is None:
+        raise JobError("`task.forecast.test_from` is not a date. Write it like 2024-01-31.")
+    return start_s
+
+
+def time_steps(spec: ForecastSpec, times_s: NDArray[Any]) -> NDArray[Any]:
+    """Return the steps that cover these times, the start of the test, and one more horizon."""
+    start_s = start_of_test_s(spec)
+    step_s = spec.every * UNITS_S.get(spec.unit, 28 * DAY_S)
+    open_share = len(spec.weekdays or range(7)) / 7 * len(spec.hours or range(24)) / 24
+    num_after = (spec.horizon + 1) / open_share + (open_share < 1) * WEEK_S / step_s
+    low = min(0, times_s.min() - start_s) // step_s
+    high = max(0, times_s.max() - start_s) // step_s + num_after + 1
+    if high - low > MAX_STEPS:
+        raise JobError(
+            f"The dates in {spec.time} span more than {MAX_STEPS:,} steps of "
+            f"{describe_step(spec)}. Correct wrong dates, or aggregate the rows to longer steps."
+        )
+    counts = np.arange(int(low), int(high))
+    steps_s: NDArray[Any] = start_s + counts * step_s
+    if spec.unit not in UNITS_S:
+        month = _months(np.array(start_s + DAY_S * (spec.unit == "month_end")))
+        steps_s = _seconds(month + counts * spec.every) + start_s - _seconds(month)
+    for part, kept in (("weekday", spec.weekdays), ("hour", spec.hours)):
+        steps_s = steps_s[np.isin(date_part(steps_s, part), kept)] if kept else steps_s
+    return steps_s
+
+
+def describe_step(spec: ForecastSpec) -> str:
+    """Return a text such as "1 day on 5 days a week"."""
+    hours = f" in {len(spec.hours)} hours a day" if spec.hours else ""
+    days = f" on {len(spec.weekdays)} days a week" if spec.weekdays else ""
+    return f"{spec.every} {spec.unit.removesuffix('_end')}{'s' * (spec.every > 1)}{hours}{days}"
+
+
+def iso_dates(times_s: NDArray[Any], unit: str) -> list[str]:
+    """Write times in the ISO format, without the time of day if steps of `unit` have none."""
+    has_time = UNITS_S.get(unit, DAY_S) < DAY_S or (times_s % DAY_S).any()
+    texts = times_s.astype(np.int64).astype("datetime64[s]").astype(str).tolist()
+    return [text.replace("T", " ") if has_time else text[:10] for text in texts]
