@@ -12,7 +12,12 @@ from coterie.config.column_spec import ColumnSpec
 from coterie.data.features.table_encoding import request_table, unfamiliar_values
 from coterie.data.samples.arrays import TensorSpec, as_objects
 from coterie.serving.models.model import Arrays, ServedModel
-from coterie.serving.outputs.class_predictions import PREDICTION, PROBABILITY, describe_outputs
+from coterie.serving.outputs.class_predictions import (
+    PREDICTION,
+    PROBABILITY,
+    as_rows,
+    describe_outputs,
+)
 
 CLASS_OUTPUTS = TensorSpec(PREDICTION, "BYTES", (-1,)), TensorSpec(PROBABILITY, "FP64", (-1,))
 
@@ -26,6 +31,8 @@ def input_warnings(inputs: Arrays, model: ServedModel) -> list[str]:
     """Describe the values of a request that the model was not trained on."""
     if not (columns := table_columns(model)):
         return []
+    if own := getattr(model, "warnings", None):
+        return [*own(inputs)]
     return unfamiliar_values(request_table(inputs, columns, _as_text), inputs, columns)
 
 
@@ -48,6 +55,8 @@ def write_table_predictions(
         values = [*describe_outputs(outputs, model.class_names, frozenset(outputs))]
         if not is_by_row:
             values = {name: [row[name] for row in values] for name in values[0]}
+    elif len(outputs) > 1:  # the columns of a forecast
+        values = [*as_rows(outputs)] if is_by_row else {n: a.tolist() for n, a in outputs.items()}
     else:
         (values,) = (output.tolist() for output in outputs.values())
     response = {"predictions" if is_by_row else "outputs": values}

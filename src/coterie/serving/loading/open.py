@@ -25,6 +25,7 @@ from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.choose_batching import generator_batching, model_batching
+from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.choose_preprocessing import choose_preprocessing
 from coterie.serving.inputs.made_up_inputs import find_outputs
 from coterie.serving.loading.load import (
@@ -198,6 +199,8 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
         metrics=trained.metrics,
         task=task,
     )
+    if isinstance(found.spec, TableSpec) and found.spec.forecast:
+        return ForecastModel.of(model, found.spec)
     if isinstance(task, Detection):  # Testing its batches would take a minute on a CPU.
         return replace(model, batching=Batching("a detector reads one image at a time"))
     model = replace(model, batching=model_batching(model))
