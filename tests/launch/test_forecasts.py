@@ -1,0 +1,191 @@
+"""Forecasts, from the calendar of a table to every way of using the model."""
+
+import contextlib
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from coterie import load, predict, preprocess
+from coterie.config.job import parse_job
+from coterie.data.files.sources import DataSource
+from coterie.data.series.fitting import ForecastOptions
+from coterie.data.series.lags import lag_features
+from coterie.errors import JobError
+from coterie.launch.jobs.table_job import forecast_job
+from coterie.runs.checkpoints.best_weights import read_score
+from coterie.serving.http.app import ServingApp
+from coterie.serving.loading.open import open_model
+from coterie.tasks.building.table_task import read_datasets, reading_history
+from coterie.tasks.forecasting import scaled_mse
+from tests.support.asgi import answer_of
+from tests.support.commands import coterie
+
+N = np.arange(100)
+DAYS = np.datetime64("2024-01-01") + N
+MONTHS = np.datetime64("2000-01") + N
+HOURS = np.datetime64("2024-01-01T09:00") + 60 * N
+SALES = 50 + N + 9 * (N % 7) + np.random.default_rng(0).normal(size=100)
+SHOPS = {"店": ["北"] * 100 + ["007"] * 100, "t": [*map(str, DAYS)] * 2, "y": [*SALES, *SALES * 9]}
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(file="t.csv", **columns):
+    rows = [columns, *zip(*columns.values(), strict=True)]
+    Path(file).write_text("\n".join(",".join(map(str, row)) for row in rows), encoding="utf-8")
+
+
+def fit(changes=(), **roles):
+    job, _ = forecast_job(DataSource.of("t.csv"), Path(), "y", (), ForecastOptions(5, **roles))
+    return parse_job({"name": "t", **job, **dict(changes)}).task
+
+
+def future(spec):
+    with reading_history(Path("t.csv"), spec) as history:
+        return history.future()
+
+
+@pytest.mark.parametrize(
+    ("dates", "season"),
+    [
+        (np.busday_offset("2024-01-01", N), 5),
+        (DAYS, 7),
+        (DAYS + 6 * N, 52),
+        (HOURS, 24),
+        (HOURS + N // 8 * 16 * 60, 8),
+        (MONTHS.astype("M8[D]") - 1, 12),
+        ((MONTHS + 2 * N).astype("M8[D]") + 14, 4),
+        (MONTHS + 11 * N, 1),
+    ],
+)
+def test_unsorted_dates_with_gaps_are_continued(dates, season):
+    rows = np.random.default_rng(0).permutation(np.delete(N[:95], [20, 21, 88]))
+    write(t=dates[rows], y=SALES[rows])
+    inputs, keys = future(spec := fit())
+    assert spec.forecast.seasons[0] == season
+    assert (np.array(keys["t"], "M8[s]") == dates[95:]).all()
+    assert np.isfinite(inputs).all()
+
+
+def test_no_feature_reads_past_its_origin():
+    write(t=DAYS, y=SALES)
+    spec = fit().forecast
+    for origin in (0, 3, 60):
+        given = np.full(30, origin), N[1:31], spec
+        assert (lag_features(SALES, *given) == lag_features(SALES[: origin + 1], *given)).all()
+
+
+def test_the_test_period_changes_only_the_score():
+    found = []
+    for values in (SALES, np.where(N < 95, SALES, -5 * SALES)):
+        write(t=DAYS, revenue=2 * values, y=values)
+        train, test = read_datasets(spec := fit(), ".")
+        loss = scaled_mse(torch.ones(len(test), 1), test.tensors[1])
+        found.append([spec, *(each.tolist() for each in (*train.tensors, test.tensors[0], loss))])
+    assert found[0] == found[1]
+
+
+def test_known_columns_need_future_rows(capsys):
+    write(t=DAYS, price=N % 2, y=SALES)
+    with pytest.raises(JobError, match="needs price for 2024-04-10"):
+        future(spec := fit(known=["price"]))
+    write(t=DAYS, price=N % 2, y=[*SALES[:95], *[""] * 5])
+    assert future(spec)[0][:, 1].tolist() == [1, 0, 1, 0, 1]
+    write(t=DAYS, price=[*N[:99] % 2, ""], y=[*SALES[:95], *[""] * 5])
+    future(spec)
+    assert "price is missing in 1 future rows" in capsys.readouterr().err
+
+
+def test_short_constant_and_ended_series_get_forecasts():
+    write(s=[1] * 100 + [2] + [3] * 30, t=[*DAYS, DAYS[-1], *DAYS[:30]], y=[*SALES, 4, *[0] * 30])
+    inputs, keys = future(spec := fit(series=["s"]))
+    assert keys["t"][::5] == ["2024-04-10", "2024-04-10", "2024-01-31"]
+    assert np.isfinite(inputs).all()
+    assert all(t.isfinite().all() for each in read_datasets(spec, ".") for t in each.tensors)
+
+
+@pytest.mark.parametrize(
+    ("columns", "changes", "message"),
+    [
+        (SHOPS, {}, "line 102 occurs twice.*--series"),
+        ({"t": N}, {}, "needs dates"),
+        ({"u": DAYS}, {}, "--split-by-time"),
+        ({"t": DAYS[:20], "y": SALES[:20]}, {}, "28 dates"),
+        ({"t": ["", *DAYS[1:]]}, {}, "'' in line 2"),
+        ({"t": DAYS + 6 * N + (N == 3)}, {}, "line 5, which does not fit steps of 7 days"),
+        ({"t": DAYS + N * N}, {}, "not regular"),
+        ({}, {"best": "negative_rmse"}, "Use one of test_loss"),
+        ({}, {"federation": {"guests": ["a", "b"]}, "until": {"rounds": 1}}, "forecasts"),
+    ],
+)
+def test_bad_input_is_refused(columns, changes, message):
+    write(**{"t": DAYS, "y": SALES} | columns)
+    with pytest.raises(JobError, match=message):
+        fit(changes)
+
+
+def test_a_plain_table_warns_about_later_dates():
+    write(t=DAYS, y=SALES)
+    assert "does not measure" in coterie("train t.csv --label y --epochs 1").output
+    write("new.csv", t=DAYS[-1:] + 1)
+    assert "after the dates of the training data" in coterie("predict t new.csv").stderr
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    with contextlib.chdir(folder := tmp_path_factory.mktemp("forecast")):
+        write(**SHOPS)
+        coterie("train t.csv --label y --forecast 5 --series 店 --epochs 1")
+        assert "seasonal naive forecast has" in coterie("train t.yaml --epochs 2 --resume").output
+    return folder
+
+
+def test_a_forecast_without_the_test_period_has_the_printed_score(trained, monkeypatch):
+    monkeypatch.chdir(trained)
+    printed = read_score(Path("runs/t/best.safetensors")).metrics
+    write("past.csv", **{name: cells[:95] + cells[100:195] for name, cells in SHOPS.items()})
+    actual = np.reshape(SHOPS["y"], (2, 100))
+    errors = [row["y"] for row in predict("t", "past.csv")] - actual[:, 95:].ravel()
+    rmse, naive = (np.mean(e**2) ** 0.5 for e in (errors, actual[:, 95:] - actual[:, 88:93]))
+    scores = json.loads(coterie("evaluate t t.csv --json").stdout)
+    assert [-printed["negative_rmse"], scores["rmse"]] == pytest.approx([rmse] * 2, 1e-4)
+    assert [s["seasonal_naive_rmse"] for s in (printed, scores)] == pytest.approx([naive] * 2, 1e-4)
+    assert rmse < naive / 2
+    assert "test period has no values" in coterie("evaluate t past.csv", 2).output
+
+
+def test_predict_load_and_serve_agree(trained, monkeypatch):
+    monkeypatch.chdir(trained)
+    rows = json.loads(coterie("predict t --json").stdout)["answers"]
+    values = [row["y"] for row in rows]
+    assert rows[5] == {"店": "007", "t": "2024-04-10", "y": values[5]}
+    assert load("t")(preprocess("t", "t.csv")).flatten().tolist() == pytest.approx(values)
+
+    def post(path, **body):
+        return answer_of(ServingApp(open_model("t")), "POST", path, body).json
+
+    columns = SHOPS | {"y": [*map(float, SHOPS["y"])]}
+    records = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+    assert post("/v1/models/t:predict", instances=records) == {"predictions": rows}
+    assert "have fewer" in post("/v1/models/t:predict", instances=records[:3])["warnings"][0]
+    assert "occurs twice" in post("/v1/models/t:predict", instances=records * 2)["error"]
+    inputs = [
+        {"name": name, "datatype": "FP64" if name == "y" else "BYTES", "shape": [200], "data": data}
+        for name, data in columns.items()
+    ]
+    assert post("/v2/models/t/infer", inputs=inputs)["outputs"][2]["data"] == pytest.approx(values)
+    assert "one process" in coterie("predict t --agents 2", 2).output
+    coterie("predict t --out t.csv", 2)
+
+
+def test_an_export_gives_the_forecast(trained, monkeypatch):
+    monkeypatch.chdir(trained)
+    coterie("export t --to torch-export --out t.pt2")
+    found = torch.export.load("t.pt2").module()(preprocess("t", "t.csv"))
+    assert found.flatten().tolist() == pytest.approx([row["y"] for row in predict("t", "t.csv")])
