@@ -11,6 +11,7 @@ from coterie.config.hub_specs import HubSpec
 from coterie.config.installed import check_installed
 from coterie.config.job import parse_job
 from coterie.config.overrides import with_overrides
+from coterie.data.features.table_fitting import SchemaOptions
 from coterie.data.files.sources import DataSource, choose_encoding, reading
 from coterie.data.tables.csv_table import find_columns, list_columns
 from coterie.errors import JobError
@@ -22,7 +23,7 @@ from coterie.launch.jobs.image_job import FINE_TUNING_ADAMW, image_job, relative
 from coterie.launch.jobs.job_file import job_name
 from coterie.launch.jobs.model_kind import ModelKind
 from coterie.launch.jobs.run_settings import RunSettings
-from coterie.launch.jobs.table_job import SchemaOptions, table_job
+from coterie.launch.jobs.table_job import table_job
 from coterie.llm.training_data.chat_forms import field_name
 from coterie.llm.training_data.labelled_records import column_names
 from coterie.runs.log.event_log import WARNING_PREFIX

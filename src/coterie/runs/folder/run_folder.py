@@ -46,6 +46,7 @@ PREPROCESSING_KEYS = {
     "std",
     "split",  # Another split would evaluate on rows that were trained on.
     "split_column",
+    "forecast",
 }
 
 
