@@ -13,7 +13,9 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
+from coterie.config.hub_specs import Seq2SeqSpec
 from coterie.config.job import load_job
+from coterie.errors import JobError
 from coterie.launch.jobs.model_kind import find_kind
 from coterie.tasks.building.kinds import build_task
 from coterie.tasks.hub import padding
@@ -215,3 +217,32 @@ def test_skipping_the_padding_changes_no_gradient(kind, num_labels):
         model.zero_grad()
     torch.testing.assert_close(*gradients, atol=1e-5, rtol=1e-3)
     assert flops[1] < flops[0]
+
+
+def test_a_head_with_the_same_classes_is_kept_in_any_order():
+    config = transformers.BertConfig(vocab_size=32, id2label={0: "pos", 1: "neg"}, **SIZES)
+    save_with_words(base := transformers.BertForSequenceClassification(config), Path("base"))
+    pd.DataFrame({"text": TEXTS, "label": ["pos", "neg"] * 12}).to_csv("rows.csv", index=False)
+    model = build_task("run", written_job("base rows.csv").task, ".").build().model
+    assert torch.equal(model.classifier.weight, base.classifier.weight.flip(0))
+
+
+def test_lists_of_labels_do_not_become_classes_unasked():
+    bert()
+    pd.DataFrame({"text": TEXTS, "label": [["a"], ["a", "b"]] * 12}).to_csv("rows.csv", index=False)
+    assert "holds lists" in finetune("--dry-run", arguments="base rows.csv")[0]["error"]
+
+
+def test_a_multilingual_model_must_generate_the_language_of_its_labels():
+    transformers.M2M100Config().save_pretrained("base")
+    vocabulary = {token: n for n, token in enumerate(["<s>", "<pad>", "</s>", "<unk>", "w"])}
+    tokenizer = transformers.NllbTokenizer(
+        vocabulary, [], tgt_lang="deu_Latn", extra_special_tokens=["eng_Latn", "deu_Latn"]
+    )
+    tokenizer.save_pretrained("base")
+    spec = Seq2SeqSpec(pretrained="base", train="rows.csv", text="原文")
+    with pytest.raises(JobError, match="forced_bos_token_id"):
+        build_task("run", spec, ".")
+    german = tokenizer.convert_tokens_to_ids("deu_Latn")
+    transformers.GenerationConfig(forced_bos_token_id=german).save_pretrained("base")
+    assert build_task("run", spec, ".").train[0][1][0] == german

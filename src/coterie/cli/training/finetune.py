@@ -280,7 +280,8 @@ def finetune(
         str,
         typer.Argument(
             metavar="MODEL",
-            help="A name on the Hugging Face Hub, a model or adapter folder, or an earlier run.",
+            help="A name on the Hugging Face Hub, a model or adapter folder, or an earlier run of "
+            "a language model.",
         ),
     ],
     data: Annotated[

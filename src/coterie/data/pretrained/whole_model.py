@@ -92,7 +92,7 @@ def read_model(model_class: Any, source: str | Path, **options: Any) -> tuple[An
     if name is not None:
         prefetch(name, options.get("revision"), True, options["trust_remote_code"])
     # The caller decides whether a missing weight matters.
-    quiet = without_warnings(_logger.name, "LOAD REPORT", "both are absent")
+    quiet = without_warnings(_logger.name, "LOAD REPORT", "both are absent", "both are present")
     with without_progress_bars(), quiet, fork_random_state():
         try:
             model, report = load_patiently(

@@ -105,7 +105,10 @@ def with_encoder(
             "You can then set `pretrained` and a column's `type: text` in the job file."
         )
     with torch.device("meta"):
-        limit = min(MAX_ENCODER_TOKENS, max_encoder_tokens(load_encoder(name, ".", False)))
+        limit = max_encoder_tokens(load_encoder(name, ".", False))
+    if max_tokens and max_tokens > limit:
+        raise JobError(f"The model reads at most {limit} tokens. Lower --max-length.")
+    limit = min(MAX_ENCODER_TOKENS, limit)
     tokenize = pretrained_tokenizer(name, ".")
     assert tokenize is not None
     for column in texts:

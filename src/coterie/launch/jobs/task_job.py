@@ -24,7 +24,7 @@ from coterie.launch.jobs.job_file import job_name
 from coterie.launch.jobs.model_kind import ModelKind
 from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.jobs.table_job import table_job
-from coterie.llm.training_data.chat_forms import field_name
+from coterie.llm.training_data.chat_forms import field_name, parse_cell
 from coterie.llm.training_data.labelled_records import column_names
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tasks.building.kinds import build_task, validate_task
@@ -109,6 +109,12 @@ def _completed(
     task: Any = build_task(job.name, job.task, job.root)
     if is_dry_run:
         validate_task(task)
+    for limit, lengths in getattr(task, "text_lengths", ()):
+        if num := lengths.count(limit):
+            lines.append(
+                f"{WARNING_PREFIX}{num:,} of {len(lengths):,} texts reach the limit of {limit} "
+                "tokens, after which they are truncated. --max-length sets it."
+            )
     if isinstance(job.task, HubSpec):
         lines.append(f"Samples: {task.num_train:,} for training and {task.num_test:,} held out.")
     given = with_overrides(values | {"until": {}}, overrides)["until"]
@@ -151,6 +157,12 @@ def _text_job(
         values, lines = table_job(data, Path(), label, others, has_classes, schema, held_out)
         del values["task"]["model"]
         values["task"]["pretrained_head"] = True
+        classes = () if has_classes else values["task"].get("classes", ())
+        if classes and all(isinstance(parse_cell(each, starts=("[",)), list) for each in classes):
+            raise JobError(
+                f"The column {label} holds lists, but an encoder learns one class for each text. "
+                "To make each list a class, pass --objective classification."
+            )
         return values, [*lines, *notes]
     task = {
         "kind": "seq2seq",
@@ -197,6 +209,8 @@ def _choose_columns(names: list[str], text: str, label: str) -> list[str]:
     >>> _choose_columns(["de", "en"], "", "DE"), _choose_columns(["id", "Source", "Target"], "", "")
     (['en', 'de'], ['Source', 'Target'])
     """
+    if not names:
+        raise JobError("No names of columns were found. Add a header, or pass --label NAME.")
     found = [*map(field_name, names)]
     if not label and len(labels := [each for each in found if each in USUAL_COLUMNS]) == 1:
         label = labels[0]

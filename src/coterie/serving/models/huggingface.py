@@ -166,7 +166,7 @@ class TextGenerator:
         tokens, limit = self.generate_tokens(self.encode(texts)), self._num_new_tokens(0)
         # The first token starts the decoder, and some models force an end as their last token.
         ends = np.isin(tokens[:, 1:limit].tolist(), self.module.generation_config.eos_token_id)
-        notice = f"The output was cut off at {limit} tokens. Raise `max_tokens`."
+        notice = f"The output was cut off at {limit} tokens. Raise it with --use max_tokens=N."
         return {
             "output": as_objects(self.tokenizer.batch_decode(tokens, skip_special_tokens=True)),
             NOTICE: as_objects("" if row.any() else notice for row in ends),

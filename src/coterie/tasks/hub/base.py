@@ -81,9 +81,7 @@ class HubTraining(abc.ABC):
             yield batch.size, self.score_batch(model, batch)
 
     def trivial_scores(self, model: nn.Module) -> tuple[str, dict[str, float]]:
-        """Evaluate the pretrained model, unless it has other classes."""
-        if getattr(self.spec, "classes", None):
-            return "", {}
+        """Evaluate the pretrained model."""
         return BASE_MODEL, self.score(self.build().to(device_of(model)))
 
 

@@ -41,9 +41,12 @@ class TextClassifier(nn.Module):
         else:
             with pretrained_errors(source):
                 self.model = kind.from_config(**options)
-        if not spec.classes or load_config(source).id2label != config.id2label:
-            for parameter in _last_layer(self.model).parameters():  # It may know other classes.
-                nn.init.normal_(parameter, std=HEAD_STD * (parameter.dim() - 1))
+        known = [name for _, name in sorted(load_config(source).id2label.items())]
+        for parameter in _last_layer(self.model).parameters():
+            if spec.classes and sorted(known) == sorted(spec.classes):
+                parameter.data = parameter.data[[*map(known.index, spec.classes)]]
+            else:
+                nn.init.normal_(parameter, std=HEAD_STD if parameter.dim() > 1 else 0.0)
                 vars(parameter)[IS_HEAD] = True
         check_length(spec.inputs[0], self.model.base_model)
         self.num_tokens = num_tokens(spec.inputs[0])

@@ -99,6 +99,11 @@ class ObjectDetection(HubTraining):
         objects = [*zip(*(each.tolist() for each in columns), strict=True)]
         return outputs.loss.item(), batch.data[0][1], objects
 
+    def trivial_scores(self, model: nn.Module) -> tuple[str, dict[str, float]]:
+        if self.spec.classes:  # The pretrained model does not know them.
+            return "a model that finds nothing", {"map": 0.0}
+        return super().trivial_scores(model)
+
     def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
         losses, annotations, objects = zip(*outputs, strict=True)
         return average_precisions(annotations, objects) | {TEST_LOSS: fmean(losses)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from statistics import fmean
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -14,7 +15,7 @@ from torch.nn.utils.rnn import pad_sequence
 from coterie.config.hub_specs import Seq2SeqSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.files.sources import DataSource
-from coterie.data.pretrained.loading import load_config, max_positions
+from coterie.data.pretrained.loading import load_config, load_generation_config, max_positions
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.training_data.labelled_records import read_labelled, text_pair
@@ -43,6 +44,8 @@ class Seq2Seq(HubTraining):
     _max_tokens = MICRO_BATCH_TOKENS
 
     def read(self) -> LoadedData:
+        if hasattr(self.processor, "src_lang"):
+            _check_languages(self.processor, place_of(self.spec, self.root))
         train = self._read(self.spec.train)
         if self.spec.test:
             test = self._read(self.spec.test)
@@ -91,15 +94,27 @@ class Seq2Seq(HubTraining):
         return {TEST_LOSS: fmean(*zip(*outputs, strict=True))}
 
 
+def _check_languages(tokenizer: Any, source: str) -> None:
+    """Refuse a multilingual model that would generate another language than it is trained on."""
+    holder = SimpleNamespace(generation_config=load_config(source))
+    load_generation_config(holder, source, None)
+    first = {
+        getattr(holder.generation_config, f"{n}_token_id", None)
+        for n in ("forced_bos", "decoder_start")
+    }
+    marks = tokenizer(text_target="").input_ids if getattr(tokenizer, "tgt_lang", None) else ()
+    if first.isdisjoint({*marks} - {tokenizer.eos_token_id}):
+        raise JobError(
+            "This model must know its languages. Set `src_lang` and `tgt_lang` in its tokenizer, "
+            "and `forced_bos_token_id` in its generation config. Then save both with "
+            "save_pretrained, and name that folder."
+        )
+
+
 def tokenize_pairs(
     texts: Sequence[str], labels: Sequence[str], tokenizer: Any, config: Any, max_length: int | None
 ) -> tuple[list[Pair], list[str]]:
     """Return the tokens of each pair, and warnings about what the tokens do not cover."""
-    if hasattr(tokenizer, "src_lang") and not getattr(tokenizer, "tgt_lang", None):
-        raise JobError(
-            "The model's tokenizer needs to know the languages. Load it with `src_lang` and "
-            "`tgt_lang`, save it beside the model with save_pretrained, and name that folder."
-        )
     limit = min(filter(None, [tokenizer.model_max_length, max_positions(config)]))
     if max_length and max_length > limit:
         raise JobError(f"The model reads at most {limit} tokens. Lower --max-length.")
@@ -114,10 +129,12 @@ def tokenize_pairs(
             notes.append(f"{len(long):,} of {len(rows):,} {noun} are truncated to {limit} tokens.")
         unknown_id = tokenizer.unk_token_id
         if unknown := [text for text, ids in zip(given, rows, strict=True) if unknown_id in ids]:
+            letters = dict.fromkeys(unknown[0])
+            lost = "".join(c for c in letters if unknown_id in tokenizer(**{key: c}).input_ids)
             notes.append(
-                f"{len(unknown):,} of {len(rows):,} {noun}, such as {unknown[0][:60]!r}, have "
-                "characters that the model can neither read nor write. If they matter, choose a "
-                "model for that language."
+                f"{len(unknown):,} of {len(rows):,} {noun} have characters that the model can "
+                f"neither read nor write, such as {(lost or unknown[0])[:20]!r}. If they matter, "
+                "choose another model."
             )
         sides.append(rows)
     return [*zip(*sides, strict=True)], notes
