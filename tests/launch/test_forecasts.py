@@ -114,7 +114,7 @@ def test_short_constant_and_ended_series_get_forecasts():
     ("columns", "changes", "message"),
     [
         (SHOPS, {}, "line 102 occurs twice.*--series"),
-        ({"t": N}, {}, "needs dates"),
+        ({"t": N}, {}, "no such dates"),
         ({"u": DAYS}, {}, "--split-by-time"),
         ({"t": DAYS[:20], "y": SALES[:20]}, {}, "28 dates"),
         ({"t": ["", *DAYS[1:]]}, {}, "'' in line 2"),

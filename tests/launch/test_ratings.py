@@ -8,6 +8,8 @@ import pytest
 
 from coterie.config.job import load_job, parse_job
 from coterie.data.features import table_fitting
+from coterie.data.features.table_encoding import unfamiliar_values
+from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 from coterie.launch.jobs.held_out import HeldOutOptions
 from coterie.launch.jobs.table_job import table_job
@@ -93,3 +95,15 @@ def test_a_run_that_read_ids_as_numbers_resumes(monkeypatch):
     coterie("train t.yaml --epochs 2 --resume")
     write("new.csv", a=[500], b=[1])
     assert "its bins range" in coterie("predict t new.csv").stderr
+
+
+def test_a_size_with_irregular_prices_stays_a_number():
+    write(size=ITEMS, y=ITEMS / 12 + 2 * (ITEMS % 2))
+    assert fit()[0] == ["number"]
+
+
+def test_an_unknown_id_is_reported_without_factors_too():
+    write(b=[*ITEMS[5:], *range(50, 55)], y=np.roll(V[0], -5))
+    columns = parse_job({"name": "t", **fit()[2]}).task.inputs
+    table = CsvTable(("b",), (("77",),), (2,))
+    assert "not trained on" in unfamiliar_values(table, {"b": table.cells("b")}, columns)[0]

@@ -42,6 +42,9 @@ def find_ids(
         # A user's age also tells users apart, but it has to stay a number for new users.
         if any(_determines(codes[other], codes[name]) for other in ids):
             continue
+        # Sizes, such as those of disks, have irregular prices, but their order still matters.
+        if codes[name].max() < MANY_VALUES and 2 * _trend(codes[name], targets_SK) > own:
+            continue
         ids += [name] * (is_id := own > max(chance, 2 * adjacent))
         is_unclear = max(own, adjacent) < chance and codes[name].max() > MANY_VALUES
         if inputs[name].keys["type"] == "number" and (is_id or is_unclear):
@@ -92,6 +95,13 @@ def _correlations(codes_S: NDArray[Any], targets_SK: NDArray[Any]) -> tuple[floa
         for found in (means_VK[codes_S[1::2]], means_VK[codes_S[1::2] + 1])
     )
     return own, adjacent
+
+
+def _trend(codes_S: NDArray[Any], targets_SK: NDArray[Any]) -> float:
+    """Return how strongly the targets correlate with the rank of a value."""
+    ranks_S = codes_S - codes_S.mean()
+    scale = np.linalg.norm(ranks_S) * np.linalg.norm(targets_SK)
+    return float(np.linalg.norm(ranks_S @ targets_SK) / (scale or 1))
 
 
 def _determines(codes_S: NDArray[Any], others_S: NDArray[Any]) -> bool:

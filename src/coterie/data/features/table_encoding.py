@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from coterie.config.column_spec import ColumnSpec, is_compact
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import (
+    FEW_VALUES,
     MISSING,
     UNKNOWN,
     category_indices,
@@ -139,6 +140,12 @@ def unfamiliar_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpe
     return [*notes, *_note_values(table, request_values(table, raw, columns), columns)]
 
 
+def _lists_ids(column: ColumnSpec) -> bool:
+    names = column.categories or ()
+    are_numbers = column.other and len(names) > FEW_VALUES and all(map(str.isdecimal, names))
+    return bool(column.factors or are_numbers) and not column.num_buckets
+
+
 def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
     notes = []
     for name, (low, *_, high) in ((each.name, each.bins) for each in columns if each.bins):
@@ -150,7 +157,7 @@ def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -
                 f"{table.line_numbers[rows[0]]}, but its bins range from {low:.12g} to "
                 f"{high:.12g}. The model reads numbers outside this range as its nearest edge."
             )
-    for column in (each for each in columns if each.factors and not each.num_buckets):
+    for column in filter(_lists_ids, columns):
         indices_S = category_indices(raw[column.name], column.categories or ())
         if len(rows := np.flatnonzero(indices_S == UNKNOWN)):
             notes.append(

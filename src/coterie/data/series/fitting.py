@@ -101,7 +101,7 @@ def _find_time(table: CsvTable, names: Sequence[str], date_order: str | None) ->
         raise JobError(f"{list_columns(found)} all hold dates. Choose one with --split-by-time.")
     if not found:
         raise JobError(
-            f"A forecast needs dates with a year, but there are none in "
+            f"A forecast needs a year and a month in each date, but finds no such dates in "
             f"{list_columns(names) or 'the other columns'}. Write them like 2024-01-31 or 2024-01."
         )
     return found[0]

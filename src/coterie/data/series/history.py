@@ -52,8 +52,9 @@ class History:
         if len(wrong := np.flatnonzero(self.steps_s[self.steps_R] != values[time])):
             raise JobError(
                 f"The column {time} has {locate(table, time, wrong[0])}, which does not fit steps "
-                f"of {describe_step(self.forecast)}. A forecast needs regular dates. Correct the "
-                "date, or aggregate the rows to hours, days, weeks or months."
+                f"of {describe_step(self.forecast)} from {self.forecast.test_from}. A forecast "
+                "needs regular dates. Correct the date, or aggregate the rows. Write months like "
+                "2024-01."
             )
         keys = [values[name].replaced(str.strip).distinct[1] for name in self.forecast.series]
         order_R = np.lexsort([self.steps_R, *keys[::-1]])
