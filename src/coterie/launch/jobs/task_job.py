@@ -33,6 +33,13 @@ Draft = tuple[dict[str, Any], list[str]]  # the keys of a job, and lines that de
 SETTINGS = {"steps", "full", "batch", "lr", "validation", "compare", "changed_keys", "resume"}
 SETTINGS |= {"resume_from", *(each.name for each in fields(RunSettings))}
 TEXT_SETTINGS = {"label", "columns", "encoding", "max_length", "ignore"}
+OPTIONS = {  # of the settings that have another name on the command line
+    "rewards": "reward",
+    "reward_weights": "reward-weight",
+    "tools": "tool",
+    "template_options": "template-option",
+    "call_timeout_s": "call-timeout",
+}
 USUAL_COLUMNS = {
     "label": "text",
     "target": "source",
@@ -88,14 +95,9 @@ def task_job(
 
 def _refuse_settings(settings: FinetuneSettings, allowed: set[str], reason: str) -> None:
     for each in fields(settings):
-        if each.name not in allowed and getattr(settings, each.name) not in (
-            each.default,
-            {},
-            [],
-            "",
-        ):
-            is_renamed = each.name.startswith(("reward", "tools", "template", "call_timeout"))
-            option = (each.name.rstrip("_s") if is_renamed else each.name).replace("_", "-")
+        is_given = getattr(settings, each.name) not in (each.default, {}, [], "")
+        if is_given and each.name not in allowed:
+            option = OPTIONS.get(each.name, each.name.replace("_", "-"))
             raise JobError(f"{reason}, to which --{option} does not apply. Remove the option.")
 
 
@@ -144,10 +146,9 @@ def _text_job(
         ignored = find_columns(names, settings.ignored_names)
         used = [name for place, name in enumerate(names) if place not in ignored]
         text, label = _choose_columns(used, *named)
-    unused = [name for name in used if name not in (text, label)]
-    notes = [
-        f"{WARNING_PREFIX}The model reads only {text}, and not {list_columns(unused)}."
-    ] * bool(unused)
+    notes = []
+    if unused := [name for name in used if name not in (text, label)]:
+        notes = [f"{WARNING_PREFIX}The model reads only {text}, and not {list_columns(unused)}."]
     if kind is ModelKind.ENCODER:
         schema = SchemaOptions(
             None, model, settings.encoding or "", text=text, max_tokens=settings.max_length
