@@ -59,6 +59,10 @@ class AgentSupervisor(ABC):
         """The default delay before an agent is restarted, during which the others recover."""
         return 1.0
 
+    def adopt_namesake(self, name: str, pid: int) -> bool:
+        """Supervise `pid` in place of an ended process, and return whether it is a live agent."""
+        return False
+
     def active_agents(self) -> set[str]:
         """Return the agents known to have used CPU time since the last call."""
         return set()

@@ -123,6 +123,14 @@ class LocalAgents(AgentSupervisor):
                 self.apply_throttle(name)
         remove_orphan_groups()  # the earlier coordinator's control groups are empty now
 
+    def adopt_namesake(self, name: str, pid: int) -> bool:
+        process, key_path = self.processes[name], str(self.run_folder / OWN_KEY_FILE)
+        if pid == process.popen.pid or key_path not in _command_line(pid):
+            return False
+        process.popen, process.restart_at_s = AdoptedProcess(pid), None
+        self.apply_throttle(name)
+        return True
+
     def _choose_throttles(self) -> dict[str, Throttle | None]:
         names = local_agent_names(self.job)
         return make_throttles(dict(zip(names, self._core_quotas(len(names)), strict=True)))

@@ -370,6 +370,10 @@ class CoordinatorProcess:
         drill = self.job.drill
         restart_after_s = drill.restart_after_s if drill else self._agents.restart_after_s
         for ended in self._agents.reap(time.monotonic(), restart_after_s):
+            # An earlier coordinator may have restarted the agent without logging its process.
+            member = self._past_events and self.coordinator.run.membership.members.get(ended.name)
+            if member and self._agents.adopt_namesake(ended.name, member.hello.pid):
+                continue
             if ended.start_failure and not self.coordinator.run.has_begun:
                 self.coordinator.run.fail(ended.start_failure)
             self.coordinator.handle_loss(ended.name, ended.reason, self._now_s())
