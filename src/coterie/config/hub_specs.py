@@ -12,7 +12,7 @@ from coterie.config.images_spec import Name
 
 
 class HubSpec(JobSection):
-    """The keys that the tasks with a Hugging Face model's own loss share."""
+    """The settings that the tasks `seq2seq` and `detection` have in common."""
 
     pretrained: Name
     """The Hub ID or folder of the model to fine-tune."""
@@ -40,9 +40,9 @@ class Seq2SeqSpec(HubSpec):
     encoding: Encoding | None = None
     """The encoding of the files that are not in Unicode."""
     text: Name = "text"
-    """The column that the model reads."""
+    """The column with the source text."""
     label: Name = "label"
-    """The column that the model learns to write."""
+    """The column with the target text, such as a translation or a summary."""
     max_length: Annotated[int, Field(strict=True, ge=2)] | None = None
     """The number of tokens after which training truncates a text or a label. The default is the
     model's limit."""

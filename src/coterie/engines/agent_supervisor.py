@@ -60,7 +60,7 @@ class AgentSupervisor(ABC):
         return 1.0
 
     def adopt_namesake(self, name: str, pid: int) -> bool:
-        """Supervise `pid` in place of an ended process, and return whether it is a live agent."""
+        """If process `pid` still runs the agent `name`, supervise it instead and return True."""
         return False
 
     def active_agents(self) -> set[str]:

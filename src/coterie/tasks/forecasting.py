@@ -20,7 +20,7 @@ NETWORK_GAIN = 0.1  # The linear model learns first, because it extrapolates bet
 
 
 class Forecaster(nn.Module):
-    """Adds a network to a linear model of the lags, and returns values in the unit of the label."""
+    """Sums a linear autoregression and a neural network, and undoes the scaling of the series."""
 
     def __init__(self, features: nn.Module, network: nn.Module, num_lags: int) -> None:
         super().__init__()

@@ -77,7 +77,7 @@ _ID_NAME = re.compile(r"(?i:(.*[\W_])?(id|index)|__index_level_\d+__|unnamed: 0)
 
 @dataclass(frozen=True)
 class SchemaOptions:
-    """How a table is written, and the pretrained model for its texts."""
+    """Options for parsing a table and choosing its columns' types and text encoder."""
 
     date_order: str | None = None
     model: str = ""
@@ -181,7 +181,7 @@ def _type_ids(
     targets_S: NDArray[Any],
     notes: list[str],
 ) -> dict[str, TypedColumn]:
-    """Return the columns of IDs as categories, which are factorised if there are several."""
+    """Make ID columns categorical, and use matrix factorisation if there are several."""
     rows = fitted.labelled
     used = {name: inputs[name] for name in rows.inputs}
     train = _examined_rows(fitted, is_held_S)

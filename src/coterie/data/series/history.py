@@ -125,7 +125,7 @@ class History:
         return inputs_SW, np.stack(targets, axis=1, dtype=np.float32)
 
     def future(self) -> tuple[NDArray[Any], dict[str, list[str]]]:
-        """Return the inputs for the steps after each series' last value, and their keys."""
+        """Return the model's input for each future time step, with that step's series and date."""
         forecast = self.forecast
         known = [n for n in self.spec.column_names if n not in (forecast.time, *forecast.series)]
         leads_S = np.arange(forecast.horizon) + 1

@@ -239,7 +239,7 @@ def with_default_limit(
 
 
 def linear_decay(num_steps: float) -> dict[str, Any]:
-    """Return the key `scheduler` of a job, or nothing if its number of steps is not known."""
+    """Return the job settings for a linear learning rate decay, or {} without a step limit."""
     if not math.isfinite(num_steps):
         return {}
     decay = {

@@ -85,7 +85,7 @@ def forecast_job(
     options: ForecastOptions,
     schema: SchemaOptions = DEFAULT_SCHEMA,
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the same as `table_job` for a forecast."""
+    """Return the settings of a forecasting job, and lines that explain them to the user."""
     require_package("sklearn", "training on a table", "tables")
     names = [label, *ignored, options.time, *options.series, *options.known]
     encoding, detected = choose_encoding([path], schema.encoding, names)

@@ -122,7 +122,7 @@ def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> 
 
 
 def build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
-    """Read the data of a task, without building its model."""
+    """Create a task and load its datasets. Unlike `from_spec`, this does not test its model."""
     match spec:
         case MultiSpec():
             return _build_multitask(name, spec, root)

@@ -1,4 +1,4 @@
-"""What the tasks with a Hugging Face model's own loss share."""
+"""The base class of the tasks that fine-tune encoder-decoders and detectors."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class ImageFiles:
 
 
 class ObjectDetection(HubTraining):
-    """Minimises the model's own loss on each agent's part of a batch."""
+    """Trains a detector with its built-in loss, which each agent averages over its own images."""
 
     kind = "detection"
     spec: DetectionSpec
