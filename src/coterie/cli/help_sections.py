@@ -72,8 +72,13 @@ OPTION_SECTIONS = {
     },
     "submit": {
         EVERYDAY: "priority name min-devices max-devices resumable",
-        "Other machines": "input env secret remember",
+        "Other machines": "on input env secret remember",
         "Sweeps": "sweep trials best score-file",
+    },
+    "pool add": {
+        EVERYDAY: "name python folder env",
+        "Limits": "memory threads pause-when",
+        "Rented machines": "rented when-idle idle-minutes",
     },
     "init": {
         EVERYDAY: "kind task set schema",

@@ -33,6 +33,7 @@ from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand
 from coterie.machine.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State
 from coterie.pool.run_claim import release_claim, renew_claim
+from coterie.pool.versions import await_own_pool
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.folder.written_files import RECORDS_FOLDER, SET_ASIDE
@@ -174,6 +175,7 @@ def run(
     """Be the process of a job. `serve` runs a command line, and returns its exit code."""
     folder = queue.job_folder(job_id)
     with FileLock(folder / "lock"):
+        await_own_pool(queue, job_id)
         expected = {"state": "running", "run_id": run_id, "is_stopping": False}
         if not queue.update(job_id, expected, pid=os.getpid()):
             return

@@ -6,17 +6,20 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 from coterie.errors import EXIT_REFUSED
+from coterie.machine import upgrade
 from coterie.pool import job_process
 from coterie.pool.decision.decide import decide
+from coterie.pool.decision.eligibility import Site, why_excluded
 from coterie.pool.decision.inputs import Decision, Demand, Device
 from coterie.pool.moves import Exits, Start, is_ready, next_job
 from coterie.pool.port import Machine
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, update_job
 from coterie.pool.running_jobs import RunningJobs
 from coterie.pool.sweeps.search import Sweeps
+from coterie.pool.versions import environment_problem
 from coterie.transport.pairing.assignments import Assignment, DeviceState
 from coterie.workspaces.inside import EXIT_CANNOT_RUN
 
@@ -35,6 +38,7 @@ class Report:
     pairing_id: str
     is_own: bool
     heard_s: float
+    site: Site
     is_decided: bool = False
     target: int | None = None
     target_since_s: float = 0.0
@@ -59,9 +63,14 @@ class PoolLoop:
         self._inputs: object = None
         self._decided_s = 0.0
         self._stored: object = None
+        self._outdated_runs = {*(queue.fact("outdated_runs") or ())}
         self._reports = {
             each["name"]: Report(
-                DeviceState(**each), each["pairing_id"], each["is_own"], -SILENCE_S
+                DeviceState(**each),
+                each["pairing_id"],
+                each["is_own"],
+                -SILENCE_S,
+                Site(**each.get("site", {})),
             )
             for each in queue.fact("devices") or ()
         }
@@ -72,9 +81,10 @@ class PoolLoop:
         """Record the devices of a machine and return their runs, or None before any decision."""
         with self._lock:
             for state in machine.devices:
-                new = Report(state, machine.pairing_id, machine.is_own, self._now_s)
+                new = Report(state, machine.pairing_id, machine.is_own, self._now_s, machine.site)
                 report = self._reports.setdefault(state.name, new)
                 report.state = state
+                report.site = machine.site
                 report.pairing_id = machine.pairing_id
                 report.heard_s = self._now_s
                 self._awaited.discard(state.name)
@@ -127,7 +137,8 @@ class PoolLoop:
             job = current.job if current else None
         if job is None or report.state.held:
             return None
-        entry = self._entries[job]
+        if self._is_excluded(entry := self._entries[job], report):  # The decision may be older.
+            return None
         submission = entry.submission
         access = self._jobs.workspaces.get(entry.run_id)
         if submission.workspace and not access:  # The job has just ended.
@@ -190,7 +201,11 @@ class PoolLoop:
         self._tell(f"{entry.name} has failed on {name}: {error}")
         # The devices of other servers may never become free.
         servers = {job for job, start in self._starts.items() if start.is_server} - {entry.id}
-        others = [each for each, report in self._reports.items() if report.target not in servers]
+        others = [
+            each
+            for each, report in self._reports.items()
+            if report.target not in servers and not self._is_excluded(entry, report)
+        ]
         own = [each for each in exits if each in self._reports and self._reports[each].is_own]
         if own and entry.submission.plan and entry.submission.is_script:
             # What fails in its own environment does not wait for machines that are away.
@@ -204,6 +219,7 @@ class PoolLoop:
 
     def _decide(self) -> None:
         demands = list(self._demands())
+        self._restart_outdated(demands)
         present = {name: each for name, each in self._reports.items() if self._is_present(each)}
         inputs = (
             [(each.id, each.priority, each.refused_by) for each in demands],
@@ -224,11 +240,16 @@ class PoolLoop:
         self._store_reasons()
 
     def _demands(self) -> Iterator[Demand]:
+        is_replaced = len(self._starts) < len(self._entries) and upgrade.is_replaced()
         for entry in self._entries.values():
             start = self._starts.get(entry.id)
             if entry.is_cancelled or (start and start.is_ending and not entry.is_stopping):
                 continue
             if (submission := entry.submission).is_unchosen or self._awaits_model(entry):
+                continue
+            if not start and (problem := environment_problem(entry, is_replaced)):
+                if entry.reason != problem:
+                    self._queue.update(entry.id, {"is_cancelled": False}, reason=problem)
                 continue
             waited_until_s = entry.started_s if start and entry.started_s else time.time()
             yield Demand(
@@ -245,7 +266,7 @@ class PoolLoop:
                 memory_bytes=submission.memory_bytes,
                 waited_s=max(0.0, waited_until_s - entry.waiting_since_s),
                 running_s=max(0.0, time.time() - waited_until_s),
-                refused_by=(*self._avoided(entry), *self._barred(entry)),
+                refused_by=(*self._avoided(entry), *self._barred(entry), *self._excluded(entry)),
                 measured=self._jobs.measured(entry),
             )
 
@@ -272,6 +293,23 @@ class PoolLoop:
         if submission.plan and submission.plan.obstacle:
             return [name for name, report in self._reports.items() if not report.is_own]
         return []
+
+    def _excluded(self, entry: Entry) -> list[str]:
+        return [name for name, each in self._reports.items() if self._is_excluded(entry, each)]
+
+    def _is_excluded(self, entry: Entry, report: Report) -> bool:
+        is_running = entry.state == "running"
+        if report.site.other_version or (is_running and entry.run_id in self._outdated_runs):
+            return not (is_running and report.state.run_id == entry.run_id)
+        return not report.site.is_chosen(report.state.name, entry.submission.on)
+
+    def _restart_outdated(self, demands: Sequence[Demand]) -> None:
+        """Restart the runs of another version that lose nothing, so that their machines upgrade."""
+        for demand in demands:
+            entry = self._entries[demand.id]
+            is_outdated = entry.run_id in self._outdated_runs and entry.state == "running"
+            if is_outdated and demand.can_resume and not self._starts[entry.id].is_ending:
+                job_process.stop(self._queue, entry)
 
     def _avoided(self, entry: Entry) -> dict[str, str]:
         exits = self._exits.get(entry.id, {}).items()
@@ -323,9 +361,13 @@ class PoolLoop:
             self._tell(f"{ended.name} {ENDINGS[ended.state]}. {ended.reason}".strip())
 
     def _store_reasons(self) -> None:
+        sites = {name: each.site for name, each in self._reports.items() if self._is_present(each)}
         with self._queue.connect() as connection:
             for job, reason in self._decision.reasons.items():
                 entry = self._entries[job]
+                if not self._decision.devices.get(job):
+                    wanted = entry.submission
+                    reason = why_excluded(wanted.on, sites, wanted.min_devices) or reason
                 measured = self._jobs.measured(entry)
                 errors = [f"On {name}: {error}" for name, error in self._avoided(entry).items()]
                 if (plan := entry.submission.plan) and plan.obstacle and self._barred(entry):
@@ -347,7 +389,7 @@ class PoolLoop:
         rows = [
             report.state.model_dump(exclude={"last_exit"})
             | {"pairing_id": report.pairing_id, "is_own": report.is_own, "job": working.get(name)}
-            | {"is_present": self._is_present(report)}
+            | {"is_present": self._is_present(report), "site": asdict(report.site)}
             for name, report in self._reports.items()
         ]
         essentials = [row | {"memory_bytes": row["memory_bytes"] >> 30} for row in rows]

@@ -6,11 +6,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from coterie.errors import format_size
+from coterie.pool.decision.eligibility import Site
+from coterie.pool.hosts.records import Hosts
 from coterie.pool.queue import PRIORITIES, Entry, Queue
+from coterie.pool.versions import pool_problem
 from coterie.runs.log.event_text import aligned, format_duration, printable
 
 Row = Mapping[str, Any]
 PRIORITY_NAMES = {number: name for name, number in PRIORITIES.items()}
+UNHEARD = dict[str, Any](kind="", label="", memory_bytes=0, held="", is_present=False, job=None)
 NO_POOL = "No pool is running, so no job starts or moves. Start one with: coterie pool"
 
 
@@ -21,21 +25,34 @@ def overview(queue: Queue, num_ended: int | None = None) -> dict[str, Any]:
         (each for each in entries if each.ended_s), key=lambda each: -(each.ended_s or 0)
     )
     hidden = {each.id for each in ended[num_ended:]} if num_ended is not None else set()
-    devices = queue.fact("devices") or []
+    devices = queue.devices()
     is_running = queue.has_pool()
     names = {each.id: each.name for each in entries if each.state == "running"}
-    shown_keys = ("name", "kind", "label", "memory_bytes", "held", "is_present")
     return {
         "is_running": is_running,
         "endpoint": queue.fact("endpoint") if is_running else None,
         "join": (is_running and queue.fact("join")) or None,
         "jobs": [job_row(each, devices) for each in entries if each.id not in hidden],
         "num_hidden": len(hidden),
-        "devices": [
-            {key: each[key] for key in shown_keys} | {"job": names.get(each["job"])}
-            for each in devices
-        ],
+        "devices": _device_rows(devices, Hosts(queue.folder), names),
+        "version_problem": pool_problem(queue) or None,
     }
+
+
+def _device_rows(devices: Sequence[Row], hosts: Hosts, job_names: Mapping[int, str]) -> list[Row]:
+    """Describe the devices, and the added machines that have not reported any yet."""
+    added = {host.id: host for host in hosts.all()}
+    unheard = added.keys() - {each["pairing_id"] for each in devices}
+    devices = [*devices, *(UNHEARD | {"name": added[id].name, "pairing_id": id} for id in unheard)]
+    rows: list[Row] = []
+    for each in devices:
+        host = added.get(each["pairing_id"])
+        note = Site(**each.get("site", {})).version_problem
+        if host and not each["is_present"]:
+            note = hosts.problem(host)
+        row = {key: each[key] for key in ("name", *UNHEARD)} | {"job": job_names.get(each["job"])}
+        rows.append(row | {"note": note, "is_rented": bool(host and host.is_rented)})
+    return rows
 
 
 def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
@@ -69,6 +86,8 @@ def overview_lines(state: Row) -> list[str]:
         (each["name"], each["label"], _memory(each), _activity(each)) for each in state["devices"]
     ]
     lines += ["", *table_lines(("DEVICE", "TYPE", "MEMORY", "WORK"), devices)]
+    if state["version_problem"]:
+        lines += ["", state["version_problem"]]
     return lines + ["", f"To add a machine, run this there: {state['join']}"] * bool(state["join"])
 
 
@@ -101,7 +120,10 @@ def _memory(device: Row) -> str:
 
 
 def _activity(device: Row) -> str:
-    return str(device["held"] or device["job"] or "idle") if device["is_present"] else "absent"
+    work = str(device["held"] or device["job"] or "idle") if device["is_present"] else "absent"
+    if device["is_rented"]:
+        work += " (rented)"
+    return f"{work}: {device['note']}" if device["note"] else work
 
 
 def table_lines(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 
@@ -28,6 +28,10 @@ from coterie.machine.atomic_file import atomic_write
 from coterie.machine.child_process import last_log_line, start_process
 from coterie.machine.gpu_use import YIELD_ABOVE, check_share
 from coterie.machine.interfaces import reachable_endpoint
+from coterie.pool.decision.eligibility import Site
+from coterie.pool.hosts.records import Host, Hosts
+from coterie.pool.running_jobs import NUM_PORTS
+from coterie.pool.versions import differs
 from coterie.transport.control.admission import MAX_NAME_LENGTH
 from coterie.transport.control.port_forwarder import (
     INVITING_PORT,
@@ -50,6 +54,10 @@ OWN_LOG = "machine.log"
 NAMES_FILE = "device-names.json"
 
 
+class AddressMissing(JobError):
+    """This machine lacks the pool's address, which may appear later during its boot."""
+
+
 @dataclass(frozen=True)
 class Machine:
     """A machine that asks the pool for assignments."""
@@ -58,6 +66,7 @@ class Machine:
     name: str
     is_own: bool
     devices: Sequence[DeviceState]
+    site: Site = field(default_factory=Site)
 
 
 class PoolPort:
@@ -93,6 +102,7 @@ class PoolPort:
         self._own = _own_pairing(self._own_store)
         self._names = DeviceNames(self._folder / NAMES_FILE)
         self._store = PairingStore()
+        self.hosts = Hosts(self._folder)
         listener = _listen(listen or DEFAULT_LISTEN)
         self._server = PairingServer()
         self._forwarder = PortForwarder(listener, control_port=0)
@@ -100,7 +110,12 @@ class PoolPort:
         self.endpoint = self._forwarder.endpoint
         until_s = -math.inf if is_loopback(split_host_port(self.endpoint)[0]) else math.inf
         inviter = PoolInviter(
-            None, tell, until_s=until_s, store=self._store, own_pairing=self._own, grant=self._grant
+            None,
+            tell,
+            until_s=until_s,
+            store=self._store,
+            find_pairing=self._find,
+            grant=self._grant,
         )
         self._server.start(inviter, self.endpoint, self._show)
 
@@ -133,7 +148,8 @@ class PoolPort:
 
     def paired_ids(self) -> set[str]:
         """Return the IDs of the pairings that may work for the pool."""
-        return {self._own.id, *(each.id for each in self._store.pairings("agent"))}
+        paired = {each.id for each in self._store.pairings("agent")}
+        return {self._own.id, *paired, *(each.id for each in self.hosts.all())}
 
     def close(self) -> None:
         """Stop responding. Machines keep their work."""
@@ -149,14 +165,27 @@ class PoolPort:
                 "add machines. Its jobs continue meanwhile."
             )
 
+    def _find(self, pairing_id: str) -> StoredPairing | None:
+        if pairing_id == self._own.id:
+            return self._own
+        return host.pairing if (host := self.hosts.with_id(pairing_id)) else None
+
     def _grant(self, pairing: StoredPairing, request: Request) -> Grant:
         is_own = pairing.id == self._own.id
         peer = pairing.peer
         owner = "own" if is_own else f"{peer.machine_id[:16]}-{peer.key_id}"
+        if host := self.hosts.with_id(pairing.id):
+            owner = f"added-{host.name}"
+        elif not (is_own or self._store.find("agent", pairing.id)):  # It has just been removed.
+            return Grant(refusal="unknown")
         names = {each.name: self._names.find(owner, each.name) for each in request.devices}
         devices = [each.model_copy(update={"name": names[each.name]}) for each in request.devices]
         name = self._names.find(owner, request.machine.name)
-        assigned = self._assign(Machine(pairing.id, name, is_own, devices))
+        version = (request.version or "before 0.15") if differs(request.version) else ""
+        site = Site(name, other_version=version)
+        if host:
+            site = Site(host.name, host.destination, host.is_rented, version)
+        assigned = self._assign(Machine(pairing.id, name, is_own, devices, site))
         local = {unique: local for local, unique in names.items()}
         paths = {} if is_own else {"folder": "", "root": ""}
         assignments = [
@@ -164,12 +193,27 @@ class PoolPort:
             for each in assigned or ()
             if each.device in local
         ]
+        if host:
+            first_port = split_host_port(self.endpoint)[1]
+            shifted = (_in_tunnel(each, first_port, host) for each in assignments)
+            assignments = [*filter(None, shifted)]
         return Grant(
             is_pool=True,
             run_id=self._own.id,
             assignments=None if assigned is None else assignments,
-            inviting_ports=[] if is_own else self._store.inviting_ports(),
+            inviting_ports=[] if is_own or host else self._store.inviting_ports(),
         )
+
+
+def _in_tunnel(assignment: Assignment, first_port: int, host: Host) -> Assignment | None:
+    """Return an assignment with the ports that an added machine sees, if it has them."""
+    assignment = assignment.model_copy(deep=True)
+    for each in (assignment, assignment.workspace):
+        if each is not None:
+            if not 0 < each.port - first_port <= NUM_PORTS:
+                return None
+            each.port += host.port - first_port
+    return assignment
 
 
 class DeviceNames:
@@ -219,7 +263,8 @@ def _listen(address: str) -> socket.socket:
             return listen_on(host, port)
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
-                raise JobError(
+                kind = AddressMissing if error.errno == errno.EADDRNOTAVAIL else JobError
+                raise kind(
                     f"The pool cannot listen on {address}: {error.strerror or error}. Choose "
                     "another address with --listen HOST:PORT."
                 ) from None

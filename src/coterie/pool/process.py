@@ -10,15 +10,17 @@ from functools import partial
 
 from filelock import FileLock, Timeout
 
-import coterie
 from coterie.errors import CoterieError, JobError
+from coterie.machine import upgrade
 from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.pool import job_process
 from coterie.pool.consent import record_pool_variables
+from coterie.pool.hosts.tunnels import Tunnels
 from coterie.pool.loop import PoolLoop
 from coterie.pool.port import Machine, PoolPort
 from coterie.pool.queue import Queue
 from coterie.pool.running_jobs import RunningJobs
+from coterie.pool.versions import record_version
 from coterie.runs.folder.liveness import mark_alive
 from coterie.transport.pairing.assignments import Assignment
 
@@ -47,7 +49,7 @@ def run_pool(
         with suppress(CoterieError):
             queue.set_fact("join", command)
         if command and (num_codes := num_codes + 1) == 1:
-            tell(f"To add a machine, run this there:\n  {command}")
+            tell(f"To add a machine, use `coterie pool add`, or run this there:\n  {command}")
             tell("A code works once, within 10 minutes. `coterie queue` shows the current one.")
 
     with (
@@ -61,12 +63,18 @@ def run_pool(
             if job_process.engine_of(queue, entry):  # An earlier pool has started it on Ray.
                 job_process.stop(queue, entry)
         on_ready(port.endpoint)
-        repeat(loop, partial(_maintain, loop, port), tell, is_stopped)
+        repeat(
+            loop,
+            partial(_maintain, loop, port, Tunnels(port.hosts, port.endpoint)),
+            tell,
+            is_stopped,
+        )
 
 
-def _maintain(loop: PoolLoop, port: PoolPort) -> None:
+def _maintain(loop: PoolLoop, port: PoolPort, tunnels: Tunnels) -> None:
     port.keep_own_machine()
     loop.forget_revoked(port.paired_ids)
+    tunnels.keep(time.monotonic())
 
 
 def repeat(
@@ -75,14 +83,19 @@ def repeat(
     tell: Callable[[str], object],
     is_stopped: threading.Event,
 ) -> None:
-    """Advance the loop until the event is set, and call `maintain` every few seconds."""
+    """Advance the loop until it is stopped or upgraded, and call `maintain` every few seconds."""
     now_s = maintain_s = 0.0
     problem = ""
+    is_replaced = False
     while not is_stopped.is_set():
         began_s = time.monotonic()
         try:
             if now_s >= maintain_s:
                 maintain_s = now_s + MAINTAIN_S
+                # An installer may still have been writing when the change was first seen.
+                was_replaced, is_replaced = is_replaced, upgrade.is_replaced()
+                if was_replaced and is_replaced and upgrade.can_restart():
+                    return
                 mark_alive()
                 maintain()
             loop.tick(now_s)
@@ -106,7 +119,7 @@ def as_only_pool(queue: Queue) -> Iterator[None]:
     try:
         queue.set_fact("join", "")
         queue.set_fact("engine", "local")
-        queue.set_fact("version", coterie.__version__)
+        record_version(queue)
         record_pool_variables()
         yield
     finally:

@@ -78,6 +78,7 @@ class Submission(BaseModel):
     is_on_one_machine: bool = False  # because its processes may read each other's files
     workspace: str = ""  # its plan as JSON, which the jobs of release 0.16 lack
     after: int = 0  # the job that trains the model that this one uses
+    on: list[str] = []  # the only machines or devices that it may use
     is_batch: bool = False  # whether it predicts or evaluates rows on any number of devices
 
     @property
@@ -234,6 +235,10 @@ class Queue:
         with self.connect() as connection:
             row = connection.execute("SELECT value FROM facts WHERE name = ?", [name]).fetchone()
         return row and json.loads(row[0])
+
+    def devices(self) -> list[dict[str, Any]]:
+        """Return what the pool has last stored about its devices."""
+        return self.fact("devices") or []
 
     def set_fact(self, name: str, value: object) -> None:
         with self.connect() as connection:

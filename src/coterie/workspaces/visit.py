@@ -208,6 +208,8 @@ class Visit:
                 remote.send(self._status.visit, True, self._has_succeeded)
             except (CoterieError, OSError, ValueError) as error:
                 self._update(problem=f"They are in {remote.path} there. {quoted(error)}")
+                with suppress(OSError):  # `coterie pool remove` looks for this mark.
+                    remote.path.with_suffix(".unsent").mkdir()
 
     def _keep_reporting(self) -> None:
         decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import signal
 import sys
+import time
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from coterie.cli.deployment.containers import is_listening, wait_until
 from coterie.cli.machines.pairings import describe_pairing
 from coterie.errors import JoinError
 from coterie.launch.processes.stay import StayingMachine
+from coterie.machine import upgrade
 from coterie.machine.identity import machine_id
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.transport.connection.multicast import find_run
@@ -22,6 +24,7 @@ from coterie.transport.pairing.redeem import SEARCH_S, discover_and_redeem, rede
 from coterie.transport.pairing.store import PairingStore, RedeemedCode, StoredPairing
 from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 
+INSTALLING_S = 3.0
 ACCEPTS_CODE = (
     "With --accept-code, everyone who can start runs or submit jobs there can run any code on this "
     "machine, as your user. To take the machine back for a while, run: coterie pause"
@@ -120,7 +123,13 @@ def stay() -> None:
         with FileLock(store.folder / f"stay-{machine_id()}.lock", timeout=0, mode=0o600):
             signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(0))
             print("Waiting for jobs of a pool and runs with --invite. Press Ctrl-C to stop.")
-            StayingMachine(store, partial(print, flush=True)).run()
-            print("All pairings have been revoked.")
+            (machine := StayingMachine(store, partial(print, flush=True))).run()
     except Timeout:
         print("Another process on this machine already joins these runs.")
+        return
+    if machine.is_retiring:
+        print("Restarting with the installed version of Coterie.", flush=True)
+        while not upgrade.can_restart():
+            time.sleep(INSTALLING_S)
+        upgrade.restart()
+    print("All pairings have been revoked.")

@@ -12,18 +12,28 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coterie.cli.help_screen import Command, Group
 from coterie.cli.machines.machine_options import YieldAbove
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, ENGINE_KINDS, AsJson, command_output
-from coterie.errors import JobError
+from coterie.cli.pool import hosts
+from coterie.errors import EXIT_FAILED, JobError
 from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.machine.terminal import outliving_terminal
+from coterie.monitor.error_lines import print_error
 
 if TYPE_CHECKING:
     from coterie.pool.queue import Queue
 
 
+app = typer.Typer(cls=Group, invoke_without_command=True)
+for command in (hosts.add, hosts.upgrade, hosts.remove):
+    app.command(cls=Command)(command)
+
+
+@app.callback()
 @outliving_terminal()
 def pool(
+    context: typer.Context,
     listen: Annotated[
         str,
         typer.Option(
@@ -59,8 +69,12 @@ def pool(
 
         coterie pool
     """
+    if context.invoked_subcommand is not None:
+        return
     with command_output(as_json) as write_output, ExitStack() as stack:
+        from coterie.machine import upgrade
         from coterie.machine.interfaces import reachable_endpoint
+        from coterie.pool.port import AddressMissing
         from coterie.pool.process import run_pool
         from coterie.pool.queue import Queue
 
@@ -85,7 +99,15 @@ def pool(
 
             run_ray_pool(queue, ray_address or "auto", listen, tell, on_ready, is_stopped)
         else:
-            run_pool(queue, listen, tell, on_ready, is_stopped, yield_above)
+            try:
+                run_pool(queue, listen, tell, on_ready, is_stopped, yield_above)
+            except AddressMissing as error:  # With this exit code, a service tries again.
+                write_output({"error": print_error(str(error))}, [])
+                raise typer.Exit(EXIT_FAILED) from None
+        if not is_stopped.is_set():
+            tell("Restarting with the installed version of Coterie.")
+            stack.close()
+            upgrade.restart()
         if any(each.state == "running" for each in queue.active()):
             write_output(None, ["Running jobs continue. To end one, use: coterie cancel JOB"])
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, fields, replace
@@ -15,7 +14,6 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-import coterie
 from coterie.cli.help_screen import Command
 from coterie.cli.models.batch_options import PredictOptions
 from coterie.cli.models.evaluate import EvaluateOptions, evaluate, needs_one_machine
@@ -85,6 +83,13 @@ class SubmitOptions:
             min=1,
             help="Give the job at most N devices. Defaults to the job's number of agents, if it "
             "has one.",
+        ),
+    ] = None
+    on: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="MACHINE",
+            help="Run the job only on this machine, which may be a rented one. Can be repeated.",
         ),
     ] = None
     sweep: Annotated[
@@ -214,6 +219,7 @@ def submit(
             job, resumed, _ = _training_job(given, request, write_output)
             _check_not_queued(queue, resumed)
             submissions = [submit_training(job, request, resumed)]
+        submissions = [each.model_copy(update={"on": options.on or []}) for each in submissions]
         entries = queue.add(submissions, priority)
         if options.remember:
             request.consent.remember()
@@ -237,14 +243,12 @@ def _request(
     """Check the options before anything is written. `offered` later receives lines to print."""
     from coterie.pool.consent import Consent
     from coterie.pool.submission import Request, describe_offer
-    from coterie.transport.control.encoding import version_refusal
+    from coterie.pool.versions import await_restart, pool_problem
 
-    version = queue.fact("version")
-    if queue.has_pool() and (not version or version_refusal(version, coterie.__version__)):
-        raise JobError(
-            f"The pool runs another release of Coterie than {sys.executable}. Install the same "
-            "release in both environments, and restart the pool."
-        )
+    await_restart(queue)
+    if problem := pool_problem(queue):
+        raise JobError(problem)
+    _check_machines(queue, options.on or [])
     is_command = words[0] not in COMMANDS
     consent = Consent(
         inputs=options.inputs or [], env=options.env or [], secrets=options.secret or []
@@ -276,6 +280,15 @@ def _request(
         consent=consent,
         on_frozen=lambda job, frozen: offered.extend(describe_offer(job, frozen)),
     )
+
+
+def _check_machines(queue: Queue, names: Sequence[str]) -> None:
+    from coterie.pool.hosts.records import Hosts
+
+    known = {host.name for host in Hosts(queue.folder).all()}
+    known |= {device["name"] for device in queue.devices()}
+    for name in sorted({*names} - known):
+        raise JobError(f"The pool has no machine {name}. List its machines with: coterie queue")
 
 
 def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:

@@ -24,12 +24,12 @@ def main(folder: Path) -> None:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(0))
     try:
         with FileLock(folder / LOCK_FILE, timeout=LOCK_TIMEOUT_S, mode=0o600):
-            StayingMachine(PairingStore(folder), _log, own_folder=folder).run()
+            StayingMachine(PairingStore(folder), log, own_folder=folder).run()
     except Timeout:
-        _log("Another process already lends this machine to the pool.")
+        log("Another process already lends this machine to the pool.")
 
 
-def _log(text: str) -> None:
+def log(text: str) -> None:
     try:
         print(time.strftime("%Y-%m-%d %H:%M:%S"), text, flush=True)
     except OSError:  # A full disk must not end the agents.

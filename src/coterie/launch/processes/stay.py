@@ -23,6 +23,7 @@ from coterie.launch.lending.lent_devices import (
 from coterie.launch.lending.lent_process import ForkServers, LentProcess
 from coterie.launch.lending.visiting_process import VisitingProcess
 from coterie.launch.processes.gpu_agents import agent_names
+from coterie.machine import upgrade
 from coterie.machine.addresses import format_host_port, split_host_port
 from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE, describe_exit
 from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE, OWNER_DEADLINE_S
@@ -52,6 +53,8 @@ REPLACED_AFTER_S = 30.0  # of silence from a run, while its owner responds elsew
 OFFER_LIFETIME_S = 60.0  # A move is completed even if the pool dies in the middle of it.
 POOL_GONE_S = 3.0
 MIN_RETRY_S, MAX_RETRY_S = 10.0, 600.0
+FORGET_S = 3600.0  # after which an earlier exit no longer delays the next try
+RETIRING = "waiting for the jobs on its machine to end, in order to upgrade"
 MAX_ERROR_LENGTH = 800
 JOIN_ARGUMENTS = ("coterie.cli", "join")
 Process = LentProcess | VisitingProcess
@@ -91,15 +94,24 @@ class StayingMachine:
 
     With `own_folder`, it lends the machine of the pool that has this folder. It then follows the
     paths in assignments, and ends once that pool is gone and no agent is left.
+
+    Once `is_replaced` reports a new installation, it takes no further work, and ends when idle.
     """
 
     def __init__(
-        self, store: PairingStore, tell: Callable[[str], object], own_folder: Path | None = None
+        self,
+        store: PairingStore,
+        tell: Callable[[str], object],
+        own_folder: Path | None = None,
+        folder: Path | None = None,
+        is_replaced: Callable[[], bool] = upgrade.is_replaced,
     ) -> None:
         self._store = store
         self._tell: Callable[[str], object] = lambda text: tell(printable(text))
         self._is_own = own_folder is not None
-        self._folder = own_folder or lending_folder()
+        self._folder = own_folder or folder or lending_folder()
+        self._is_replaced = is_replaced
+        self.is_retiring = False
         for folder in (lending_folder(), self._folder):
             with suppress(OSError):  # Runs outside a pool need neither.
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -121,10 +133,19 @@ class StayingMachine:
         self._read_at_s = 0.0
         self._heard_s = time.monotonic()
 
-    def run(self) -> None:
+    @property
+    def is_working(self) -> bool:
+        return bool(self._works) or any(each.is_sending for each in self._visits)
+
+    @property
+    def unneeded_s(self) -> float:
+        """The time for which the machine has had neither work nor a response."""
+        return time.monotonic() - self._heard_s
+
+    def run(self, is_needed: Callable[[], bool] = lambda: True) -> None:
         """Lend the devices until all pairings have been revoked."""
         try:
-            while self.tick():
+            while self.tick() and is_needed():
                 self._sleep()
         finally:
             self.close()
@@ -151,6 +172,8 @@ class StayingMachine:
         if (now_s := time.monotonic()) >= self._read_at_s:
             self._read_at_s = now_s + READ_S
             self._read_pairings()
+            self.is_retiring = self._is_replaced()
+            self._retries = {k: r for k, r in self._retries.items() if now_s < r[1] + FORGET_S}
             for device in self._devices:
                 if not self._work_on(device):
                     device.read_idle_memory()
@@ -162,9 +185,15 @@ class StayingMachine:
             self._supervise(work)
         self._prepare_devices()
         self._accept_offers()
-        if self._works or not self._askers or any(not a.refusal for a in self._askers.values()):
+        if self._works or not self._askers or any(map(self._is_heard, self._askers.values())):
             self._heard_s = now_s
+        if self.is_retiring and not self.is_working:
+            return False
         return bool(self._owners) and not (self._is_own and now_s > self._heard_s + POOL_GONE_S)
+
+    def _is_heard(self, asker: Asker) -> bool:
+        # A pool of another version replaces the process that lends its own machine.
+        return not asker.refusal or (asker.refusal.reason == "version" and not self._is_own)
 
     def describe(self, asker: Asker) -> Request:
         """Return this machine's request to a pool or run. The asker's thread calls this."""
@@ -176,7 +205,7 @@ class StayingMachine:
             work = self._work_on(device)
             is_elsewhere = work is not None and not work.obeys(asker)
             elsewhere = "working for a run outside this pool" if is_elsewhere else ""
-            held = self._held[device]
+            held = self._held[device] or (RETIRING if self.is_retiring and not work else "")
             state = DeviceState(
                 name=name,
                 kind=device.kind,
@@ -371,7 +400,9 @@ class StayingMachine:
                         device.measure(self._folder, self._servers, self._num_threads(asker.owner))
 
     def _is_free(self, device: LentDevice) -> bool:
-        return not (self._held[device] or device.measuring or self._work_on(device))
+        return not (
+            self.is_retiring or self._held[device] or device.measuring or self._work_on(device)
+        )
 
     def _may_join(self, device: LentDevice, run_id: str, asker: Asker) -> bool:
         now_s = time.monotonic()

@@ -61,9 +61,7 @@ class Forecast:
         measured = job.measured
         self.is_measured = bool(measured.timed_on) or measured.eta_s is not None
         self.is_rigid = job.is_rigid or measured.has_ranks
-        self.can_resume = measured.can_resume is not False
-        if job.is_script:
-            self.can_resume = job.is_resumable or bool(measured.can_resume and measured.steps)
+        self.can_resume = job.can_resume
         needed = 0 if job.is_server else measured.replicas  # by the split model of a batch job
         self.min_devices = max(1, job.min_devices, measured.num_stages, needed)
         self.max_devices = max(self.min_devices, self._useful_devices())

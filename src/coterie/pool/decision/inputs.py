@@ -72,6 +72,12 @@ class Demand:
     is_on_one_machine: bool = False
     is_resumable: bool = False  # as the user has declared
 
+    @property
+    def can_resume(self) -> bool:
+        if self.is_script:
+            return self.is_resumable or bool(self.measured.can_resume and self.measured.steps)
+        return self.measured.can_resume is not False
+
 
 @dataclass(frozen=True)
 class Decision:

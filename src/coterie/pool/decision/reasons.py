@@ -82,7 +82,7 @@ def why_it_waits(
 def _find_obstacle(job: Forecast, devices: Sequence[Device]) -> str:
     """Say why a job could not run even if there were no other job, or return ""."""
     if not devices:
-        return "The pool has no device. Add one with `coterie join --stay`."
+        return "The pool has no device. Add one with `coterie pool add`."
     needs = f"It needs {_devices(job.min_devices)}"
     if len(devices) < job.min_devices:
         return f"{needs}, but the pool has only {len(devices)}."
@@ -105,7 +105,7 @@ def _find_obstacle(job: Forecast, devices: Sequence[Device]) -> str:
         return f"Its split model needs {needed} of memory, but its devices would have {total}."
     if not job.is_enough([device.name for device in usable if not device.held]):
         held = next(device for device in usable if device.held)
-        return f"It waits for {held.name}, which its owner holds ({held.held.rstrip('.')})."
+        return f"It waits for {held.name}, which is not available ({held.held.rstrip('.')})."
     return ""
 
 

@@ -16,7 +16,7 @@ from coterie.transport.pairing.store import StoredPairing
 class PoolInviter(Inviter):
     """Pairs machines that stay, and lets `grant` respond to their reports."""
 
-    own_pairing: StoredPairing  # of the pool's own machine, which `coterie pairings` does not list
+    find_pairing: Callable[[str], StoredPairing | None]  # among those that only the pool has
     grant: Callable[[StoredPairing, Request], Grant]
 
     @property
@@ -27,16 +27,26 @@ class PoolInviter(Inviter):
         """Say nothing, because a pool's code expires every ten minutes for weeks."""
 
     def _find(self, pairing_id: str) -> StoredPairing | None:
-        return self.own_pairing if pairing_id == self.own_pairing.id else super()._find(pairing_id)
+        return self.find_pairing(pairing_id) or super()._find(pairing_id)
 
     def _refusal(self, request: Request, has_code: bool) -> str:
-        if not request.version or version_refusal(request.version, coterie.__version__):
-            self._tell_version(f"The machine {request.machine.name}")
-            return "version"
-        return "stay" if has_code and request.certificate is None else ""
+        if not has_code:
+            return ""
+        return self._version_refusal(request) or ("" if request.certificate else "stay")
+
+    def _version_refusal(self, request: Request) -> str:
+        if request.version and not version_refusal(request.version, coterie.__version__):
+            return ""
+        self._tell_version(f"The machine {request.machine.name}")
+        return "version"
 
     def _grant_to_paired(self, pairing: StoredPairing, request: Request) -> Grant:
-        return self.grant(pairing, request)
+        """Hear a machine of another version, and let it finish the work that it has."""
+        grant = self.grant(pairing, request)
+        is_working = any(each.run_id for each in request.devices)
+        return (
+            grant if is_working or not self._version_refusal(request) else Grant(refusal="version")
+        )
 
     def _grant_for_code(self, name: str, pairing: Pairing | None) -> Grant:
         self.tell(

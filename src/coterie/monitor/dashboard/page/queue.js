@@ -42,7 +42,8 @@ function devices({ devices: all, turns, is_running }) {
       style: `left: ${share(from_s - start_s)}; width: ${share(to_s - from_s)}; --job: var(${seriesColour(job)})`,
       title: `${name}, from ${clock(from_s)} for ${duration(to_s - from_s)}`,
     }, name);
-  const work = (device) => (device?.is_present ? device.held || device.job || "idle" : "absent");
+  const work = (device) =>
+    [device?.is_present ? device.held || device.job || "idle" : "absent", device?.note].filter(Boolean).join(": ");
   return [
     table("Devices", names, [
       ["Device", "name", (name) => name],

@@ -1,0 +1,1 @@
+"""Machines that the pool installs, starts and reaches through SSH."""

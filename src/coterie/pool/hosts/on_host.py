@@ -1,0 +1,188 @@
+"""Installs, starts and removes Coterie on an added machine.
+
+This file runs there by itself, and has only the standard library until Coterie is installed. The
+machine's folder has one environment for each installation, and a link to the current one.
+"""
+
+from __future__ import annotations
+
+import base64
+import importlib.util
+import io
+import json
+import os
+import random
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import venv
+import zipfile
+from contextlib import ExitStack, suppress
+from importlib import metadata
+from pathlib import Path
+from typing import IO, Any
+
+MARK = "coterie-host: "  # Login scripts may print other lines.
+CURRENT = "current"
+SCRIPT = "on_host.py"
+LENDER = "coterie.launch.lending.added_machine"
+FIRST_PORTS = range(20_000, 32_000, 100)  # below those of outgoing connections
+HEARTBEAT_S = 1.0
+
+
+def install(folder: str, archive: str, needs: dict[str, Any], settings: dict[str, Any]) -> object:
+    """Build an environment above this Python's packages, and make it the current one."""
+    home = Path(folder).expanduser().absolute()
+    home.mkdir(mode=0o700, parents=True, exist_ok=True)
+    release = Path(tempfile.mkdtemp(prefix="new-", dir=home))
+    python = str(release / "bin/python")
+    try:
+        venv.create(release, symlinks=True)
+        site = next(release.glob("lib/*/site-packages"))
+        lines = (f"import site; site.addsitedir({each!a})\n" for each in sys.path if each)
+        (site / "base.pth").write_text("".join(lines))
+        _add_packages(python, home, **needs)
+        zipfile.ZipFile(io.BytesIO(base64.b64decode(archive))).extractall(site)
+        settings["port"] = settings["port"] or _free_ports(settings["num_ports"])
+        (release / "settings.json").write_text(json.dumps(settings))
+        machine_id = _output(python, "-P", "-m", LENDER, "prepare").split()[-1]
+        if refusal := settings["refusals"].get(machine_id):
+            sys.exit(refusal)
+        shutil.copy(site / "coterie/pool/hosts" / SCRIPT, release)
+        release = release.rename(home / release.name.replace("new-", "release-", 1))
+    except BaseException:
+        shutil.rmtree(release if (home / CURRENT).exists() else home, ignore_errors=True)
+        raise
+    (release / CURRENT).symlink_to(release.name)
+    (release / CURRENT).replace(home / CURRENT)
+    command = shlex.join([str(home / CURRENT / "bin/python"), "-P", "-m", "coterie.cli"])
+    for path in (home / "coterie", release / "bin/coterie"):
+        path.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        path.chmod(0o700)
+    return {"folder": str(home), "port": settings["port"], "machine_id": machine_id}
+
+
+def _add_packages(python: str, home: Path, required: list[str], versions: dict[str, str]) -> None:
+    """Add what the machine lacks, in the pool's versions if they exist for this Python."""
+    options = ["--quiet", "--cache-dir", str(home / "downloads"), *required]
+    search_path = os.pathsep.join([*os.get_exec_path(), os.path.expanduser("~/.local/bin")])
+    command = [python, "-P", "-m", "pip", "install", "--no-compile", "--no-input", "--retries=2"]
+    command += ["--disable-pip-version-check", "--no-user", "--prefer-binary"]
+    if not importlib.util.find_spec("pip"):
+        if importlib.util.find_spec("ensurepip"):
+            _output(python, "-P", "-m", "ensurepip")
+        elif uv := shutil.which("uv", path=search_path):
+            command = [uv, "pip", "install", "--python", python]
+        else:
+            sys.exit(f"{sys.executable} has no pip. Install pip or uv there.")
+    if numpy := _version("numpy"):  # The machine's compiled packages may depend on this one.
+        options.append(f"numpy<{int(numpy.partition('.')[0]) + 1}")
+    pins = [f"{name}=={version}" for name, version in versions.items() if not _version(name)]
+    if subprocess.run([*command, *options, *pins], capture_output=True).returncode:
+        _output(*command, *options, advice="Check that pip can install packages there.")
+
+
+def _version(name: str) -> str:
+    with suppress(metadata.PackageNotFoundError):
+        return metadata.version(name)
+    return ""
+
+
+def _output(*command: str, advice: str = "") -> str:
+    result = subprocess.run(command, capture_output=True, text=True, errors="replace")
+    if result.returncode:
+        error = result.stderr.strip().rpartition("\n")[2].rstrip(".") or "Python has crashed"
+        sys.exit(f"{error}. {advice}")
+    return result.stdout
+
+
+def _free_ports(count: int) -> int:
+    for first in random.sample(FIRST_PORTS, len(FIRST_PORTS)):
+        with suppress(OSError), ExitStack() as stack:
+            for port in range(first, first + count):
+                stack.enter_context(socket.create_server(("127.0.0.1", port)))
+            return first
+    sys.exit(f"The machine has no {count} free ports in a row.")
+
+
+def remove(folder: str, is_forced: bool) -> None:
+    """Let the machine's agents save and leave, and delete its folder."""
+    if not (home := Path(folder)).exists():
+        return
+    for mark in home.glob("workspaces/*.unsent"):
+        if not is_forced:
+            sys.exit(
+                f"A job could not send its files, which are in {mark.with_suffix('')}. Copy what "
+                "you need, and add --force."
+            )
+    (home / CURRENT).unlink(missing_ok=True)  # The lending process ends when it sees this.
+    with (home / "lender.lock").open("a") as lock:
+        while not _take(lock):
+            time.sleep(0.1)
+        shutil.rmtree(home)
+    with suppress(OSError):
+        home.parent.rmdir()
+
+
+def attach(home: Path) -> None:
+    """Start the lending process unless it runs, and keep the tunnel open until it has ended."""
+    log = home / "machine.log"
+    with (home / "session.lock").open("a+") as session:
+        _replace_session(session)
+        with (home / "lender.lock").open("a") as lock, log.open("ab") as output:
+            if _take(lock):
+                release = (home / CURRENT).resolve(strict=True)
+                for each in {*home.glob("release-*")} - {release}:
+                    shutil.rmtree(each, ignore_errors=True)
+                settings = json.loads((release / "settings.json").read_bytes())
+                subprocess.Popen(
+                    [release / "bin/python", "-P", "-m", LENDER, "lend"],
+                    env=os.environ | settings["variables"],
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    pass_fds=[lock.fileno()],
+                    start_new_session=True,
+                )
+        print(f"\n{MARK}attached", file=sys.stderr, flush=True)
+        with (home / "lender.lock").open("a") as lock:
+            while not _take(lock):
+                print(flush=True)  # Only by sending does the server notice a lost connection.
+                time.sleep(HEARTBEAT_S)
+    sys.exit(log.read_text(errors="replace").strip().rpartition("\n")[2])
+
+
+def _replace_session(session: IO[str]) -> None:
+    """End the session of a connection that broke silently, because it still has the ports."""
+    import psutil
+
+    while not _take(session):
+        session.seek(0)
+        with suppress(ValueError, psutil.Error):
+            earlier = psutil.Process(int(session.read()))
+            if earlier.cmdline() == psutil.Process().cmdline():
+                # OpenSSH has one process for each connection, but other servers may share theirs.
+                server = earlier.parent()
+                earlier.kill()
+                if server and server.pid != 1 and server.name() in ("sshd", "sshd-session"):
+                    server.terminate()
+        time.sleep(0.1)
+    session.truncate(0)
+    print(os.getpid(), file=session, flush=True)
+
+
+def _take(file: IO[str]) -> bool:
+    import fcntl
+
+    with suppress(BlockingIOError):
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
+if __name__ == "__main__" and sys.argv[1:]:
+    attach(Path(sys.argv[1]).resolve())

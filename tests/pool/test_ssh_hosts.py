@@ -1,0 +1,137 @@
+"""Machines that are added through a real OpenSSH server, and upgrades under a running pool."""
+
+import subprocess
+
+import pytest
+
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import read
+from tests.support.private_network import CODE, SOURCES
+from tests.support.ssh_hosts import processes, reboot, ssh_network
+
+pytestmark = [pytest.mark.processes, pytest.mark.long]
+RELEASE_0_16_1 = "558143ec"
+
+
+def check_run(desk, name, num_epochs):
+    events = read(desk.folder / "runs" / name / "events.jsonl")
+    counts = audit(events)
+    assert (counts.num_lost, counts.num_repeated) == (0, 0)
+    assert [e for e in events if e["kind"] == "summary"][-1]["epochs"] == num_epochs
+
+
+def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path):
+    with ssh_network(tmp_path, "laptop") as (desk, laptop):
+        before = sorted((laptop.home / "env").rglob("*"))
+        desk.start_pool()
+        assert "laptop has joined the pool with CPU" in desk.run("pool", "add", "laptop")
+        desk.run("submit", "--min-devices", 2, "train", desk.job("both", 2))
+        desk.run("wait")
+        check_run(desk, "both", 2)
+        desk.run("submit", "--on", "laptop", "train", desk.job("far", 12))
+        desk.await_progress("far")
+        assert "works for far" in desk.run("pool", "remove", "laptop", exit_code=2)
+        # The laptop never hears that the connection has ended, and so keeps its ports.
+        port = laptop.shell("ss -Htn state established sport = 22").rpartition(":")[2].strip()
+        laptop.shell(f"ip rule add dport {port} blackhole")
+        desk.wait_until(lambda: not all(each["is_present"] for each in desk.queue.devices()))
+        desk.await_progress("far")
+        reboot(laptop)
+        desk.run("wait")
+        check_run(desk, "far", 12)
+        assert desk.run("pool", "remove", "laptop") == "laptop has left the pool.\n"
+        desk.wait_until(lambda: not processes(laptop) and len(desk.queue.devices()) == 1)
+        assert not (laptop.home / ".local/share/coterie").exists()
+        assert sorted((laptop.home / "env").rglob("*")) == before
+
+
+def test_a_machine_that_cannot_be_added_is_explained(tmp_path):
+    with ssh_network(tmp_path, "laptop") as (desk, laptop):
+
+        def refusal(*words):
+            return desk.run("pool", "add", *words, exit_code=2)
+
+        assert "No pool is running" in refusal("laptop")
+        desk.start_pool()
+        assert "Permission denied" in refusal("other@laptop")
+        assert "no Python 3.11" in refusal("laptop", "--python", "~/missing")
+        laptop.hide("/mnt/wheels")
+        assert "pip can install" in refusal("laptop")
+        assert not [*laptop.home.glob(".local/share/coterie/*")]
+        laptop.shell("umount /mnt/wheels")
+        reboot(laptop, "-oAllowTcpForwarding=no")
+        assert "AllowTcpForwarding" in refusal("laptop")
+        assert "AllowTcpForwarding" in desk.run("queue")
+        assert "already in the pool as laptop" in refusal(f"me@{laptop.address}")
+        (desk.host.home / ".ssh/known_hosts").unlink()
+        assert "Host key verification failed" in refusal("laptop")
+        assert "remains" in desk.run("pool", "remove", "laptop")
+
+
+def test_a_rented_machine_finishes_its_command_through_an_upgrade_and_then_shuts_down(tmp_path):
+    with ssh_network(tmp_path, "cloud") as (desk, cloud):
+        desk.start_pool()
+        desk.run("pool", "add", "cloud", "--rented", "--when-idle=touch off", "--idle-minutes=0.3")
+        script = (
+            "import os, time\nhome = os.environ['HOME']\nopen(f'{home}/starts', 'a').write('x')\n"
+        )
+        script += "while not os.path.exists(f'{home}/go'): time.sleep(0.1)\n"
+        (desk.folder / "slow.py").write_text(script + "open('result', 'w').write(os.uname()[1])")
+        desk.run("submit", "--on", "cloud", "--input", ".", "python", "slow.py")
+        desk.wait_until((cloud.home / "starts").exists)
+        (cloud.home / "off").unlink(missing_ok=True)
+        desk.run("submit", "train", desk.job("running", 6))
+        desk.await_progress("running")
+        desk.install("99.0.0")
+        desk.run("submit", "--on", "cloud", "train", desk.job("waiting", 1))
+        desk.wait_until(lambda: "pool upgrade" in desk.queue.find("waiting")[0].reason)
+        assert "cloud has Coterie 99.0.0" in desk.run("pool", "upgrade")
+        assert not (cloud.home / "off").exists()
+        (cloud.home / "go").touch()
+        desk.run("wait")
+        assert (cloud.home / "starts").read_text() == "x"
+        assert (desk.folder / "result").read_text() == "cloud"
+        check_run(desk, "running", 6)
+        (cloud.home / "off").unlink(missing_ok=True)
+        desk.run("submit", "--on", "cloud", "train", desk.job("orphan", 1000))
+        desk.await_progress("orphan")
+        (cloud.home / "off").unlink(missing_ok=True)
+        desk.host.power_off()
+        desk.wait_until((cloud.home / "off").exists)
+
+
+def test_an_upgrade_from_0_16_1_loses_no_job(tmp_path):
+    archive = ["git", "-C", SOURCES.parent, "archive", RELEASE_0_16_1, "src"]
+    if (found := subprocess.run(archive, capture_output=True)).returncode:
+        pytest.skip("This test needs the history of the repository.")
+    subprocess.run(["tar", "-xC", tmp_path], input=found.stdout, check=True)
+    with ssh_network(tmp_path, "laptop") as (desk, laptop):
+        other = type(desk)(laptop)
+        for each in (desk, other):
+            each.install("0.16.1", tmp_path / "src")
+        desk.start_pool(listen=(at := f"{desk.host.address}:7391"))
+        code = desk.pool.await_output(CODE)[1]
+        lender = laptop.start("join", code, "--at", at, "--stay", "--accept-code")
+        epochs = {"long": 40, "short": 12, "third": 1, "fourth": 1}
+        for name, count in epochs.items():
+            options = ["--max-devices", 1, "--priority", "high" if count > 1 else "low"]
+            desk.run("submit", *options, "train", desk.job(name, count))
+        desk.await_progress("long")
+        desk.await_progress("short")
+        desk.install()
+        assert "restart the pool" in desk.run("queue")
+        desk.wait_until(lambda: desk.queue.find("third")[0].state == "running")
+        assert desk.queue.find("long")[0].state == "running"
+        desk.pool.process.terminate()
+        desk.pool.wait()
+        desk.start_pool(listen=at)
+        desk.wait_until(lambda: "laptop has Coterie 0.16.1" in desk.run("queue"))
+        lender.process.terminate()
+        lender.wait()
+        other.install()
+        lender = laptop.start("join", "--stay")
+        desk.run("wait", *epochs)
+        for name, count in epochs.items():
+            check_run(desk, name, count)
+        other.install("99.0.0")
+        desk.wait_until(lambda: "laptop has Coterie 99.0.0" in desk.run("queue"))
