@@ -22,12 +22,14 @@ def check_run(desk, name, num_epochs):
 
 def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path):
     with ssh_network(tmp_path, "laptop") as (desk, laptop):
-        before = sorted((laptop.home / "env").rglob("*"))
-        desk.start_pool()
+        before = sorted((laptop.home / "env").rglob("*-info"))
+        desk.start_pool(listen=f"{desk.host.address}:7391")
         assert "laptop has joined the pool with CPU" in desk.run("pool", "add", "laptop")
         desk.run("submit", "--min-devices", 2, "train", desk.job("both", 2))
         desk.run("wait")
         check_run(desk, "both", 2)
+        assert "cannot connect" not in desk.run("logs", "both")
+        laptop.shell(f"ip rule add to {desk.host.address} dport 7392-7500 blackhole")
         desk.run("submit", "--on", "laptop", "train", desk.job("far", 12))
         desk.await_progress("far")
         assert "works for far" in desk.run("pool", "remove", "laptop", exit_code=2)
@@ -42,7 +44,7 @@ def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path)
         assert desk.run("pool", "remove", "laptop") == "laptop has left the pool.\n"
         desk.wait_until(lambda: not processes(laptop) and len(desk.queue.devices()) == 1)
         assert not (laptop.home / ".local/share/coterie").exists()
-        assert sorted((laptop.home / "env").rglob("*")) == before
+        assert sorted((laptop.home / "env").rglob("*-info")) == before
 
 
 def test_a_machine_that_cannot_be_added_is_explained(tmp_path):

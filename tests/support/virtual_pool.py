@@ -18,6 +18,7 @@ from types import SimpleNamespace
 from greenlet import getcurrent, greenlet
 
 from coterie.pool import job_process, queued_run, running_jobs
+from coterie.pool.decision.eligibility import Site
 from coterie.pool.loop import PoolLoop
 from coterie.pool.port import Machine
 from coterie.pool.queue import Queue, Submission
@@ -49,6 +50,7 @@ class Lender:
     is_reachable: bool = True
     refuses: set[str] = field(default_factory=set)  # the names of jobs
     last_exit: AgentExit | None = None
+    site: Site = field(default_factory=Site)
     keys: set[str] = field(default_factory=set)
 
 
@@ -164,7 +166,7 @@ class VirtualPool:
             return
         values = {key: getattr(machine, key) for key in ("name", "run_id", "held", "last_exit")}
         state = DeviceState(memory_bytes=8 << 30, flops=1e10, **values)
-        report = Machine(machine.name, machine.name, machine.name == "own", [state])
+        report = Machine(machine.name, machine.name, machine.name == "own", [state], machine.site)
         if (assignments := self.loop.assign(report)) is None:
             return
         machine.run_id = assignments[0].run_id if assignments else ""

@@ -29,8 +29,7 @@ from coterie.machine.child_process import last_log_line, start_process
 from coterie.machine.gpu_use import YIELD_ABOVE, check_share
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.pool.decision.eligibility import Site
-from coterie.pool.hosts.records import Host, Hosts
-from coterie.pool.running_jobs import NUM_PORTS
+from coterie.pool.hosts.records import Hosts
 from coterie.pool.versions import differs
 from coterie.transport.control.admission import MAX_NAME_LENGTH
 from coterie.transport.control.port_forwarder import (
@@ -98,7 +97,7 @@ class PoolPort:
         self._yield_above = yield_above
         self._own_store = PairingStore(self._folder / OWN_FOLDER)
         self._own_process: subprocess.Popen[bytes] | None = None
-        self._own_problem = ""
+        self._own_problem = self._direct_endpoint = ""
         self._own = _own_pairing(self._own_store)
         self._names = DeviceNames(self._folder / NAMES_FILE)
         self._store = PairingStore()
@@ -122,6 +121,7 @@ class PoolPort:
     def keep_own_machine(self) -> None:
         """Start the process that runs the pool's agents on this machine, if it is not running."""
         endpoint = reachable_endpoint(self.endpoint)  # Other agents must reach this machine's.
+        self._direct_endpoint = "" if is_loopback(split_host_port(endpoint)[0]) else endpoint
         stored = self._own_store.find("owner", self._own.id)
         changes = {"endpoint": endpoint, "yield_above": self._yield_above}
         if stored and (wanted := stored.model_copy(update=changes)) != stored:
@@ -193,27 +193,14 @@ class PoolPort:
             for each in assigned or ()
             if each.device in local
         ]
-        if host:
-            first_port = split_host_port(self.endpoint)[1]
-            shifted = (_in_tunnel(each, first_port, host) for each in assignments)
-            assignments = [*filter(None, shifted)]
         return Grant(
             is_pool=True,
             run_id=self._own.id,
             assignments=None if assigned is None else assignments,
             inviting_ports=[] if is_own or host else self._store.inviting_ports(),
+            tunnelled_port=split_host_port(self.endpoint)[1] if host else 0,
+            direct_endpoint=self._direct_endpoint if host and not host.is_rented else "",
         )
-
-
-def _in_tunnel(assignment: Assignment, first_port: int, host: Host) -> Assignment | None:
-    """Return an assignment with the ports that an added machine sees, if it has them."""
-    assignment = assignment.model_copy(deep=True)
-    for each in (assignment, assignment.workspace):
-        if each is not None:
-            if not 0 < each.port - first_port <= NUM_PORTS:
-                return None
-            each.port += host.port - first_port
-    return assignment
 
 
 class DeviceNames:

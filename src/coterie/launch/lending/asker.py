@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
 
+from coterie.machine.addresses import format_host_port, split_host_port
 from coterie.transport.pairing.discovery import Browser
 from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
 from coterie.transport.pairing.store import StoredPairing
@@ -37,6 +38,17 @@ class Asker:
     @property
     def pool_id(self) -> str:
         return self.grant.run_id if self.grant and self.grant.is_pool else ""
+
+    @property
+    def avoids_tunnel(self) -> bool:
+        return self.grant is not None and self.grant.direct_endpoint == self.endpoint
+
+    def beside(self, port: int) -> str:
+        """Return the address at which this machine reaches another port of the owner."""
+        host, own_port = split_host_port(self.endpoint)
+        if self.grant and self.grant.tunnelled_port:
+            port += own_port - self.grant.tunnelled_port
+        return format_host_port(host, port)
 
     def start(self, describe: Callable[[Asker], Request], wake: Callable[[], object]) -> None:
         threading.Thread(target=self._keep_asking, args=(describe, wake), daemon=True).start()

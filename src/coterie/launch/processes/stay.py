@@ -24,7 +24,7 @@ from coterie.launch.lending.lent_process import ForkServers, LentProcess
 from coterie.launch.lending.visiting_process import VisitingProcess
 from coterie.launch.processes.gpu_agents import agent_names
 from coterie.machine import upgrade
-from coterie.machine.addresses import format_host_port, split_host_port
+from coterie.machine.addresses import dial
 from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE, describe_exit
 from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE, OWNER_DEADLINE_S
 from coterie.machine.memory_limit import own_limit_bytes, parse_size, share_bytes
@@ -52,6 +52,7 @@ READ_S = 1.0  # between two readings of the pairings and of the free memory
 REPLACED_AFTER_S = 30.0  # of silence from a run, while its owner responds elsewhere
 OFFER_LIFETIME_S = 60.0  # A move is completed even if the pool dies in the middle of it.
 POOL_GONE_S = 3.0
+DIAL_S = 0.5
 MIN_RETRY_S, MAX_RETRY_S = 10.0, 600.0
 FORGET_S = 3600.0  # after which an earlier exit no longer delays the next try
 RETIRING = "waiting for the jobs on its machine to end, in order to upgrade"
@@ -280,11 +281,14 @@ class StayingMachine:
                 endpoints += [work.endpoint for work in self._works if work.owner == owner]
             else:
                 endpoints += [
-                    _beside(each.endpoint, port)
+                    each.beside(port)
                     for each in known
                     if each.grant and each.responds
                     for port in each.grant.inviting_ports
                 ]
+                first = self._askers.get((owner.id, owner.endpoint))
+                if first and first.grant and first.grant.direct_endpoint:
+                    endpoints.append(first.grant.direct_endpoint)
             wanted |= {(owner.id, endpoint): owner for endpoint in endpoints}
         for key, asker in [*self._askers.items()]:
             if wanted.get(key) != asker.owner:
@@ -338,11 +342,14 @@ class StayingMachine:
         source = self._askers.get((owner.id, work.endpoint))
         if source and source.refusal and source.refusal.reason == "unknown" and not self._is_own:
             return f"{owner.peer.name} has revoked the pairing"
+        newest_s = max((each.granted_s for each in askers), default=0.0)
         if work.pool_id:
             pools = [each for each in askers if each.pool_id and work.obeys(each)]
             grant = max(pools, key=lambda each: each.granted_s).grant if pools else None
             if grant is None or grant.assignments is None:
                 return ""
+            if source and source.avoids_tunnel and source.granted_s < newest_s - REPLACED_AFTER_S:
+                return "only the tunnel still reaches the pool"
             lent = self._lent_to(owner)
             wanted = [(lent.get(each.device), each.run_id) for each in grant.assignments]
             is_kept = (work.devices[0], work.run_id) in wanted
@@ -451,8 +458,9 @@ class StayingMachine:
             ]
             if len(devices) < assignment.num_devices:
                 return
+        asker = self._best_route(asker, assignment.port)
         name = assignment.agent or assignment.device
-        arguments = [*JOIN_ARGUMENTS, _beside(asker.endpoint, assignment.port)]
+        arguments = [*JOIN_ARGUMENTS, asker.beside(assignment.port)]
         arguments += [each for each in owner.arguments if each != "--all-gpus"]
         arguments += [f"--name={name}", f"--threads={self._num_threads(owner)}"]
         folder = owner.folder
@@ -476,6 +484,16 @@ class StayingMachine:
 
         self._start(asker, assignment.run_id, devices, title, start)
 
+    def _best_route(self, asker: Asker, port: int) -> Asker:
+        """Avoid a tunnel if a run's port is open, because only then can its agents connect."""
+        owner = asker.owner
+        direct = asker.grant and self._askers.get((owner.id, asker.grant.direct_endpoint))
+        if not direct:
+            return asker
+        if direct.responds and dial({"run": direct.beside(port)}, DIAL_S)["run"]:
+            return direct
+        return self._askers[owner.id, owner.endpoint]
+
     def _visit(self, asker: Asker, run_id: str, access: WorkspaceAccess, name: str) -> Visit:
         """Return this machine's visit to a job's workspace, which begins if there is none."""
         self._visits = {each: run for each, run in self._visits.items() if not each.is_over}
@@ -490,7 +508,7 @@ class StayingMachine:
             "--accept-code" in owner.arguments,
             access.own_token if self._is_own else "",
         )
-        endpoint = _beside(asker.endpoint, access.port)
+        endpoint = asker.beside(access.port)
         visit = Visit(FetchClient(endpoint, JoinKey.parse(access.key), name), machine)
         self._visits[visit] = run_id
         threading.Thread(target=visit.run, args=(self._wake.set,), daemon=True).start()
@@ -511,7 +529,3 @@ class StayingMachine:
         except (OSError, ValueError) as error:
             self._record_exit(asker.owner, run_id, devices, 1, f"Cannot start an agent: {error}", 0)
         self._ask_now()
-
-
-def _beside(endpoint: str, port: int) -> str:
-    return format_host_port(split_host_port(endpoint)[0], port)

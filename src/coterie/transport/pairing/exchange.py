@@ -119,6 +119,9 @@ class Grant(BaseModel):
     assignments: list[Assignment] | None = None  # With None, a machine keeps its work.
     # The ports of the owner's runs that invite, which cannot have the usual port beside a pool.
     inviting_ports: list[Annotated[int, Field(gt=0, lt=1 << 16)]] = []
+    # An added machine sees the pool's ports shifted in its tunnel, and may have a way around that.
+    tunnelled_port: int = 0
+    direct_endpoint: str = ""
 
 
 class Session:
