@@ -10,6 +10,7 @@ from contextlib import closing
 
 import pytest
 
+from coterie.pool.queue import Queue, StopCause
 from tests.support import stored_runs
 
 
@@ -35,6 +36,38 @@ def queue(desk, monkeypatch):
 def test_the_queue_keeps_its_sweep_and_its_waiting_job(queue, coterie):
     assert re.search(r"signs-sweep-2 .*0\.287", coterie("trials", "signs-sweep"))
     assert re.search(r"waiting .*queued", coterie("queue"))
+
+
+def as_old_process(statement):
+    with closing(sqlite3.connect(Queue().path)) as database, database:
+        return database.execute(statement).fetchall()
+
+
+def test_an_old_process_records_its_failure_after_new_commands_and_is_retried(queue, coterie):
+    columns = as_old_process("PRAGMA table_info(jobs)")
+    as_old_process("UPDATE jobs SET state = 'running' WHERE id = 3")
+    coterie("submit", "train", "job.yaml")
+    assert as_old_process("PRAGMA user_version") == [(1,)]
+    assert as_old_process("PRAGMA table_info(jobs)") == columns
+    as_old_process("UPDATE jobs SET state = 'failed', is_cancelled = 1, ended_s = 1 WHERE id = 3")
+    assert as_old_process("SELECT job, state FROM ends") == [(3, "failed")]
+    assert re.search(r"waiting .*queued", coterie("resume", "waiting"))
+
+
+def test_a_trial_that_an_old_pool_has_pruned_keeps_that_cause(queue):
+    as_old_process("UPDATE jobs SET is_cancelled = 1, reason = 'The search has stopped it. Its'")
+    assert Queue().get(3).stop_cause is StopCause.PRUNED
+
+
+def test_the_code_of_an_old_sweep_is_deleted_with_its_last_trial(queue, desk, coterie):
+    code = desk.runs / "signs-sweep.code"
+    (code / "model.pt").touch()
+    coterie("runs", "rm", "1")
+    assert (code / "task.py").exists()
+    coterie("runs", "rm", "signs-sweep")
+    assert not (code / "task.py").exists()
+    assert (code / "model.pt").exists()
+    assert [each.name for each in Queue().entries()] == ["waiting"]
 
 
 @pytest.mark.processes

@@ -127,7 +127,7 @@ def test_the_engine_works_without_the_float16_kernel(monkeypatch, dtype):
     monkeypatch.setattr("coterie.llm.generation.slow_weights.MIN_WARNED_VALUES", 0)
     engine = small_engine(tiny().to(dtype))
     check_against(tiny().to(dtype).float(), engine)
-    assert "coterie[llm]" in engine.slow_path
+    assert "--upgrade llvmlite" in engine.slow_path
 
 
 @pytest.mark.parametrize(

@@ -17,10 +17,11 @@ from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
 from coterie.launch.options import checked_options
 from coterie.machine.child_process import start_process
-from coterie.pool import job_process
+from coterie.pool import control
+from coterie.pool.overview import job_row
 from coterie.pool.queue import Entry, Queue, priority_of
 from coterie.pool.sweeps.results import ranking
-from coterie.pool.waiting import wait_for
+from coterie.pool.waiting import mark_reported, wait_for
 
 COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "submit", "--json")
 Priority = Literal["low", "normal", "high"]
@@ -34,6 +35,7 @@ class JobOptions(TypedDict, total=False):
     env: Mapping[str, str]
     secrets: Sequence[str]
     name: str
+    after: str | int | QueuedJob | QueuedSweep | Sequence[str | int | QueuedJob | QueuedSweep]
     resumable: bool
     best: str
     score_file: str | Path
@@ -54,22 +56,38 @@ class QueuedJob:
 
     @property
     def state(self) -> str:
-        """The state: "queued", "running", "done", "failed", "cancelled" or "stopped early"."""
-        return self._entry().state
+        """One of "queued", "running", "stopped", "done", "failed", "cancelled", "stopped early"."""
+        return self._entry().shown_state
 
     @property
     def reason(self) -> str:
         """The sentence that `coterie queue` shows below the job, such as why it waits."""
-        return self._entry().reason
+        return str(job_row(self._entry())["reason"])
+
+    @property
+    def url(self) -> str | None:
+        """The address of a server while it is running, or else None."""
+        return job_row(self._entry())["url"] or None
 
     def wait(self, timeout_s: float | None = None) -> str:
-        """Wait until the job has ended or the time is over, and return its state."""
-        return wait_for(self._queue, lambda: [self._entry()], timeout_s)[0].state
+        """Wait until the job has ended, is stopped or the time is over, and return its state."""
+        entries = wait_for(self._queue, lambda: [self._entry()], timeout_s)
+        mark_reported(self._queue, entries)
+        return entries[0].shown_state
+
+    def stop(self) -> None:
+        """Stop the job until `resume` is called. If it is running, wait until it has saved."""
+        control.stop(self._queue, [self._entry()])
+        wait_for(self._queue, lambda: [self._entry()])
+
+    def resume(self) -> None:
+        """Queue a stopped, cancelled or failed job again, or raise JobError with the obstacle."""
+        control.resume(self._queue, [self._entry()])
 
     def cancel(self) -> None:
-        """Remove the job from the queue. If it is running, wait until it has saved."""
-        job_process.cancel(self._queue, self._entry())
-        self.wait()
+        """End the job. If it is running, wait until it has saved."""
+        control.cancel(self._queue, [self._entry()])
+        wait_for(self._queue, lambda: [self._entry()])
 
     def set_priority(self, priority: Priority) -> None:
         """Give the job another priority."""
@@ -106,10 +124,18 @@ class QueuedSweep:
         """Wait until all trials have ended or the time is over, and return whether they have."""
         return all(each.ended_s for each in wait_for(self._queue, self._entries, timeout_s))
 
+    def stop(self) -> None:
+        """Stop all trials until `resume` is called, and wait until the running ones have saved."""
+        control.stop(self._queue, self._entries())
+        self.wait()
+
+    def resume(self) -> None:
+        """Queue the stopped, cancelled and failed trials again."""
+        control.resume(self._queue, self._entries())
+
     def cancel(self) -> None:
-        """Remove all trials from the queue, and wait until the running ones have saved."""
-        for entry in reversed(self._entries()):  # Otherwise a later trial could start.
-            job_process.cancel(self._queue, entry)
+        """End all trials, and wait until the running ones have saved."""
+        control.cancel(self._queue, self._entries())
         self.wait()
 
     def set_priority(self, priority: Priority) -> None:
@@ -118,8 +144,7 @@ class QueuedSweep:
             trial.set_priority(priority)
 
     def _entries(self) -> list[Entry]:
-        ids = {trial.id for trial in self.trials}
-        return [each for each in self._queue.entries() if each.id in ids]
+        return [trial._entry() for trial in self.trials]
 
 
 @overload
@@ -161,8 +186,9 @@ def submit(
         max_devices: The most devices that the job gets.
         sweep: The values of each setting to vary, such as `{"batch": [16, 32]}`. A string is read
             as by `--sweep`, so `{"lr": "1e-5..1e-2"}` is a range.
-        **more: `inputs`, `env`, `secrets`, `name`, `resumable`, `best` and `score_file`, which
-            are the options of `coterie submit`. `env` maps names to values.
+        **more: `inputs`, `env`, `secrets`, `name`, `after`, `resumable`, `best` and `score_file`,
+            which are the options of `coterie submit`. `env` maps names to values. `after` takes
+            one or several jobs, sweeps, names or IDs.
 
     Keyword Args:
         trials: The number of trials of a search. Without it, a sweep tries all combinations.
@@ -175,6 +201,10 @@ def submit(
     """
     options = {"priority": priority, "min-devices": min_devices, "max-devices": max_devices}
     flags = [f"--{name}={value}" for name, value in options.items() if value is not None]
+    after = more.pop("after", None) or ()
+    if isinstance(after, str) or not isinstance(after, Sequence):
+        after = [after]
+    flags += [f"--after={getattr(job, 'id', getattr(job, 'name', job))}" for job in after]
     flags += [*_sweep_flags(sweep, more.pop("trials", None)), *_job_flags(more)]
     for each in arguments:
         if not isinstance(each, str | int | float | os.PathLike):

@@ -89,13 +89,14 @@ for command in (
     *(inspect_run.graph, doctor.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
     *(finetune.finetune, chat.chat, pairings.pairings, pause.pause, privacy.privacy),
-    *(pool.pool, jobs.queue, jobs.wait, jobs.cancel, jobs.priority, trials.trials),
+    *(pool.pool, jobs.wait, jobs.cancel, jobs.priority, trials.trials, jobs.stop, jobs.resume),
 ):
     app.command(cls=Command)(command)
 app.command(cls=Command, context_settings=train.RUN_SETTINGS)(train.run)
-app.command(cls=Command, context_settings=train.RUN_SETTINGS)(submit.submit)
+app.command(cls=submit.SubmitCommand, context_settings=train.RUN_SETTINGS)(submit.submit)
 app.command(cls=train.UpCommand, context_settings=train.UP_SETTINGS)(train.up)
 app.add_typer(runs.app, name="runs")
+app.add_typer(jobs.app, name="queue")
 app.add_typer(cache.app, name="cache")
 app.add_typer(deploy.app, name="deploy")
 for internal_command in (join.stand_by, serve.replica, serve.stage, pool.queued_job, mirror.mirror):

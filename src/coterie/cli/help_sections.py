@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 # The commands of each section of `coterie --help`, in the order in which they are listed.
 COMMANDS_BY_SECTION = {
-    "Train": ("demo", "init", "train", "finetune", "run", "examples"),
+    "Train": ("demo", "init", "train", "finetune", "run", "stop", "resume", "examples"),
     "Use a trained model": ("predict", "chat", "serve", "export", "evaluate"),
     "Inspect runs": (
         "runs",
@@ -71,7 +71,7 @@ OPTION_SECTIONS = {
         "Federated learning": "data yes edge",
     },
     "submit": {
-        EVERYDAY: "priority name min-devices max-devices resumable",
+        EVERYDAY: "priority name after min-devices max-devices resumable",
         "Other machines": "input env secret remember",
         "Sweeps": "sweep trials best score-file",
     },

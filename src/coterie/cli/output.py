@@ -19,7 +19,7 @@ from coterie.launch.display.output import write_lines
 from coterie.monitor.error_lines import print_error, printable_lines
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER as DEFAULT_RUNS_FOLDER
 from coterie.runs.folder.find_run import EVENTS_FILE as EVENTS_FILE
-from coterie.runs.folder.find_run import find_run as find_run
+from coterie.runs.folder.find_run import find_run as find_run_folder
 from coterie.runs.folder.find_run import runs_in as runs_in
 
 RunsFolder = Annotated[
@@ -163,6 +163,17 @@ def _write_json(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
         print(*map(printable_lines, lines), sep="\n", file=sys.stderr, flush=True)
     else:
         print(json.dumps(value))
+
+
+def find_run(run: str, runs: Path) -> Path:
+    """Return the folder of a run, given its name, its path or the ID of its job."""
+    if run.isdecimal():
+        from coterie.pool.control import resolve
+        from coterie.pool.queue import Queue
+
+        found = resolve(Queue(), run, runs)
+        run = str(found if isinstance(found, Path) else found[0].submission.run_path)
+    return find_run_folder(run, runs)
 
 
 def latest_run(runs: Path) -> Path:

@@ -53,11 +53,6 @@ def _event_name(pid: int, number: int) -> str:
     return f"coterie-signal-{pid}-{number:d}"
 
 
-def stop_advice(pid: object) -> str:
-    """Say how a user can make a command save its state and stop."""
-    return "press Ctrl-C in its window" if sys.platform == "win32" else f"use `kill {pid}`"
-
-
 class Alarm:
     """Interrupts the main thread with a function after a time. It does nothing on Windows."""
 

@@ -1,4 +1,4 @@
-"""Lets the dashboard show a queue and cancel its jobs."""
+"""Lets the dashboard show a queue and change its jobs."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.pool import job_process
+from coterie.pool import control, job_process
 from coterie.pool.overview import overview
-from coterie.pool.queue import Queue
+from coterie.pool.queue import Queue, priority_of
 
 HISTORY_S = 86_400.0
 NUM_ENDED = 50
@@ -38,21 +38,31 @@ class DashboardQueue:
             (j["ended_s"] or now_s) < since_s for j in state["jobs"]
         ):
             return None
-        entries = {each.id: each for each in self.queue.entries()}
+        shown_turns = self.queue.turns(since_s)[-MAX_TURNS:]
+        entries = {each.id: each for each in self.queue.existing({t["job"] for t in shown_turns})}
         turns = [
             turn
             | {"name": job.name, "from_s": max(turn["from_s"], since_s)}
             | {"to_s": turn["to_s"] or job.ended_s or int(now_s) + 1}
-            for turn in self.queue.turns(since_s)[-MAX_TURNS:]
+            for turn in shown_turns
             if (job := entries.get(turn["job"]))
         ]
         jobs = [
             {key: job[key] for key in JOB_KEYS}
-            | {"reason": hide_secrets(job["reason"]).partition("\n")[0]}
+            | {"reason": hide_secrets(job["reason"]).partition("\n")[0], "url": job["url"]}
             for job in state["jobs"]
         ]
-        shown = {key: state[key] for key in ("is_running", "devices")}
+        shown = {key: state[key] for key in ("is_running", "devices", "warnings")}
         return shown | {"jobs": jobs, "turns": [t for t in turns if t["to_s"] > t["from_s"]]}
+
+    def change(self, job_id: int, action: str) -> None:
+        """Stop, resume or cancel a job, or give it the priority that `action` names."""
+        entry = self.queue.get(job_id)
+        actions = {"stop": control.stop, "resume": control.resume, "cancel": control.cancel}
+        if action in actions:
+            actions[action](self.queue, [entry])
+        else:
+            self.queue.update(job_id, {"ended_s": None}, priority=priority_of(action))
 
     def cancel(self, run_folder: Path) -> bool:
         """Cancel the job that has this run, and return whether there is one."""

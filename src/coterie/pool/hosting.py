@@ -13,7 +13,7 @@ from contextlib import chdir, closing, contextmanager, suppress
 from pathlib import Path
 
 from coterie.config.hidden_secrets import hide_values, hide_values_in
-from coterie.errors import EXIT_FAILED
+from coterie.errors import EXIT_FAILED, JobError
 from coterie.machine.child_process import EXIT_INTERRUPTED
 from coterie.machine.lent_agents import follow_umask
 from coterie.pool.queue import Entry, Queue
@@ -28,8 +28,8 @@ from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.key_files import TOKEN_FILE, read_key_files
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.workspaces import tree
-from coterie.workspaces.delivery import deliver, show_new_files
-from coterie.workspaces.home import HomeWorkspace
+from coterie.workspaces.delivery import deliver, show_new_files, take_back
+from coterie.workspaces.home import Delivered, HomeWorkspace
 from coterie.workspaces.host import WorkspaceHost
 from coterie.workspaces.inside import Location
 from coterie.workspaces.offer import WorkspaceOffer
@@ -58,6 +58,10 @@ def run_hosted(
     follow_umask()
     command = QueuedCommand(entry)
     if plan.roots and not (home.state.initial and home.path.is_dir()):
+        with home.ledger() as ledger:  # Predictions in JSON would count as frozen configuration.
+            for path in entry.submission.batch_outputs:
+                if stamp := tree.stamp_at(Path(path)):
+                    ledger.setdefault(tree.name_of(path), Delivered(stamp, stamp, "", ""))
         home.create()
     offer = WorkspaceOffer(home, plan.variables(), command.words)
     host = WorkspaceHost(
@@ -127,13 +131,14 @@ def _watching(queue: Queue, entry: Entry, host: WorkspaceHost) -> Iterator[None]
     since_s = time.monotonic()
 
     def show() -> None:
-        if home.plan.roots:
+        if home.plan.roots and os.path.isdir(entry.submission.folder):
             with host.lock:
                 show_new_files(home)
 
     def enforce() -> None:
         nonlocal since_s
-        if not queue.get(entry.id).is_cancelled or is_staging(home.run, 2 * REPEAT_S):
+        current = queue.get(entry.id)
+        if not (current.is_cancelled or current.is_held) or is_staging(home.run, 2 * REPEAT_S):
             since_s = time.monotonic()
         elif home.plan.is_script and time.monotonic() > since_s + CANCEL_S:
             host.dismiss()
@@ -171,14 +176,39 @@ def deliver_files(queue: Queue, entry: Entry, is_done: bool) -> list[str]:
     home.keep(home.kept)
     is_trial = bool(entry.submission.sweep)
     is_best = is_trial and is_done and is_best_so_far(queue, entry)
-    return [*home.state.notes, *deliver(home, is_trial, is_best, is_done)]
+    notes = deliver(home, is_trial, is_best, is_done)
+    home.state.is_delivered = True
+    home.save()
+    return [*home.state.notes, *notes]
 
 
-def clean_up(queue: Queue, entry: Entry, keeps_workspace: bool) -> None:
-    """Delete the secrets and the workspace of a job that has ended."""
+def reopen(entry: Entry) -> None:
+    """Prepare the files of a job that has failed or was cancelled for another start."""
     home = home_of(entry)
-    home.plan.variables_path.unlink(missing_ok=True)
-    if all(each.submission.root != entry.submission.root for each in queue.active()):
-        shutil.rmtree(private_snapshot(home.plan), ignore_errors=True)
-    if not keeps_workspace:
+    if not home.plan.variables_path.exists():
+        raise JobError(
+            "Its variables were not kept. Submit it again, with --resume if it has saved."
+        )
+    has_succeeded = home.state.result and not home.state.result[0]  # Only its delivery has failed.
+    if not home.state.initial:
+        shutil.rmtree(home.path, ignore_errors=True)  # It holds only links to the project.
+    elif not has_succeeded:
+        home.state.result = None
+        take_back(home, is_trial=bool(entry.submission.sweep))
+
+
+def clean_up(queue: Queue, entry: Entry) -> None:
+    """Delete the secrets and the workspace of a job that has ended, unless a retry needs them."""
+    home = home_of(entry)
+    if not entry.is_aborted:
+        delete_secrets(queue, entry)
+    if not (entry.is_aborted and (home.changes() or is_resumable(home.run))):
         home.remove()
+
+
+def delete_secrets(queue: Queue, entry: Entry) -> None:
+    plan = home_of(entry).plan
+    plan.variables_path.unlink(missing_ok=True)
+    others = [each for each in queue.trials_with(entry) if each.id != entry.id]
+    if all(each.ended_s and not each.is_aborted for each in others):
+        shutil.rmtree(private_snapshot(plan), ignore_errors=True)

@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 import psutil
-from filelock import FileLock, Timeout
+from filelock import BaseFileLock, FileLock, Timeout
 
 from coterie.config.engine import Engine
 from coterie.config.hidden_secrets import hide_values
@@ -31,7 +31,7 @@ from coterie.machine.addresses import format_host_port, split_host_port
 from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line, start_process
 from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand, is_own_python
 from coterie.machine.signals import send_signal
-from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State
+from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State, StopCause
 from coterie.pool.run_claim import release_claim, renew_claim
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import find_user
@@ -46,7 +46,6 @@ KEYS_FOLDER = "keys"
 ENGINE_FILE = "engine.json"  # It lies with the keys, because it also belongs to one start.
 WORKSPACE_KEYS = "keys/workspace"  # Machines recognise a port by its keys, so this one has its own.
 PORT_FILE = "port"
-EARLY_STOP = "The search has stopped it."  # begins the reason of such a trial
 MAX_CRASHES = 5  # in a row, without progress in between
 
 
@@ -115,7 +114,7 @@ def start(
         command = _Command(words, variables, folder / OUTPUT_FILE, project, python)
         return command.start(server if Path(project).is_dir() and is_own_python(python) else None)
     except (OSError, CoterieError) as error:
-        _end(queue, queue.get(entry.id), "failed", f"Cannot start the job: {error}")
+        _fail(queue, queue.get(entry.id), f"Cannot start the job: {error}")
         return None
 
 
@@ -144,19 +143,42 @@ def read_engine(keys: Path) -> Engine | None:
 
 def stop(queue: Queue, entry: Entry) -> None:
     """Ask a running job to save and exit. Unless it is cancelled, it returns to the queue."""
-    if queue.update(entry.id, {"state": "running", "run_id": entry.run_id}, is_stopping=True):
+    expected = {"state": "running", "run_id": entry.run_id, "is_stopping": entry.is_stopping}
+    if queue.update(entry.id, expected, is_stopping=True):
         with _lock_if_free(queue, entry) as is_free:
             if not is_free and (pid := queue.get(entry.id).pid):
                 send_signal(pid, signal.SIGTERM)
 
 
-def cancel(queue: Queue, entry: Entry, failure: str = "") -> None:
-    """End a job for good, as failed if there is a `failure`. A running one first saves."""
-    queue.update(
-        entry.id, {"ended_s": None, "is_cancelled": False}, is_cancelled=True, reason=failure
-    )
-    if not _end_cancelled(queue, entry, was="queued"):
-        stop(queue, queue.get(entry.id))
+def cancel(
+    queue: Queue, entry: Entry, cause: StopCause = StopCause.CANCELLED, reason: str = ""
+) -> None:
+    """End a job. A running one first saves."""
+    expected = {"ended_s": None, "is_cancelled": False}
+    queue.update(entry.id, expected, is_cancelled=True, stop_cause=cause, reason=reason)
+    enforce(queue, entry)
+
+
+def give_up(queue: Queue, entry: Entry, reason: str) -> None:
+    """End a job as failed. A running one first saves."""
+    cancel(queue, entry, StopCause.FAILED, reason)
+
+
+def enforce(queue: Queue, entry: Entry) -> None:
+    """Carry out the request to cancel or stop a job, if it still has one."""
+    if queue.get(entry.id).is_cancelled and _end_cancelled(queue, entry, was="queued"):
+        return
+    entry = queue.get(entry.id)
+    # A second SIGTERM would end the job without saving.
+    if (entry.is_cancelled or entry.is_held) and not entry.is_stopping:
+        stop(queue, entry)
+
+
+def ending_lock(queue: Queue, entry: Entry) -> BaseFileLock:
+    """Return the lock under which a job is ended, retried or removed."""
+    # Trials share it, because two of them must not both be the best.
+    folder = queue.folder if entry.submission.sweep else queue.job_folder(entry.id)
+    return FileLock(folder / "ending.lock")
 
 
 def settle(queue: Queue, entry: Entry) -> None:
@@ -190,12 +212,12 @@ def run(
         except TrainingError as crash:  # The coordinator has died, which is not the job's fault.
             _requeue(queue, entry, str(crash))
         except CoterieError as refusal:
-            _end(queue, entry, "failed", str(refusal))
+            _fail(queue, entry, str(refusal))
         else:
             if exit_code == EXIT_INTERRUPTED:
                 _requeue(queue, entry)
             elif exit_code:
-                _end(queue, entry, "failed", text)
+                _fail(queue, entry, text)
             else:
                 _end(queue, entry, "done", f"{text} {_describe_set_aside(entry)}".strip())
 
@@ -256,11 +278,19 @@ def _requeue(queue: Queue, entry: Entry, crash: str = "") -> None:
         _end_cancelled(queue, entry, was="running")
 
 
+def _fail(queue: Queue, entry: Entry, reason: str) -> None:
+    if Path(entry.submission.folder).is_dir():
+        _end(queue, entry, "failed", reason)
+    else:
+        _requeue(queue, entry, reason)
+
+
 def _end_cancelled(queue: Queue, entry: Entry, was: State) -> bool:
-    failure = queue.get(entry.id).reason
-    if failure.startswith(EARLY_STOP):
-        return _end(queue, entry, STOPPED_EARLY, failure, was)
-    return _end(queue, entry, "failed" if failure else "cancelled", failure, was)
+    current = queue.get(entry.id)
+    if current.stop_cause is StopCause.PRUNED:
+        return _end(queue, entry, STOPPED_EARLY, current.reason, was)
+    has_failed = current.stop_cause is StopCause.FAILED
+    return _end(queue, entry, "failed" if has_failed else "cancelled", current.reason, was)
 
 
 def _end(
@@ -268,9 +298,7 @@ def _end(
 ) -> bool:
     if queue.get(entry.id).state != was:
         return False
-    # A command and the pool may both end a job, and two trials must not both be the best.
-    folder = queue.folder if entry.submission.sweep else queue.job_folder(entry.id)
-    with FileLock(folder / "ending.lock"):
+    with ending_lock(queue, entry):
         return _end_once(queue, entry, state, reason, was)
 
 
@@ -278,14 +306,13 @@ def _end_once(queue: Queue, entry: Entry, state: State, reason: str, was: State)
     expected = {"state": was} | ({"run_id": entry.run_id} if was == "running" else {})
     if not queue.update(entry.id, expected, state=was):
         return False
-    is_delivered = True
     if entry.submission.workspace:
         from coterie.pool import hosting
 
         try:
             notes = hosting.deliver_files(queue, entry, is_done=state == "done")
         except OSError as error:
-            state, is_delivered = "failed", False
+            state = "failed"
             notes = [f"Its files stay in {hosting.home_of(entry).path}: {error}"]
         reason = hide_values(" ".join([reason, *notes]).strip())
     if has_ended := queue.update(
@@ -294,7 +321,7 @@ def _end_once(queue: Queue, entry: Entry, state: State, reason: str, was: State)
         shutil.rmtree(queue.job_folder(entry.id) / KEYS_FOLDER, ignore_errors=True)
         release_claim(entry.submission)
         if entry.submission.workspace:
-            hosting.clean_up(queue, entry, keeps_workspace=not is_delivered)
+            hosting.clean_up(queue, queue.get(entry.id))
     return has_ended
 
 

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
-from coterie.errors import EXIT_REFUSED
+from coterie.errors import EXIT_REFUSED, CoterieError
 from coterie.pool import job_process
 from coterie.pool.decision.decide import decide
 from coterie.pool.decision.inputs import Decision, Demand, Device
 from coterie.pool.moves import Exits, Start, is_ready, next_job
+from coterie.pool.overview import full_disks
 from coterie.pool.port import Machine
-from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, update_job
+from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, forget_parsed, update_job
 from coterie.pool.running_jobs import RunningJobs
 from coterie.pool.sweeps.search import Sweeps
 from coterie.transport.pairing.assignments import Assignment, DeviceState
@@ -191,16 +194,20 @@ class PoolLoop:
         # The devices of other servers may never become free.
         servers = {job for job, start in self._starts.items() if start.is_server} - {entry.id}
         others = [each for each, report in self._reports.items() if report.target not in servers]
+        absent = [each for each in others if not self._is_present(self._reports[each])]
+        others = [each for each in others if each not in absent]
         own = [each for each in exits if each in self._reports and self._reports[each].is_own]
         if own and entry.submission.plan and entry.submission.is_script:
-            # What fails in its own environment does not wait for machines that are away.
+            # What fails in its own environment does not wait for machines that are paused.
             barred = self._barred(entry)
             reports = {each: self._reports[each] for each in others if each not in barred}
-            others = [n for n, r in reports.items() if self._is_present(r) and not r.state.held]
+            others = [n for n, r in reports.items() if not r.state.held]
         if all(exits.get(each, Exits()).is_hopeless for each in (name, *own, *others)):
             name = own[-1] if own and is_final else name
-            error = exits[name].error
-            job_process.cancel(self._queue, entry, f"No device can run it. On {name}: {error}")
+            cause = "No device can run it."
+            if absent:
+                cause = f"No present device can run it. Resume it when {absent[0]} is back."
+            job_process.give_up(self._queue, entry, f"{cause} On {name}: {exits[name].error}")
 
     def _decide(self) -> None:
         demands = list(self._demands())
@@ -228,7 +235,11 @@ class PoolLoop:
             start = self._starts.get(entry.id)
             if entry.is_cancelled or (start and start.is_ending and not entry.is_stopping):
                 continue
-            if (submission := entry.submission).is_unchosen or self._awaits_model(entry):
+            if (
+                (submission := entry.submission).is_unchosen
+                or entry.is_held
+                or self._must_wait(entry)
+            ):
                 continue
             waited_until_s = entry.started_s if start and entry.started_s else time.time()
             yield Demand(
@@ -249,18 +260,26 @@ class PoolLoop:
                 measured=self._jobs.measured(entry),
             )
 
-    def _awaits_model(self, entry: Entry) -> bool:
-        if not entry.submission.after or entry.started_s:
-            return False
-        training = self._entries.get(entry.submission.after) or self._queue.get(
-            entry.submission.after
-        )
-        if not training.ended_s:
-            if entry.reason != (reason := f"It waits until {training.name} has finished."):
+    def _must_wait(self, entry: Entry) -> bool:
+        """Return whether a job cannot start on any device, and store the reason."""
+        reason = self._obstacle(entry) if entry.state == "queued" else ""
+        if reason and reason != entry.reason:
+            with suppress(CoterieError):  # The queue's own disk may be the full one.
                 self._queue.update(entry.id, {"is_cancelled": False}, reason=reason)
-        elif training.state != "done":
-            job_process.cancel(self._queue, entry, f"{training.name} {ENDINGS[training.state]}.")
-        return training.state != "done"
+        return bool(reason)
+
+    def _obstacle(self, entry: Entry) -> str:
+        ids = entry.submission.dependencies
+        for earlier in self._queue.existing(each for each in ids if each not in self._entries):
+            if earlier.is_aborted:
+                job_process.give_up(self._queue, entry, f"{earlier.name} {ENDINGS[earlier.state]}.")
+            if earlier.is_aborted or not earlier.ended_s:  # It may just have been resumed.
+                return f"It waits until {earlier.name} has finished."
+        if awaited := [self._entries[each] for each in ids if each in self._entries]:
+            return f"It waits until {awaited[0].name} has finished."
+        if not os.path.isdir(folder := entry.submission.folder):
+            return f"Its folder {folder} is missing. Bring it back, or cancel the job."
+        return " ".join(full_disks(self._queue, [entry]))
 
     def _barred(self, entry: Entry) -> list[str]:
         """Return the devices that a job does not get, although it has not failed on them."""
@@ -317,10 +336,15 @@ class PoolLoop:
         self._jobs.start(starting, {entry.port for entry in running})
 
     def _announce_ends(self, entries: Sequence[Entry]) -> None:
-        for job in sorted(self._entries.keys() - {entry.id for entry in entries}):
-            ended = self._queue.get(job)
+        tries = {entry.id: entry.num_retries for entry in entries}
+        gone = [job for job, each in self._entries.items() if tries.get(job) != each.num_retries]
+        for entry in self._queue.existing(gone):
+            if entry.ended_s:
+                self._tell(f"{entry.name} {ENDINGS[entry.state]}. {entry.reason}".strip())
+        for job in gone:
             self._exits.pop(job, None)
-            self._tell(f"{ended.name} {ENDINGS[ended.state]}. {ended.reason}".strip())
+            self._refused_s = {key: at_s for key, at_s in self._refused_s.items() if key[0] != job}
+            forget_parsed()
 
     def _store_reasons(self) -> None:
         with self._queue.connect() as connection:
@@ -334,6 +358,7 @@ class PoolLoop:
                     "reason": " ".join([reason, *errors[-1:]]),
                     "fraction": measured.fraction,
                     "eta_s": measured.eta_s,
+                    "url": measured.url,
                 }
                 if any(getattr(entry, name) != value for name, value in changes.items()):
                     update_job(connection, job, {"ended_s": None, "is_cancelled": False}, changes)

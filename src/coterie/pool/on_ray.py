@@ -77,9 +77,9 @@ class RayLoop(PoolLoop):
     def tick(self, now_s: float) -> None:
         active = self._queue.active()
         for entry in (each for each in active if each.submission.is_server):
-            job_process.cancel(self._queue, entry, NO_SERVERS)
+            job_process.give_up(self._queue, entry, NO_SERVERS)
         for entry in (each for each in active if each.submission.is_command):
-            job_process.cancel(self._queue, entry, NO_WORKSPACES)
+            job_process.give_up(self._queue, entry, NO_WORKSPACES)
         run_ids = {name: each.run_id for each in active for name in self._devices_of(each)}
         nodes = {node.id: node for node in self._nodes()}
         devices = [

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import shutil
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from coterie.errors import format_size
@@ -11,16 +15,15 @@ from coterie.runs.log.event_text import aligned, format_duration, printable
 
 Row = Mapping[str, Any]
 PRIORITY_NAMES = {number: name for name, number in PRIORITIES.items()}
+MIN_FREE_BYTES = 16 << 20  # A disk with less space counts as full.
+STATE_ORDER = ("running", "queued", "stopped", "failed", "cancelled", "done", "stopped early")
+STOPPED = "To continue, run: coterie resume {}"
 NO_POOL = "No pool is running, so no job starts or moves. Start one with: coterie pool"
 
 
 def overview(queue: Queue, num_ended: int | None = None) -> dict[str, Any]:
     """Return the pool's state as JSON values, with the jobs that have ended last."""
-    entries = queue.entries()
-    ended = sorted(
-        (each for each in entries if each.ended_s), key=lambda each: -(each.ended_s or 0)
-    )
-    hidden = {each.id for each in ended[num_ended:]} if num_ended is not None else set()
+    entries = queue.entries() if num_ended is None else queue.recent(num_ended)
     devices = queue.fact("devices") or []
     is_running = queue.has_pool()
     names = {each.id: each.name for each in entries if each.state == "running"}
@@ -29,13 +32,27 @@ def overview(queue: Queue, num_ended: int | None = None) -> dict[str, Any]:
         "is_running": is_running,
         "endpoint": queue.fact("endpoint") if is_running else None,
         "join": (is_running and queue.fact("join")) or None,
-        "jobs": [job_row(each, devices) for each in entries if each.id not in hidden],
-        "num_hidden": len(hidden),
+        "jobs": [job_row(each, devices) for each in entries],
+        "num_hidden": max(0, queue.count() - len(entries)),
+        "warnings": full_disks(queue, [each for each in entries if not each.ended_s]),
         "devices": [
             {key: each[key] for key in shown_keys} | {"job": names.get(each["job"])}
             for each in devices
         ],
     }
+
+
+def full_disks(queue: Queue, entries: Sequence[Entry]) -> list[str]:
+    """Return a sentence for each full disk to which the queue or these jobs write."""
+    folders = [queue.folder, *(each.submission.run_path.parent for each in entries)]
+    folders += [Path(each.submission.plan.store) for each in entries if each.submission.plan]
+    full: dict[int, Path] = {}
+    for folder in dict.fromkeys(folders):
+        with suppress(OSError):
+            usage = shutil.disk_usage(folder)
+            if usage.total and usage.free < MIN_FREE_BYTES:  # Some mounts report no size.
+                full.setdefault(folder.stat().st_dev, folder)
+    return [f"The disk of {each} is full. Free some space there." for each in full.values()]
 
 
 def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
@@ -44,7 +61,7 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
     return {
         "id": entry.id,
         "name": entry.name,
-        "state": entry.state,
+        "state": entry.shown_state,
         "priority": PRIORITY_NAMES[entry.priority],
         "command": entry.submission.words,
         "folder": str(entry.submission.run_path),
@@ -52,17 +69,50 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
         "devices": [each["name"] for each in devices if is_running and each["job"] == entry.id],
         "fraction": 1.0 if entry.state == "done" else entry.fraction,
         "eta_s": entry.eta_s if is_running else None,
-        "reason": entry.reason,
+        "reason": STOPPED.format(entry.name) if entry.shown_state == "stopped" else entry.reason,
+        "url": entry.url if is_running and entry.url else None,
+        "after": entry.submission.dependencies,
         "submitted_s": entry.submitted_s,
         "ended_s": entry.ended_s,
     }
 
 
-def overview_lines(state: Row) -> list[str]:
+def fold_sweeps(jobs: Sequence[Row]) -> list[Row]:
+    """Replace the trials of each sweep with one row."""
+    groups: dict[object, list[Row]] = {}
+    for job in jobs:
+        groups.setdefault((job["sweep"] or job["id"], job["submitted_s"]), []).append(job)
+    return [_sweep_row(each) if len(each) > 1 else each[0] for each in groups.values()]
+
+
+def _sweep_row(trials: Sequence[Row]) -> Row:
+    ordered = sorted(trials, key=lambda each: STATE_ORDER.index(each["state"]))
+    first = ordered[0]
+    counts = Counter(each["state"] for each in ordered)
+    reason = f"Trials: {', '.join(f'{count} {state}' for state, count in counts.items())}."
+    if first["state"] == "stopped":
+        reason += f" {STOPPED.format(first['sweep'])}"
+    elif first["state"] in ("queued", "failed") and first["reason"]:
+        reason += f" {first['name']}: {first['reason']}"
+    return {
+        **first,
+        "id": f"{trials[0]['id']}-{trials[-1]['id']}",
+        "name": first["sweep"],
+        "devices": [name for each in trials for name in each["devices"]],
+        "fraction": sum(1 if t["ended_s"] else t["fraction"] or 0 for t in trials) / len(trials),
+        "eta_s": None,
+        "reason": reason,
+        "ended_s": first["ended_s"] and max(each["ended_s"] for each in trials),
+    }
+
+
+def overview_lines(state: Row, shows_trials: bool = False) -> list[str]:
     """Return the screen of `coterie queue`."""
-    lines = list(job_lines(state["jobs"])) or ["The queue is empty. Add a job with: coterie submit"]
+    jobs = state["jobs"] if shows_trials else fold_sweeps(state["jobs"])
+    lines = list(job_lines(jobs)) or ["The queue is empty. Add a job with: coterie submit"]
     if state["num_hidden"]:
         lines.append(f"To show {state['num_hidden']} more jobs that have ended, add --all.")
+    lines += [f"warning: {printable(each)}" for each in state["warnings"]]
     if not state["is_running"]:
         return [*lines, "", NO_POOL]
     devices = [
@@ -74,14 +124,15 @@ def overview_lines(state: Row) -> list[str]:
 
 def job_lines(jobs: Sequence[Row]) -> Iterator[str]:
     """Yield a table of jobs, in which each reason follows its job."""
-    order = {"running": 0, "queued": 1}
+    order = {"running": 0, "queued": 1, "stopped": 2}
     jobs = sorted(jobs, key=lambda job: order.get(job["state"], len(order)))
     rows = [
         (str(j["id"]), j["name"], j["priority"], j["state"], _progress(j), ", ".join(j["devices"]))
         for j in jobs
     ]
     heading, *lines = table_lines(("ID", "JOB", "PRIORITY", "STATE", "PROGRESS", "DEVICES"), rows)
-    yield from [heading] * bool(jobs)
+    if jobs:
+        yield heading
     for job, line in zip(jobs, lines, strict=True):
         yield line
         if job["reason"]:
@@ -89,6 +140,8 @@ def job_lines(jobs: Sequence[Row]) -> Iterator[str]:
 
 
 def _progress(job: Row) -> str:
+    if job["url"]:
+        return str(job["url"])
     if job["ended_s"]:
         return f"after {format_duration(job['ended_s'] - job['submitted_s'])}"
     done = "" if job["fraction"] is None else f"{job['fraction']:.0%}"

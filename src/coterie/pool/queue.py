@@ -10,9 +10,10 @@ import json
 import os
 import sqlite3
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from enum import StrEnum
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -46,8 +47,33 @@ CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value TEXT);
 PRAGMA user_version = {VERSION};
 COMMIT;
 """
+# Processes of earlier releases may still be running. They reject a higher version and new columns
+# in `jobs`, but ignore other tables, and the trigger records their ends too.
+ADDITIONS = """
+BEGIN IMMEDIATE;
+CREATE TABLE IF NOT EXISTS details (
+    id INTEGER PRIMARY KEY, stop_cause TEXT, is_held INTEGER, is_reported INTEGER,
+    num_retries INTEGER, url TEXT);
+CREATE INDEX IF NOT EXISTS submitted_jobs ON jobs (submitted_s);
+CREATE TABLE IF NOT EXISTS ends (
+    id INTEGER PRIMARY KEY AUTOINCREMENT, job INTEGER, submission TEXT, state TEXT, reason TEXT);
+CREATE TRIGGER IF NOT EXISTS record_end AFTER UPDATE OF ended_s ON jobs
+WHEN old.ended_s IS NULL AND new.ended_s IS NOT NULL
+BEGIN INSERT INTO ends VALUES (NULL, new.id, new.submission, new.state, new.reason); END;
+COMMIT;
+"""
+DETAILS = ("stop_cause", "is_held", "is_reported", "num_retries", "url")
+EARLY_STOP = "The search has stopped it."  # Releases up to 0.20 know a pruned trial by this text.
 State = Literal["queued", "running", "done", "failed", "cancelled", "stopped early"]
 STOPPED_EARLY: Final = "stopped early"  # a trial that its search has given up
+
+
+class StopCause(StrEnum):
+    """Why a job has been told to end."""
+
+    CANCELLED = "cancelled"
+    FAILED = "failed"
+    PRUNED = "pruned"
 
 
 class Submission(BaseModel):
@@ -79,6 +105,14 @@ class Submission(BaseModel):
     workspace: str = ""  # its plan as JSON, which the jobs of release 0.16 lack
     after: int = 0  # the job that trains the model that this one uses
     is_batch: bool = False  # whether it predicts or evaluates rows on any number of devices
+    after_jobs: list[int] = Field(default_factory=list)  # that `--after` names
+    # The files that this job and its dependencies write without a workspace.
+    batch_outputs: list[str] = Field(default_factory=list)
+
+    @property
+    def dependencies(self) -> list[int]:
+        """The jobs that must finish before this one starts."""
+        return sorted({self.after, *self.after_jobs} - {0})
 
     @property
     def plan(self) -> Plan | None:
@@ -125,6 +159,20 @@ class Entry:
     reason: str  # why it has its devices, waits or has failed
     fraction: float | None
     eta_s: float | None
+    stop_cause: StopCause | None = None
+    is_held: bool = False  # by `coterie stop`, until it is resumed
+    is_reported: bool = False  # whether `wait` has reported its failure
+    num_retries: int = 0
+    url: str = ""  # of a server
+
+    @property
+    def shown_state(self) -> str:
+        return "stopped" if self.is_held and self.state == "queued" else self.state
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether the job has ended without its result."""
+        return self.state in ("failed", "cancelled")
 
     @property
     def name(self) -> str:
@@ -166,6 +214,8 @@ class Queue:
                     )
                 if not version:
                     connection.executescript(SCHEMA)
+                if not connection.execute("PRAGMA table_info(ends)").fetchall():
+                    connection.executescript(ADDITIONS)
                 yield connection
         except (OSError, sqlite3.Error) as error:
             raise CoterieError(
@@ -184,9 +234,12 @@ class Queue:
             "VALUES (:text, :priority, :now_s, :now_s)"
         )
         values = {"priority": priority, "now_s": time.time()}
+        has_old_job = any(
+            e.state == "running" and not e.submission.workspace for e in self.active()
+        )
         with self.connect() as connection:
-            # Until now, the running jobs of an earlier release could still record their ends.
-            connection.execute(f"PRAGMA user_version = {VERSION}")
+            if not has_old_job:  # A process of release 0.16 could no longer record its end.
+                connection.execute(f"PRAGMA user_version = {VERSION}")
             ids = [
                 connection.execute(statement, values | {"text": each.model_dump_json()}).lastrowid
                 for each in submissions
@@ -201,9 +254,39 @@ class Queue:
         """Return the jobs that have not ended."""
         return self._select("ended_s IS NULL")
 
+    def recent(self, num_ended: int) -> list[Entry]:
+        """Return the active jobs and those that have ended last. A sweep counts as one job."""
+        return self._select(
+            "submitted_s IN (SELECT submitted_s FROM jobs WHERE ended_s IS NULL) OR submitted_s IN "
+            "(SELECT submitted_s FROM jobs GROUP BY 1 ORDER BY max(ended_s) DESC LIMIT ?)",
+            num_ended,
+        )
+
+    def count(self) -> int:
+        with self.connect() as connection:
+            return int(connection.execute("SELECT count(*) FROM jobs").fetchone()[0])
+
+    def trials_with(self, trial: Entry) -> list[Entry]:
+        """Return all trials of a trial's sweep."""
+        together = self._select("submitted_s = ?", trial.submitted_s)
+        return [each for each in together if each.submission.sweep == trial.submission.sweep]
+
+    def existing(self, ids: Iterable[int]) -> list[Entry]:
+        """Return those of these jobs that have not been removed."""
+        listed = ", ".join(f"{each:d}" for each in ids)
+        return self._select(f"id IN ({listed})") if listed else []
+
     def get(self, job_id: int) -> Entry:
-        (entry,) = self._select("id = ?", job_id)
-        return entry
+        if not (found := self.existing([job_id])):
+            raise JobError(
+                f"The queue has no job {job_id}. List the jobs with: coterie queue --all"
+            )
+        return found[0]
+
+    def remove(self, job_id: int) -> None:
+        with self.connect() as connection:
+            for table, column in (("jobs", "id"), ("details", "id"), ("turns", "job")):
+                connection.execute(f"DELETE FROM {table} WHERE {column} = ?", [job_id])
 
     def find(self, text: str) -> list[Entry]:
         """Return the job with this ID or name, or the trials of the sweep with this name.
@@ -263,8 +346,18 @@ class Queue:
 
     def _select(self, condition: str, *values: object) -> list[Entry]:
         with self.connect() as connection:
-            rows = connection.execute(f"SELECT * FROM jobs WHERE {condition} ORDER BY id", values)
-            return [Entry(**{**row, "submission": _parse(row["submission"])}) for row in rows]
+            query = f"SELECT * FROM jobs LEFT JOIN details USING (id) WHERE {condition} ORDER BY id"
+            return [_entry(dict(row)) for row in connection.execute(query, values)]
+
+
+def _entry(row: dict[str, Any]) -> Entry:
+    if row["stop_cause"]:
+        row["stop_cause"] = StopCause(row["stop_cause"])
+    elif row["is_cancelled"] and row["reason"]:  # An earlier release has stored only the text.
+        is_pruned = row["reason"].startswith(EARLY_STOP)
+        row["stop_cause"] = StopCause.PRUNED if is_pruned else StopCause.FAILED
+    row["submission"] = _parse(row["submission"])
+    return Entry(**{name: value for name, value in row.items() if value or name not in DETAILS})
 
 
 def update_job(
@@ -274,11 +367,23 @@ def update_job(
     changes: Mapping[str, object],
 ) -> bool:
     """Change a job within a transaction, if its columns have the expected values."""
-    assignments = ", ".join(f"{name} = ?" for name in changes)
+    columns = {name: value for name, value in changes.items() if name not in DETAILS}
+    assignments = ", ".join(f"{name} = ?" for name in columns) or "state = state"
     conditions = "".join(f" AND {name} IS ?" for name in expected)
     statement = f"UPDATE jobs SET {assignments} WHERE id = ?{conditions}"
-    values = [*changes.values(), job_id, *expected.values()]
-    return connection.execute(statement, values).rowcount > 0
+    values = [*columns.values(), job_id, *expected.values()]
+    if not connection.execute(statement, values).rowcount:
+        return False
+    for name in changes.keys() - columns.keys():
+        connection.execute("INSERT OR IGNORE INTO details (id) VALUES (?)", [job_id])
+        connection.execute(f"UPDATE details SET {name} = ? WHERE id = ?", [changes[name], job_id])
+    return True
+
+
+def forget_parsed() -> None:
+    """Empty the caches, which would otherwise fill up with jobs that have ended."""
+    _parse.cache_clear()
+    _parse_plan.cache_clear()
 
 
 @lru_cache(maxsize=4096)

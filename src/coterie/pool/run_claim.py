@@ -12,8 +12,9 @@ from pathlib import Path
 
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
-from coterie.pool.queue import Submission
+from coterie.pool.queue import Entry, Submission
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, reserve_folder
+from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
 
 
 def reserve_run(runs: Path, name: str, resumed: Path | None = None) -> tuple[Path, str]:
@@ -39,6 +40,25 @@ def renew_claim(submission: Submission) -> None:
         _write(folder, submission.claim)
     except OSError as error:
         raise JobError(f"Cannot write to {folder}: {error.strerror}. Make it writable.") from None
+
+
+def is_superseded(entry: Entry) -> bool:
+    """Return whether another job or a direct run has used a job's folder since that job ended."""
+    folder = entry.submission.run_path
+    if not entry.ended_s:
+        return False
+    if _read(folder) not in ("", entry.submission.claim):
+        return True
+    log = folder / EVENTS_FILE
+    return log.is_file() and any(
+        each["kind"] == "run" and each["time_s"] > entry.ended_s
+        for each in StoredEvents(log, FREQUENT_KINDS)
+    )
+
+
+def claim_again(submission: Submission) -> None:
+    submission.run_path.mkdir(parents=True, exist_ok=True)
+    _write(submission.run_path, submission.claim)
 
 
 def release_claim(submission: Submission) -> None:

@@ -47,12 +47,14 @@ class RunningJobs:
         """Notice what has happened to the jobs, and return those that have not ended."""
         self._children = {job: each for job, each in self._children.items() if each.poll() is None}
         for entry in self.queue.active():
-            if entry.is_cancelled and not entry.is_stopping:
-                job_process.cancel(self.queue, entry)
+            is_unwanted = entry.is_cancelled or (entry.is_held and entry.state == "running")
+            if is_unwanted and not entry.is_stopping:
+                job_process.enforce(self.queue, entry)
             if entry.state == "running" and entry.id not in self._children:
                 job_process.settle(self.queue, entry)
         entries = self.queue.active()
         self._watches = {entry.id: self._watch(entry) for entry in entries}
+        self._steps = {job: steps for job, steps in self._steps.items() if job in self._watches}
         running = [entry for entry in entries if entry.state == "running"]
         self.workspaces = {
             e.run_id: self.workspaces.get(e.run_id) or job_process.workspace_access(self.queue, e)

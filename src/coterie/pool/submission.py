@@ -48,6 +48,7 @@ class Request:
     is_command: bool = False
     is_resumable: bool = False
     obstacle: str = ""  # why the job stays on this machine
+    awaits_jobs: bool = False  # which may have yet to write its data
     consent: Consent = field(default_factory=Consent)
     on_frozen: Callable[[Job, Frozen], object] = lambda job, frozen: None
 
@@ -143,7 +144,8 @@ def check_training(job: Job, request: Request, resumed: Path | None) -> tuple[Jo
         }
         return job, Submission.model_validate(values | {"min_devices": least, "max_devices": least})
     _check_keys(job)
-    _check_data(job)
+    if not request.awaits_jobs:
+        _check_data(job)
     code_files(job)
     check_named_code(job)
     if resumed is not None and not (resumed / EVENTS_FILE).is_file():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import signal
@@ -14,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
+from coterie.machine.atomic_file import atomic_write
 from coterie.machine.signals import send_signal
-from coterie.runs.folder.find_run import reserve_folder
+from coterie.runs.folder.find_run import SERVER_FILE, reserve_folder
 from coterie.runs.folder.requests import drop_requests, take_request
 from coterie.runs.folder.run_lock import exclusive_use, find_user
 from coterie.runs.log import events
@@ -65,6 +67,14 @@ class ServingLog:
                 with opened._lock, suppress(CoterieError):
                     opened._log.finish("the server has ended")
 
+    def record_arguments(self, arguments: Sequence[str]) -> None:
+        """Store how the server was started, for `coterie resume`."""
+        if self.folder:
+            with suppress(OSError), atomic_write(self.folder / SERVER_FILE) as path:
+                path.write_text(
+                    json.dumps({"arguments": arguments, "folder": os.getcwd()}), "ascii"
+                )
+
     def write(self, event: events.Record) -> None:
         """Append an event."""
         with self._lock:
@@ -110,7 +120,7 @@ def reporting(
 
 
 def _end_if_asked(folder: Path) -> None:
-    if take_request(folder, "stop"):  # sent by the dashboard's stop button
+    if take_request(folder, "stop"):  # sent by `coterie stop` or the dashboard
         send_signal(os.getpid(), signal.SIGTERM)
 
 

@@ -8,10 +8,11 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.errors import JobError
 from coterie.transport.fetch.files import link_or_copy
 from coterie.workspaces import tree
 from coterie.workspaces.home import Delivered, HomeWorkspace
-from coterie.workspaces.plan import OUTSIDE
+from coterie.workspaces.plan import OUTSIDE, place_in
 from coterie.workspaces.snapshot import private_snapshot
 from coterie.workspaces.tree import Item, path_of, stamp_at
 
@@ -68,6 +69,35 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
                 notes[note].append(name)
     kept = os.path.join(home.kept.parent.name, home.kept.name)
     return [text.format(names=home.plan.shown(names), kept=kept) for text, names in notes.items()]
+
+
+def take_back(home: HomeWorkspace, is_trial: bool) -> None:
+    """Undo what `deliver` did for an unfinished job, so that it does not read its own outputs."""
+    written = [name for name, item in home.changes().items() if item and item.kind != "folder"]
+    with home.ledger() as ledger:
+        originals = {}
+        for name in written:
+            before = home.state.project[name].stamp if name in home.state.project else ""
+            if is_trial or home.is_protected(name) or stamp_at(path_of(name)) == before:
+                continue
+            original = place_in(home.kept / REPLACED, home.plan.folder, name)
+            is_own = name in ledger and ledger[name].job == home.plan.id
+            if not is_own or stamp_at(original) != before:
+                raise JobError(
+                    f"It has written {home.plan.relative(name)}, which something else has changed "
+                    "too. Submit the job again."
+                )
+            if before:
+                originals[name] = original
+        home.state.is_delivered = False
+        home.save()
+        for name, original in originals.items():
+            shutil.move(original, path_of(name))
+            del ledger[name]
+    for name in written:
+        kept = place_in(home.kept, home.plan.folder, name)
+        if stamp_at(kept) == stamp_at(home.path / name):
+            tree.remove(kept)
 
 
 def _apply_best(home: HomeWorkspace, name: str, item: Item, ledger: dict[str, Delivered]) -> str:

@@ -43,6 +43,7 @@ class State(BaseModel):
     unseen: list[str] = []  # the files that a machine wrote without having their earlier content
     result: tuple[int, str] | None = None  # the exit code and reason, once only delivery is left
     writer: str = ""  # the other machine, if any, whose last files have yet to arrive
+    is_delivered: bool = False  # whether the job has ended, and its files are also kept elsewhere
 
 
 class HomeWorkspace:

@@ -150,12 +150,15 @@ def test_the_queue_links_to_runs_of_other_projects_and_stop_cancels_a_job(page, 
         for job in (1, 2):
             queue.record_turns({"<em>pi": job})
         see(page, "#queue tr:has-text('<em>pi') .turns i:nth-child(2)", "net")
-        see(page, "#queue tr:has-text('It waits') button").click()
+        see(page, "#queue tr:has-text('It waits') button.link").click()
         see(page, "#summary", "0.75")
         page.click("#stop")
         see(page, "dialog", "cancels its job")
         page.click("#confirm")
         see(page, "#queue .pill", "cancelled")
+        for action in ("high", "cancel", "resume", "stop"):
+            see(page, f"[data-job='1'][data-action={action}]").click()
+        see(page, "#queue tr:has-text('high') .pill", "stopped")
         assert page.locator("em").count() == 0
     assert [each.state for each in queue.entries()] == ["queued", "cancelled"]
     assert "s3cret" not in json.dumps(catalog.queue())

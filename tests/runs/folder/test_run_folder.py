@@ -141,7 +141,7 @@ def test_a_second_command_is_told_who_uses_the_folder(tmp_path: Path) -> None:
         (folder / "checkpoints").mkdir()
         with EventLog(folder / "events.jsonl") as log:
             log.write("run", endpoint="127.0.0.1:7")
-        found = f"in use by `.*` \\(process {os.getpid()}, since .*stop it, use `kill {os.getpid()}"
+        found = f"in use by `.*` \\(process {os.getpid()}, since .*stop it, use `coterie stop "
         with pytest.raises(CoterieError, match=found):
             refuse(tmp_path, folder)
         (folder / "join.key").write_text("")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -19,6 +20,8 @@ from coterie.cli.output import (
     find_run,
     runs_in,
 )
+from coterie.errors import JobError
+from coterie.runs.folder.find_run import is_run
 from coterie.runs.log.shown_metrics import shown_metrics
 
 app = typer.Typer(cls=Group, invoke_without_command=True)
@@ -55,23 +58,56 @@ def rm(
     names: Annotated[
         list[str], typer.Argument(metavar="RUN...", help=RUN_HELP, autocompletion=complete_run)
     ],
+    with_files: Annotated[
+        bool,
+        typer.Option(
+            "--files", help="Also delete a queued job's only copies of files that it wrote."
+        ),
+    ] = False,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
     """Delete runs, including their checkpoints and best weights.
 
-    Your own files in a run folder are kept. A run that is in use cannot be deleted.
+    Your own files in a run folder are kept. A run that is in use cannot be deleted. A queued
+    job also leaves the queue, and loses its frozen code and its copies of the project's files.
     """
     with command_output(as_json) as write_output:
-        from coterie.runs.folder.overview import delete_run
+        from coterie.pool.cleaning import remove_run
+        from coterie.pool.queue import Queue
 
         left: dict[str, list[str]] = {}
         lines: list[str] = []
-        for folder in dict.fromkeys(_without_dots(find_run(name, runs)) for name in names):
-            kept = left[str(folder)] = [path.name for path in delete_run(folder)]
+        beside: list[Path] = []
+        folders = [_without_dots(each) for name in names for each in _folders(name, runs)]
+        for folder in dict.fromkeys(folders):
+            paths = remove_run(Queue(), folder, with_files)
+            kept = left[str(folder)] = [path.name for path in paths if path.parent == folder]
+            beside += [path for path in paths if path.parent != folder]
             more = f", except for your own files: {', '.join(kept)}" if kept else ""
             lines.append(f"Deleted {folder}{more}.")
-        write_output({"left": left}, lines)
+        others = [str(path) for path in dict.fromkeys(beside) if path.exists()]
+        for path in others:
+            lines.append(f"Kept {path}, which is in use or has files that only --files deletes.")
+        write_output({"left": left} | ({"kept": others} if others else {}), lines)
+
+
+def _folders(name: str, runs: Path) -> list[Path]:
+    """Return the run folders of a name, including those of which only a job's remains are left."""
+    from coterie.pool.control import resolve
+    from coterie.pool.queue import Queue
+    from coterie.workspaces.tree import JOB_MARK
+
+    if not is_run(name, runs):
+        with suppress(JobError):
+            found = resolve(Queue(), name, runs)
+            folders = [found] if isinstance(found, Path) else [e.submission.run_path for e in found]
+            # Only an ID may refer to the run of another project.
+            if name.isdecimal() or folders[0].parent.resolve() == runs.resolve():
+                return folders
+        if any((runs / f"{name}.{kind}" / JOB_MARK).exists() for kind in ("code", "files")):
+            return [runs / name]
+    return [find_run(name, runs)]
 
 
 def _without_dots(folder: Path) -> Path:

@@ -106,6 +106,8 @@ def serve(
             ):
                 if log.folder:
                     show_run(log.folder)
+                if sys.argv[1:2] == ["serve"] and not options.log_to:
+                    log.record_arguments(sys.argv[2:])
                 session = ServeSession(
                     source, names, runs, options, access, endpoint, log, write_output
                 )

@@ -50,6 +50,14 @@ def pool(
     dashboard: Annotated[
         bool, typer.Option("--dashboard", help="Show the queue and its runs in a browser.")
     ] = False,
+    notify: Annotated[
+        str,
+        typer.Option(
+            metavar="COMMAND",
+            help="A shell command to run whenever a job ends. It finds the job in variables such "
+            "as `COTERIE_JOB_NAME` and `COTERIE_JOB_STATE`.",
+        ),
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
     """Run the queued jobs on this machine and on those that join.
@@ -61,10 +69,12 @@ def pool(
     """
     with command_output(as_json) as write_output, ExitStack() as stack:
         from coterie.machine.interfaces import reachable_endpoint
+        from coterie.pool.notify import notifying
         from coterie.pool.process import run_pool
         from coterie.pool.queue import Queue
 
         def on_ready(endpoint: str) -> None:
+            stack.enter_context(notifying(queue, notify))
             address = reachable_endpoint(endpoint) if engine == "local" else endpoint
             place = "at" if engine == "local" else "on the Ray cluster at"
             line = f"The pool is running {place} {address}. Add jobs with: coterie submit"

@@ -31,6 +31,7 @@ from coterie.cli.output import (
     parse_overrides,
     reject_option,
 )
+from coterie.cli.pool.jobs import find_jobs
 from coterie.cli.training import train
 from coterie.cli.training.finetune import FinetuneOptions, finetune
 from coterie.config.run_names import run_name_like
@@ -144,6 +145,12 @@ class SubmitOptions:
         ),
     ] = False
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="The name of the job.")] = ""
+    after: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="JOB", help="Start only when this job or sweep has finished. Can be repeated."
+        ),
+    ] = None
     resumable: Annotated[
         bool,
         typer.Option(
@@ -164,6 +171,37 @@ class SubmitOptions:
         ]
 
 
+class SubmitCommand(Command):
+    """Accepts the options of `submit` among those of the job's command, but not after a script."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        own = _option_lengths(self)
+        theirs: dict[str, int] = {}
+        front: list[str] = []
+        words: list[str] = []
+        while args and args[0] != "--":
+            name, has_value, _ = args[0].partition("=")
+            length = 1 if has_value else (own | theirs).get(name, 1)
+            if length > len(args):
+                break
+            if name in own and name not in theirs:
+                front += args[:length]
+            elif not words and name in COMMANDS:
+                theirs = _option_lengths(ctx.find_root().command.commands[name])
+                words = [args[0]]
+            elif words and (name in theirs or words[0] != "run"):
+                words += args[:length]
+            else:
+                break
+            args = args[length:]
+        return super().parse_args(ctx, [*front, *words, *args])
+
+
+def _option_lengths(command: Any) -> dict[str, int]:
+    options = [each for each in command.params if each.param_type_name == "option"]
+    return {name: 1 if o.is_flag else 2 for o in options for name in (*o.opts, *o.secondary_opts)}
+
+
 @expand_options(SubmitOptions)
 def submit(
     context: typer.Context,
@@ -182,11 +220,11 @@ def submit(
     """Add a job to the pool's queue.
 
     The job is checked at once, and its code, configuration and variables are frozen. The options of
-    `submit` go before the job's command.
+    `submit` go before a script or another program.
 
         coterie submit train job.yaml --epochs 20
         coterie submit finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
-        coterie submit --priority high --max-replicas 2 serve support
+        coterie submit --after support --max-replicas 2 serve support
         coterie submit predict support prompts.jsonl --out answers.jsonl
         coterie submit --sweep batch=16,32,64 train job.yaml
         coterie submit --input . python -m project.train
@@ -202,6 +240,7 @@ def submit(
 
         queue = Queue()
         priority = priority_of(options.priority)
+        after = _dependencies(queue, options.after or ())
         offered: list[str] = []
         request = _request(words, given["runs"], options, queue, offered)
         if words[0] in MODEL_COMMANDS:
@@ -214,11 +253,28 @@ def submit(
             job, resumed, _ = _training_job(given, request, write_output)
             _check_not_queued(queue, resumed)
             submissions = [submit_training(job, request, resumed)]
+        submissions = [_ordered_after(each, after) for each in submissions]
         entries = queue.add(submissions, priority)
         if options.remember:
             request.consent.remember()
         result = {"jobs": [*map(job_row, entries)], "sent": offered}
         write_output(result, _describe(queue, entries, offered))
+
+
+def _dependencies(queue: Queue, names: Sequence[str]) -> list[Entry]:
+    entries = find_jobs(queue, names)
+    for entry in entries:
+        if entry.submission.is_server:
+            raise JobError(f"{entry.name} is a server, which never finishes. Correct --after.")
+        if entry.is_aborted:
+            raise JobError(f"{entry.name} has not finished. First run: coterie resume {entry.id}")
+    return entries
+
+
+def _ordered_after(submission: Submission, earlier: Sequence[Entry]) -> Submission:
+    outputs = {*submission.batch_outputs}.union(*(e.submission.batch_outputs for e in earlier))
+    values = {"after_jobs": [each.id for each in earlier], "batch_outputs": sorted(outputs)}
+    return submission.model_copy(update=values)
 
 
 def _without_run(words: list[str]) -> list[str]:
@@ -268,11 +324,14 @@ def _request(
     with suppress(OSError):
         if is_command and os.fstat(0).st_size:
             offered.append("A job has no standard input. Redirect it within `sh -c` instead.")
+    for name in sorted({"--priority", "--after", "--sweep"} & {w.partition("=")[0] for w in words}):
+        offered.append(f"Your program gets {name}. If it is meant for the pool, put it first.")
     return Request(
         *(words, runs, options.min_devices, options.max_devices),
         score_file=options.score_file,
         is_command=is_command,
         is_resumable=options.resumable,
+        awaits_jobs=bool(options.after),
         consent=consent,
         on_frozen=lambda job, frozen: offered.extend(describe_offer(job, frozen)),
     )
@@ -449,13 +508,15 @@ def _model_job(
     if options is None:
         return submit_at_home(name, request, queue).model_copy(update={"after": after})
     replace(options, listen="pool").check()
-    check_files(source, files or (), options.out)
+    if not request.awaits_jobs:
+        check_files(source, files or (), options.out)
     check_sendable(source := options.sent_source(source))
     num_devices = max(options.agents or 1, options.placement.num_stages or 1)
     submission = submit_server(name, source.job, num_devices, request)
     is_language_model = source.is_huggingface or hasattr(source.spec, "chat_options")
     values = {"after": after, "is_batch": True, "is_language_model": is_language_model}
-    return submission.model_copy(update=values)
+    outputs = [os.path.abspath(options.out)] if options.out else []
+    return submission.model_copy(update={**values, "batch_outputs": outputs})
 
 
 def _served_source(name: str, runs: Path) -> tuple[Source, int]:

@@ -14,7 +14,7 @@ MIN_EXPANDED_FRACTION = 0.05  # of the weights; expanding one takes the time of 
 EXPANDED = "Generation is slow, because quantized weights are expanded for every token. {}"
 NO_KERNEL = (
     "Generation is slow, because there is no fast kernel for 16-bit weights here. It needs a CPU "
-    "with AVX2 or 64-bit ARM, and llvmlite: pip install --upgrade 'coterie[llm]'"
+    "with AVX2 or 64-bit ARM, and llvmlite: pip install --upgrade llvmlite"
 )
 SHORT_OF_MEMORY = (
     "The model computes in 16 bits, which is slow on most CPUs, because float32 would not fit into "

@@ -205,6 +205,6 @@ def _problem(form: Format) -> str:
 def _warn_once(problem: str) -> None:
     _LOGGER.warning(
         "Quantized weights are slow here, because their kernels cannot be used (%s). They need a "
-        "CPU with AVX2 or 64-bit ARM, and llvmlite: pip install --upgrade 'coterie[llm]'",
+        "CPU with AVX2 or 64-bit ARM, and llvmlite: pip install --upgrade llvmlite",
         problem,
     )

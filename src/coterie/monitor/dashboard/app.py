@@ -65,6 +65,7 @@ class Dashboard:
                 Route("/metrics", self._with_token(self._metrics)),
                 Route("/api/run", self._with_token(self._run)),
                 Route("/api/stream", self._with_token(self._stream)),
+                Route("/api/jobs/{id:int}/{action}", self._with_token(self._job), methods=["POST"]),
                 *(
                     Route(f"/api/{r}", self._with_token(partial(self._ask, r)), methods=["POST"])
                     for r in REQUESTS
@@ -118,6 +119,16 @@ class Dashboard:
             send_request(run.log.folder, wanted)
         except CoterieError as error:
             raise HTTPException(403, str(error), HEADERS) from None
+        return Response(status_code=202)
+
+    async def _job(self, request: Request) -> Response:
+        if (pool := self._catalog.pool) is None:
+            raise HTTPException(404, "This dashboard has no queue. Run: coterie dashboard", HEADERS)
+        given = request.path_params
+        try:
+            await asyncio.to_thread(pool.change, given["id"], given["action"])
+        except CoterieError as error:
+            raise HTTPException(409, str(error), HEADERS) from None
         return Response(status_code=202)
 
     async def _stream(self, request: Request) -> Response:

@@ -34,6 +34,9 @@ class Pool(Protocol):
     def describe(self) -> dict[str, Any] | None:
         """Return the section of the page, in which each of the `jobs` has a `folder`."""
 
+    def change(self, job_id: int, action: str) -> None:
+        """Stop, resume or cancel a job, or give it the priority that `action` names."""
+
     def cancel(self, run_folder: Path) -> bool:
         """Cancel the job that has this run, and return whether there is one."""
 

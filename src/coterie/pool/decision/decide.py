@@ -8,6 +8,8 @@ speed counts once for itself and once for each job behind it, which waits for it
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from enum import IntEnum, auto
+from typing import NamedTuple
 
 from coterie.pool.decision.forecast import Forecast, Hardware
 from coterie.pool.decision.inputs import Decision, Demand, Device
@@ -21,6 +23,28 @@ MARGIN = 1.25  # by which an advantage must exceed a loss, since both are estima
 MAX_HORIZON_S = 3600.0  # within which a move must pay
 MAX_MOVES = 8  # that are compared in full for a device that is in use
 MAX_PASSES = 20
+
+
+class Tier(IntEnum):
+    """The groups in which jobs get their devices, from the first to the last."""
+
+    PINNED = auto()
+    HAS_TURN = auto()
+    BY_PRIORITY = auto()
+
+
+class Harm(IntEnum):
+    """What taking a device does to the job that has it, from the least to the worst."""
+
+    NONE = auto()
+    SLOWS_JOB = auto()
+    UNLOADS_MODEL = auto()  # of a replica or a stage
+    STOPS_JOB = auto()
+
+
+class Cost(NamedTuple):
+    harm: Harm
+    tie_break: float = 0.0
 
 
 def decide(jobs: Sequence[Demand], devices: Sequence[Device]) -> Decision:
@@ -96,14 +120,14 @@ class _Division:
 
     def _urgency(self, job: Forecast) -> tuple[float, ...]:
         if self._is_pinned(job):
-            return (0, job.job.id)
+            return (Tier.PINNED, job.job.id)
         if job in self.turns:
-            return (1, self.turns.index(job))
+            return (Tier.HAS_TURN, self.turns.index(job))
         left_s = job.left_s
         if job in self.running:
             left_s = left_s / (MARGIN * job.doubt) - 2 * job.start_s
             left_s = left_s if job.is_measured else -MAX_HORIZON_S
-        return (2, -job.job.priority, not job.job.is_server, left_s, job.job.id)
+        return (Tier.BY_PRIORITY, -job.job.priority, not job.job.is_server, left_s, job.job.id)
 
     def _find_turns(self) -> list[Forecast]:
         """Return the jobs that go first for a while, because they have waited for too long."""
@@ -202,22 +226,24 @@ class _Division:
         for name in _fewest(job, own + others):
             self._give(name, job)
 
-    def _cost_of_taking(self, name: str, job: Forecast) -> tuple[float, float] | None:
+    def _cost_of_taking(self, name: str, job: Forecast) -> Cost | None:
         """Return how much it hurts to give a device to a waiting job, or None if it may not."""
         holder = self.holders.get(name)
         if holder is None or not holder.is_enough(self.given[holder]):
-            return (0, 0)
+            return Cost(Harm.NONE)
         outranks = self._outranks(job, holder)
         is_peer = job.job.priority == holder.job.priority
         if name in self.needed:
             # A job that may never yield does not interrupt its peers on the chance of being short.
-            return (3, -self.places[holder]) if outranks or job.can_resume else None
+            cost = Cost(Harm.STOPS_JOB, tie_break=-self.places[holder])
+            return cost if outranks or job.can_resume else None
         if holder.job.is_server:
-            return (2, 0) if outranks or (is_peer and job.job.is_server) else None
+            return Cost(Harm.UNLOADS_MODEL) if outranks or (is_peer and job.job.is_server) else None
         rate = holder.rate(self.given[holder])
         loss = rate - holder.rate([each for each in self.given[holder] if each != name])
         if outranks or is_peer or loss < rate * MIN_SPEEDUP / 2:
-            return (2 if holder.job.measured.num_stages else 1, self.weights[holder] * loss)
+            harm = Harm.UNLOADS_MODEL if holder.job.measured.num_stages else Harm.SLOWS_JOB
+            return Cost(harm, tie_break=self.weights[holder] * loss)
         return None
 
     def _add_replicas(self, server: Forecast) -> None:

@@ -46,6 +46,7 @@ class Measurements:
     num_stages: int = 0  # the fewest on which its split model has run
     split_bytes: float = 0.0  # that these stages need together
     replicas: int = 0  # for which a server asks
+    url: str = ""  # at which it serves requests
     num_ready: int = 0  # how often an agent has loaded the model
     # The time and the reason of each agent's failure to load it, until that agent leaves.
     refusals: Mapping[str, tuple[float, str]] = field(default_factory=dict)

@@ -139,7 +139,7 @@ class _Run:
             case "run":
                 self.stopped_unix_s = 0.0  # After the clock has jumped back, it would seem new.
                 self._begin()
-                self._set(replicas=0)
+                self._set(replicas=0, url=str(event.get("url") or ""))
                 if not event.get("resumed_from"):
                     self._set(steps=0.0, can_resume=None)
             case "stopped":

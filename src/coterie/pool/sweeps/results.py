@@ -90,25 +90,24 @@ def _lacks(metric: str, seen: Collection[str]) -> str:
 
 def is_best_so_far(queue: Queue, trial: Entry) -> bool:
     """Return whether a trial that has just succeeded ranks first among the finished ones."""
-    sweep = trial.submission.folder, trial.submission.sweep
-    finished = [
-        replace(each, state="done")
-        for each in queue.entries()
-        if (each.submission.folder, each.submission.sweep) == sweep
-        and (each.state == "done" or each.id == trial.id)
-    ]
+    trials = queue.trials_with(trial)
+    finished = [replace(e, state="done") for e in trials if e.state == "done" or e.id == trial.id]
     first = ranking(finished)["trials"][0]
     return bool(first["rank"] and first["id"] == trial.id)
 
 
 def find_trials(queue: Queue, name: str = "") -> list[Entry]:
-    """Return the trials of the sweep with this name, or of the newest sweep."""
+    """Return the trials of the sweep with this name or trial, or of the newest sweep."""
     trials = [each for each in queue.entries() if each.submission.sweep]
     if not trials:
         raise JobError("The queue has no sweep. Start one with: coterie submit --sweep")
     newest = trials[-1].submission.sweep
-    if found := [each for each in trials if each.submission.sweep == (name or newest)]:
-        return found
+    if not name:
+        return queue.trials_with(trials[-1])
+    if any(name in (each.submission.sweep, each.name, str(each.id)) for each in trials):
+        found = queue.find(name)[0]
+        if found.submission.sweep:
+            return queue.trials_with(found)
     raise JobError(f"The queue has no sweep {name!r}. Name one such as {newest}.")
 
 

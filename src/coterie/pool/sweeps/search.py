@@ -7,6 +7,7 @@ choice is stored in one update of the queue, so a killed pool neither loses nor 
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,7 +19,7 @@ from coterie.config.job import Job, dump_job, parse_job
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
 from coterie.pool import job_process
-from coterie.pool.queue import STOPPED_EARLY, Entry, Queue
+from coterie.pool.queue import EARLY_STOP, STOPPED_EARLY, Entry, Queue, StopCause
 from coterie.pool.sweeps.results import Scores, metric_of, read_scores
 from coterie.pool.sweeps.space import Axis, Settings, Space
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -133,19 +134,22 @@ class Sweeps:
     def advance(self, active: Sequence[Entry], num_devices: int, now_s: float) -> None:
         """Choose the next trials, and stop the poor ones."""
         ids = [each.id for each in active if each.submission.sweep]
-        if not ids or (ids == self._active_ids and now_s < self._checked_s + CHECK_S):
+        if ids == self._active_ids and now_s < self._checked_s + CHECK_S:
             return
         self._active_ids = ids
         self._checked_s = now_s
-        sweeps: dict[tuple[str, str], list[Entry]] = {}
-        for each in (each for each in self.queue.entries() if each.submission.sweep):
-            sweeps.setdefault((each.submission.folder, each.submission.sweep), []).append(each)
-        for trials in (each for each in sweeps.values() if not all(e.ended_s for e in each)):
+        one_of_each = {(e.submission.folder, e.submission.sweep): e for e in active if e.id in ids}
+        sweeps = [self.queue.trials_with(each) for each in one_of_each.values()]
+        needed = {each.id for trials in sweeps for each in trials}
+        self._scores = {job: scores for job, scores in self._scores.items() if job in needed}
+        for trials in sweeps:
+            if not (trials and os.path.isdir(trials[0].submission.folder)):
+                continue
             try:
                 self._advance(trials, num_devices)
             except JobError as error:
                 for each in (each for each in trials if each.state == "queued"):
-                    job_process.cancel(self.queue, each, str(error))
+                    job_process.give_up(self.queue, each, str(error))
 
     def _advance(self, trials: Sequence[Entry], num_devices: int) -> None:
         best = metric_of(trials[0])
@@ -159,7 +163,7 @@ class Sweeps:
         if problems and not any(each.scores.history for each in tried):
             # The next trial may already run, because a job frees its device before it ends.
             for entry in (each for each in trials if not (each.ended_s or each.is_cancelled)):
-                job_process.cancel(self.queue, entry, problems[0])
+                job_process.give_up(self.queue, entry, problems[0])
             return
         if not trials[0].submission.search:
             return
@@ -170,10 +174,10 @@ class Sweeps:
             is_open = is_early and not entry.is_cancelled and _has_equal_length(entry, space)
             if is_open and is_poor(space, best, tried, each.scores):
                 reason = f"Its {best.metric} was behind the median of the finished trials."
-                job_process.cancel(self.queue, entry, f"{job_process.EARLY_STOP} {reason}")
+                job_process.cancel(self.queue, entry, StopCause.PRUNED, f"{EARLY_STOP} {reason}")
         num_free = max(1, num_devices // trials[0].submission.min_devices)
-        num_free -= sum(not (each.ended_s or each.is_cancelled) for each in chosen)
-        unchosen = [e for e in trials if e.submission.is_unchosen and not e.ended_s]
+        num_free -= sum(not (each.ended_s or each.is_cancelled or each.is_held) for each in chosen)
+        unchosen = [e for e in trials if e.submission.is_unchosen and not (e.ended_s or e.is_held)]
         for number, entry in enumerate(unchosen):
             if number < num_free:
                 settings = choose(space, best, tried, _job_of(entry).seed)
@@ -187,7 +191,7 @@ class Sweeps:
         try:
             changes["job"] = dump_job(space.trial_job(_job_of(entry), settings))
         except JobError as error:
-            job_process.cancel(self.queue, entry, str(error))
+            job_process.give_up(self.queue, entry, str(error))
         text = entry.submission.model_copy(update=changes).model_dump_json()
         self.queue.update(entry.id, {}, submission=text)
 
@@ -202,6 +206,13 @@ class Sweeps:
         if is_needed and size_bytes and (known is None or known[0] != size_bytes):
             known = self._scores[trial.id] = size_bytes, read_scores(trial, best)
         return known[1] if known else Scores()
+
+
+def check_settings(trial: Entry) -> None:
+    """Raise JobError if a search has chosen invalid settings, which the trial's job then lacks."""
+    if trial.submission.search and trial.submission.settings and not trial.started_s:
+        space = Space.model_validate_json(trial.submission.search)
+        space.trial_job(_job_of(trial), trial.submission.settings)
 
 
 def _job_of(trial: Entry) -> Job:

@@ -11,13 +11,14 @@ from coterie.errors import JobError
 EVENTS_FILE = "events.jsonl"
 CLAIM_FILE = ".queued"
 MACHINES_FILE = "machines.json"  # the versions of the packages with which a queued job has run
+SERVER_FILE = ".server.json"  # the arguments and the working folder of `coterie serve`
 DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5
 # What a run writes into its folder, besides checkpoints.
 OWN_FILES = re.compile(
     r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator)\.key|guests"
     r"|\.in-use|(agent-\d+|coordinator|hub|spare|data-source)\.log(\.1)?|best(-.+)?\.safetensors"
-    r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json|machines\.json"
+    r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json|machines\.json|\.server\.json"
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
     r"|(terms|scoring)\.json|invited|\.backup|\.queued|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
     r"|\..+\.[0-9a-f]{8}\.partial"

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
-from coterie.machine.signals import stop_advice
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.checkpoints.best_weights import all_scores
 from coterie.runs.folder.backup_folder import BACKUP_MARK, DATA, INCOMING, INPUTS, MODELS, OUTGOING
 from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES
@@ -76,7 +76,7 @@ def delete_run(folder: Path) -> list[Path]:
     if (user := find_user(folder)) is not None:
         raise CoterieError(
             f"Cannot delete {folder}, because it is in use by process "
-            f"{user.get('pid', 'unknown')}. To stop it, {stop_advice(user.get('pid', 'PID'))}."
+            f"{user.get('pid', 'unknown')}. To stop it, use `coterie stop {shell_words(folder)}`."
         )
     if folder.is_symlink():
         folder.unlink()

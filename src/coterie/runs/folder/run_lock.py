@@ -19,7 +19,7 @@ from typing import Any
 
 from coterie.errors import CoterieError
 from coterie.machine.file_locks import keep_parents_lock, lock, remove_and_unlock
-from coterie.machine.signals import stop_advice
+from coterie.machine.shell_commands import shell_words
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.requests import drop_requests
 from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
@@ -129,7 +129,8 @@ def _in_use_text(run_folder: Path, user: dict[str, Any]) -> str:
     if endpoint := _endpoint(run_folder):
         key = run_folder / JOIN_KEY_FILE
         text += f" To join that run, use `coterie join {endpoint} --key {key}`."
-    return f"{text} To save and stop it, {stop_advice(pid)}, and then try again."
+    stop = shell_words("coterie", "stop", run_folder)
+    return f"{text} To save and stop it, use `{stop}`, and then try again."
 
 
 def _endpoint(run_folder: Path) -> str:

@@ -22,10 +22,10 @@ function request(path, names, options) {
   return fetch(`api/${path}?${runQuery(names)}`, { ...options, headers });
 }
 
-/** Ask a run to "save" or "stop". Return the error message, or "" on success. */
-export async function ask(action, name) {
+/** Ask a run to "save" or "stop", or change a job. Return the error message, or "" on success. */
+export async function ask(action, ...names) {
   try {
-    const response = await request(action, [name], { method: "POST" });
+    const response = await request(action, names, { method: "POST" });
     return response.ok ? "" : await response.text();
   } catch {
     return "The dashboard is not responding.";

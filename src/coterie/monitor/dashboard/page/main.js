@@ -20,6 +20,7 @@ const state = {
   names: [], // the names of all runs
   table: [], // the rows of the table of runs
   pool: null, // the queue and the devices of a pool
+  jobError: "", // why the last change of a job was refused
   runs: [], // the run that is shown, followed by the runs that it is compared with
   axis: "step",
   isLog: false,
@@ -43,7 +44,7 @@ function change(changes) {
   update($("#notice"), notice(run));
   drawHeader(run);
   $("#queue").hidden = !state.pool || state.link === "refused";
-  update($("#queue .body"), state.pool && queue(state.pool));
+  update($("#queue .body"), state.pool && queue(state.pool), state.jobError && html("p", { class: "bad", role: "alert" }, state.jobError));
   if (!run) return;
   drawControls();
   drawSections(run);
@@ -169,7 +170,8 @@ $("#login").onsubmit = (event) => {
   connect();
 };
 $("#sections").onclick = $("#queue").onclick = ({ target }) => {
-  const { axis, remove, task, show, compare } = target.closest("button, [data-task]")?.dataset ?? {};
+  const { axis, remove, task, show, compare, job, action } = target.closest("button, [data-task]")?.dataset ?? {};
+  if (job) ask(`jobs/${job}/${action}`).then((jobError) => change({ jobError }));
   if (axis) change({ axis });
   if (show) {
     showRuns([show]);

@@ -3,7 +3,8 @@
 import { bar, html, legend, pill, seriesColour, small, table } from "./dom.js";
 import { byName, duration, percent } from "./format.js";
 
-const ORDER = ["running", "queued"];
+const ORDER = ["running", "queued", "stopped"];
+const PRIORITIES = ["low", "normal", "high"];
 const place = (job) => (job.ended_s ? ORDER.length : ORDER.indexOf(job.state));
 const clock = (time_s) => new Date(1000 * time_s).toLocaleString([], { weekday: "short", hour: "numeric", minute: "2-digit", second: "2-digit" });
 
@@ -11,9 +12,23 @@ export function queue(pool) {
   if (pool.error) return html("p", { class: "bad" }, pool.error);
   return [
     !pool.is_running && html("p", { class: "warn" }, "No pool is running, so no job starts or moves. Start one with ", html("code", {}, "coterie pool")),
+    pool.warnings.map((text) => html("p", { class: "bad" }, text)),
     jobs(pool) || html("p", { class: "muted" }, "The queue is empty. Add a job with ", html("code", {}, "coterie submit")),
     devices(pool),
   ];
+}
+
+function actions({ id, name, state, priority, ended_s }) {
+  const button = (action, text) =>
+    html("button", { "data-job": id, "data-action": action, "aria-label": `${text}: ${name}` }, text);
+  const level = PRIORITIES.indexOf(priority);
+  const buttons = [
+    ["stopped", "failed", "cancelled"].includes(state) ? button("resume", "Resume") : !ended_s && button("stop", "Stop"),
+    !ended_s && button("cancel", "Cancel"),
+    !ended_s && level < 2 && button(PRIORITIES[level + 1], "Raise priority"),
+    !ended_s && level > 0 && button(PRIORITIES[level - 1], "Lower priority"),
+  ];
+  return buttons.some(Boolean) && html("span", { class: "job-actions" }, buttons);
 }
 
 function jobs(pool) {
@@ -27,7 +42,8 @@ function jobs(pool) {
     ["Priority", "number", (job) => job.priority],
     ["Progress", "share", (job) => job.fraction != null && progress(job)],
     ["Devices", "text", (job) => job.devices.join(", ")],
-    ["Reason", "text", (job) => job.reason],
+    ["Reason", "text", (job) => [job.url, job.reason].filter(Boolean).join(" ")],
+    ["Actions", "text", actions],
   ], "cards");
 }
 

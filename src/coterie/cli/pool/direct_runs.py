@@ -1,0 +1,90 @@
+"""Stops and resumes the runs and servers that were started without the pool."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from coterie.errors import JobError
+from coterie.machine.process_replacement import run_instead
+from coterie.machine.shell_commands import shell_words
+from coterie.machine.signals import send_signal
+from coterie.runs.folder.find_run import SERVER_FILE
+from coterie.runs.folder.requests import send_request, take_request
+from coterie.runs.folder.run_lock import LOCK_FILE, check_unused, find_user
+
+POLL_S = 0.1
+REQUEST_S = 5.0  # after which a command that does not train or serve receives SIGTERM
+
+
+def stop_run(folder: Path) -> str:
+    """Ask a run or a server to stop, wait until it has, and return a line for the user."""
+    if (user := find_user(folder)) is None:
+        return f"{folder.name} is not running."
+    send_request(folder, "stop")
+    takes_requests = (folder / "job.yaml").exists() or (folder / SERVER_FILE).exists()
+    due_s = time.monotonic() + REQUEST_S
+    while find_user(folder) == user:
+        is_due = not takes_requests and time.monotonic() > due_s
+        if is_due and _has_lock(user.get("pid", 0), folder) and take_request(folder, "stop"):
+            send_signal(user["pid"], signal.SIGTERM)
+        time.sleep(POLL_S)
+    return f"{folder.name} has stopped."
+
+
+def _has_lock(pid: int, folder: Path) -> bool:
+    """Check a process ID, which may come from another machine or container."""
+    with suppress(psutil.Error):
+        paths = [Path(each.path) for each in psutil.Process(pid).open_files()]
+        return folder.resolve() / LOCK_FILE in paths
+    return False
+
+
+def resume_run(folder: Path, runs: Path, as_json: bool) -> int:
+    """Become the command that continues a run or a server, and return its exit code."""
+    check_unused(folder)
+    if (path := folder / SERVER_FILE).exists():
+        try:
+            stored = json.loads(path.read_bytes())
+            words = ["serve", f"--log-to={folder.resolve()}", *stored["arguments"]]
+            os.chdir(stored["folder"])
+        except (OSError, ValueError, LookupError, TypeError) as error:
+            raise JobError(f"Cannot use {path}: {error}. Run `coterie serve` again.") from None
+    else:
+        words = _training_words(folder, runs)
+    if as_json:
+        words.insert(1, "--json")
+    return run_instead([sys.executable, "-P", "-m", "coterie.cli", *words], os.environ)
+
+
+def _training_words(folder: Path, runs: Path) -> list[str]:
+    from coterie.config.job import load_job
+    from coterie.runs.folder.run_folder import finished_summary, is_resumable
+
+    if not is_resumable(folder):
+        raise JobError(
+            f"{folder.name} has no checkpoint. Run its command again, with --resume if it is "
+            "`predict`."
+        )
+    job = load_job(folder / "job.yaml")
+    words = [str(folder / "job.yaml"), "--resume-from", str(folder)]
+    if finished_summary(folder, job) is not None:
+        raise JobError(
+            f"{folder.name} has finished. To train it further, run its command with --resume and a "
+            "higher limit."
+        )
+    if job.federation:
+        command = shell_words("coterie", "federate", *words)
+        raise JobError(
+            f"A federation needs its --simulate or --invite again. Add that to: {command}"
+        )
+    if job.script and folder.resolve().parent != runs.resolve():
+        raise JobError("A script needs its working folder. Resume it from there, with its --runs.")
+    return ["train", *words]
