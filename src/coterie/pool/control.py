@@ -7,15 +7,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-import coterie
 from coterie.errors import CoterieError, JobError
 from coterie.pool import job_process
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.run_claim import claim_again, is_superseded
+from coterie.pool.versions import pool_problem
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, find_run, is_run
 from coterie.runs.folder.run_lock import check_unused
 from coterie.runs.log.event_log import StoredEvents
-from coterie.transport.control.encoding import version_refusal
 
 
 def resolve(queue: Queue, name: str, runs: Path) -> list[Entry] | Path:
@@ -42,8 +41,7 @@ def cancel(queue: Queue, entries: Sequence[Entry]) -> None:
 
 def stop(queue: Queue, entries: Sequence[Entry]) -> None:
     """Have jobs save and give up their devices. They stay in the queue until they are resumed."""
-    version = queue.fact("version")
-    if queue.has_pool() and (not version or version_refusal(version, coterie.__version__)):
+    if pool_problem(queue):
         raise JobError(
             "The pool runs another release of Coterie, which might start the job again. Restart "
             "the pool first."

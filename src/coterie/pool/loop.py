@@ -255,12 +255,8 @@ class PoolLoop:
             if (
                 (submission := entry.submission).is_unchosen
                 or entry.is_held
-                or self._must_wait(entry)
+                or self._must_wait(entry, is_replaced)
             ):
-                continue
-            if not start and (problem := environment_problem(entry, is_replaced)):
-                if entry.reason != problem:
-                    self._queue.update(entry.id, {"is_cancelled": False}, reason=problem)
                 continue
             waited_until_s = entry.started_s if start and entry.started_s else time.time()
             yield Demand(
@@ -281,9 +277,11 @@ class PoolLoop:
                 measured=self._jobs.measured(entry),
             )
 
-    def _must_wait(self, entry: Entry) -> bool:
+    def _must_wait(self, entry: Entry, is_replaced: bool) -> bool:
         """Return whether a job cannot start on any device, and store the reason."""
-        reason = self._obstacle(entry) if entry.state == "queued" else ""
+        if entry.state != "queued":
+            return False
+        reason = self._obstacle(entry) or environment_problem(entry, is_replaced)
         if reason and reason != entry.reason:
             with suppress(CoterieError):  # The queue's own disk may be the full one.
                 self._queue.update(entry.id, {"is_cancelled": False}, reason=reason)
