@@ -127,7 +127,7 @@ def check_and_remove(desk: Desk, hosts) -> Figures:
     tasks = [e for e in entries if e.submission.words[0] == "train" and e.state == "done"]
     audits = [audit(read(each.submission.run_path / "events.jsonl")) for each in tasks]
     yield "samples lost or repeated", sum(each.num_lost + each.num_repeated for each in audits)
-    desk.run("runs", "rm", "--yes", *(each.id for each in reversed(entries)))
+    desk.run("runs", "rm", "--files", *(each.id for each in reversed(entries)))
     desk.run("queue", "clean")
     for host in hosts:
         desk.run("pool", "remove", host.name)
