@@ -152,6 +152,22 @@ def test_options_after_a_script_are_its_own(queue):
     assert queue.get(1).priority == -1
 
 
+def test_a_job_file_sees_the_outputs_of_an_earlier_job_beside_its_frozen_code(queue):
+    Path("data").mkdir()
+    Path("labels.json").write_text("old")
+    command("submit run shop.py")
+    command("submit --after shop train job.yaml")
+    first, second = queue.entries()
+    (home := hosting.home_of(first)).create()
+    names = ("labels.json", "rows.csv", "data/more.csv")
+    for name in names:
+        (home.path / home.plan.folder / name).write_text("newer")
+    hosting.deliver_files(queue, first, is_done=True)
+    hosting.create_workspace(hosting.home_of(second), second)
+    for folder in (".", second.submission.root):
+        assert {Path(folder, name).read_text() for name in names} == {"newer"}
+
+
 @pytest.fixture
 def cancelled(queue):
     """A cancelled job that has extended one file and created another."""

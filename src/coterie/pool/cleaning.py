@@ -15,6 +15,7 @@ from coterie.pool.control import jobs_in
 from coterie.pool.queue import Entry, Queue
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.overview import delete_run
+from coterie.runs.folder.written_files import RECORDS_FOLDER
 from coterie.workspaces import roles, tree
 from coterie.workspaces.tree import JOB_MARK, SNAPSHOT_NAME, Item
 
@@ -80,6 +81,9 @@ def remove_run(queue: Queue, folder: Path, with_files: bool) -> list[Path]:
             )
     roots = {_root_of(folder), *map(_own_root, entries)}
     kept = delete_run(folder) if (folder / EVENTS_FILE).is_file() else []
+    if (records := folder / RECORDS_FOLDER) in kept and not _prune(records, lambda *_: with_files):
+        kept.remove(records)
+        tree.remove(folder)
     project = Path(entries[-1].submission.folder if entries else "")
     trials = {each.id: each for entry in entries for each in queue.trials_with(entry)}
     clean(queue, [e for e in trials.values() if not (e.submission.run_path / EVENTS_FILE).exists()])

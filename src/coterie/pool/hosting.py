@@ -33,6 +33,7 @@ from coterie.workspaces.home import Delivered, HomeWorkspace
 from coterie.workspaces.host import WorkspaceHost
 from coterie.workspaces.inside import Location
 from coterie.workspaces.offer import WorkspaceOffer
+from coterie.workspaces.plan import place_in
 from coterie.workspaces.snapshot import private_snapshot
 from coterie.workspaces.visit import REPEAT_S, job_variables, repeat_until
 
@@ -58,11 +59,7 @@ def run_hosted(
     follow_umask()
     command = QueuedCommand(entry)
     if plan.roots and not (home.state.initial and home.path.is_dir()):
-        with home.ledger() as ledger:  # Predictions in JSON would count as frozen configuration.
-            for path in entry.submission.batch_outputs:
-                if stamp := tree.stamp_at(Path(path)):
-                    ledger.setdefault(tree.name_of(path), Delivered(stamp, stamp, "", ""))
-        home.create()
+        create_workspace(home, entry)
     offer = WorkspaceOffer(home, plan.variables(), command.words)
     host = WorkspaceHost(
         home,
@@ -90,6 +87,28 @@ def run_hosted(
         home.state.result = (exit_code, text)
         home.save()
     return exit_code, text
+
+
+def create_workspace(home: HomeWorkspace, entry: Entry) -> None:
+    """Create a job's workspace, with the outputs of the jobs after which it runs."""
+    plan = home.plan
+    with home.ledger() as ledger:  # Predictions in JSON would count as frozen configuration.
+        for path in entry.submission.batch_outputs:
+            if stamp := tree.stamp_at(Path(path)):
+                ledger.setdefault(tree.name_of(path), Delivered(stamp, stamp, "", ""))
+    home.create()
+    if plan.is_script or not entry.submission.after_jobs:
+        return
+    # A job file finds its data through the snapshot, which is older than these outputs.
+    with home.ledger() as ledger:
+        for name, item in home.state.project.items():
+            place = place_in(tree.path_of(plan.snapshot), plan.top, name)
+            is_output = name in ledger and ledger[name].snapshot != plan.snapshot
+            is_wanted = not os.path.lexists(place) or (is_output and item.kind == "file")
+            is_in_snapshot = place.parent.is_dir() and place.parent.resolve() == place.parent
+            if is_wanted and is_in_snapshot and not tree.SNAPSHOT_NAME.fullmatch(place.name):
+                tree.remove(place)
+                tree.link(tree.path_of(name), place)
 
 
 def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Result:

@@ -75,8 +75,9 @@ def _prepare(entry: Entry) -> Path | None:
     if is_resumable(folder):
         return folder
     if (folder / EVENTS_FILE).exists():
+        kinds = ("said", "best") if entry.submission.is_script else ("best",)
         has_results = any(
-            each["kind"] in ("said", "best") or (each["kind"] == "progress" and each.get("steps"))
+            each["kind"] in kinds or (each["kind"] == "progress" and each.get("steps"))
             for each in StoredEvents(folder / EVENTS_FILE)
         )
         if has_results and entry.submission.is_script and entry.submission.workspace:
