@@ -44,7 +44,7 @@ def submit_round(desk: Desk, n: int) -> None:
     def submit(name: str, *words: str) -> None:
         desk.run("submit", "--name", f"{name}-{n}", "--input", ".", *words)
 
-    desk.run("submit", "--on", "laptop", "train", desk.job(f"task-{n}", 15))
+    desk.run("submit", "--on", "laptop", "train", desk.job(f"task-{n}", 40))
     submit("script", "run", "plain.py", f"first-{n}.txt")
     copy = f"sleep 20; cat first-{n}.txt >> second-{n}.txt"
     submit("copy", "--after", f"script-{n}", "--on", "cloud", "sh", "-c", copy)
@@ -97,7 +97,7 @@ def soak(desk: Desk, hosts, duration_s: float) -> Figures:
             desk.run("pool", "upgrade")
             injected["upgrade"] += 1
         for fault in itertools.islice(faults, 3):
-            time.sleep(rng.uniform(5, 25))
+            time.sleep(rng.uniform(5, 40))
             if not (injected["upgrade"] and fault in ("pool", "desk")):
                 progress(f"Round {n}: {fault}")
                 inject(fault, desk, rng.choice(hosts), rng)

@@ -122,5 +122,7 @@ def as_only_pool(queue: Queue) -> Iterator[None]:
         record_version(queue)
         record_pool_variables()
         yield
+        if upgrade.is_replaced():  # Commands then wait for the next pool.
+            queue.set_fact("restarted_s", time.time())
     finally:
         lock.release()

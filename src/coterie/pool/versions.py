@@ -44,9 +44,10 @@ def pool_problem(queue: Queue) -> str:
 def await_restart(queue: Queue) -> None:
     """Give a pool whose own environment has just been upgraded the time to restart."""
     python, version = queue.fact("python") or ("", "")
-    if queue.has_pool() and is_own_python(python) and version == queue.fact("version"):
+    is_alive = queue.has_pool() or time.time() < (queue.fact("restarted_s") or 0) + RESTART_S
+    if is_alive and is_own_python(python) and version == queue.fact("version"):
         deadline_s = time.monotonic() + RESTART_S
-        while differs(queue.fact("version")) and time.monotonic() < deadline_s:
+        while queue.fact("version") != coterie.__version__ and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
 
 
