@@ -5,6 +5,7 @@ import json
 import pytest
 import torch
 
+from coterie.cli.planning.plan_model import ModelPlanOptions, _local_machines
 from coterie.machine.devices import device_notice, visible_gpus
 from coterie.machine.memory_limit import agent_memory_bytes
 from coterie.machine.torch_device import device_free_bytes, free_bytes
@@ -37,6 +38,23 @@ def test_hidden_and_unused_cards_do_not_limit_the_budget(gpu):
     gpu.monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,0")
     gpu.configure()
     assert (visible_gpus(), agent_memory_bytes(None, 4)) == (("2", "0"), 400 * MIB)
+
+
+def test_a_plan_gives_each_agent_the_memory_of_its_own_card(gpu):
+    gpu.configure(mib="3000 1000")
+    machines = _local_machines(ModelPlanOptions(agents=3))
+    assert [each.memory_bytes // MIB for each in machines] == [1200, 800, 1200]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "old", ["0", *(pytest.param(n, marks=pytest.mark.long) for n in ("1", "0 1"))]
+)
+def test_training_leaves_out_the_cards_without_kernels(gpu, desk, old):
+    gpu.configure(mib="1000 1000", old=old)
+    finished = desk.run("train", desk.job(agents=None, until={"steps": 2}))
+    assert finished.code == 0, finished.err
+    assert f"GPU {old[0]} is not used, because" in finished.err
 
 
 def test_the_allocator_s_cache_is_free_memory(gpu):

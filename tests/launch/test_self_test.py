@@ -3,27 +3,36 @@
 from __future__ import annotations
 
 import json
+import sys
 
 import pytest
 import torch
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.launch.self_test import layers, report
+from coterie.launch.self_test import checks, layers, report, runs, supervision
 from coterie.launch.self_test.privacy import anonymize
-from coterie.machine.devices import INSTALL_PAGE
+from coterie.machine.devices import INSTALL_PAGE, Devices
+from coterie.machine.resources import Gpu
+from coterie.machine.torch_device import best_device
 from tests.support import stand_in_gpu as gpu
 
 aten = torch.ops.aten
 
 
 @pytest.fixture(autouse=True)
-def _few_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave the runs and the costs to tests/gpu."""
+def _few_steps(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    """Leave the runs and the costs to tests/gpu, and stay in the process of the stand-in."""
 
     def only_layers(trial):
         return {name: (check, ()) for name, check in layers.checks(trial.device).items()}
 
+    def run_here(names, variables, pretrained):
+        return checks.run_checks(runs.Trial(tmp_path, best_device()), names)
+
+    monkeypatch.setattr(report, "run_in_child", run_here)
+    monkeypatch.setattr(report, "find_devices", lambda: Devices(best_device()))
+    monkeypatch.setattr(checks, "all_checks", lambda trial: report.all_checks(trial))
     monkeypatch.setattr(layers, "NUM_STEPS", 2)
     monkeypatch.setattr(report, "all_checks", only_layers)
 
@@ -48,8 +57,8 @@ def test_the_report_names_the_instructions_that_choose_the_cpu_kernels(monkeypat
 
 def test_a_check_that_needs_an_extra_is_skipped_with_the_remedy(monkeypatch) -> None:
     monkeypatch.setattr("coterie.config.installed._is_installed", lambda package: False)
-    checks = {"generation": (pytest.fail, report.LANGUAGE_PACKAGES)}
-    monkeypatch.setattr(report, "all_checks", lambda *_: checks)
+    needing = {"generation": (pytest.fail, checks.LANGUAGE_PACKAGES)}
+    monkeypatch.setattr(report, "all_checks", lambda *_: needing)
     result = CliRunner().invoke(app, ["doctor", "--self-test"])
     assert result.exit_code == 0
     assert "skipped" in result.output
@@ -96,6 +105,56 @@ def test_private_data_is_hidden(text, expected) -> None:
     assert anonymize(text, ["zoe"]) == (expected or text)
 
 
+CHILD = """
+import faulthandler, json, os, sys, time
+
+results, _, *names = sys.argv[1:]
+gpus = os.environ["CUDA_VISIBLE_DEVICES"]
+for name in names:
+    if (name, gpus) == ("crash", "1,0"):
+        faulthandler.dump_traceback()
+        os._exit(7)
+    if name == "hang":
+        time.sleep(600)
+    with open(results, "a") as file:
+        print(json.dumps(dict(name=name, passed=True, detail=gpus)), file=file)
+    if name == "disable":
+        break
+"""
+
+
+@pytest.fixture
+def _two_gpus_in_children(monkeypatch) -> None:
+    found = Devices("cuda", (Gpu("A", None, "sm_89"), Gpu("B", None, "sm_75")))
+    for name in ("CUDA_VISIBLE_DEVICES", "COTERIE_DEVICE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("coterie.machine.devices.find_devices", lambda: found)
+    monkeypatch.setattr(report, "find_devices", lambda: found)
+    monkeypatch.setattr(report, "run_in_child", supervision.run_in_child)
+    monkeypatch.setattr(supervision, "COMMAND", (sys.executable, "-c", CHILD))
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("_two_gpus_in_children")
+def test_each_gpu_is_tested_and_a_crash_fails_only_its_check(monkeypatch) -> None:
+    monkeypatch.setattr(report, "all_checks", lambda _: ["disable", "crash", "last"])
+    saved = []
+    found = report.run_self_test(save=saved.append)
+    crash = "the process has crashed (ended with code 7)"
+    assert [each.detail for each in found.checks] == [*["0,1"] * 3, "1,0", crash, "1,0"]
+    assert "line 8" in found.markdown().partition("#### crash on GPU 1: B sm_75")[2]
+    assert "CUDA_VISIBLE_DEVICES" in found.lines()[-1]
+    assert [each.checks[-1].detail for each in saved] == [*[report.UNFINISHED] * 6, "1,0"]
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("_two_gpus_in_children")
+def test_a_check_that_hangs_is_ended(monkeypatch) -> None:
+    monkeypatch.setattr(report, "all_checks", lambda _: ["hang"])
+    monkeypatch.setattr(supervision, "MAX_CHECK_S", 0)
+    assert [each.detail for each in report.run_self_test().checks] == ["no result after 0 s"] * 2
+
+
 def test_the_report_of_a_failure_can_be_published(monkeypatch, tmp_path) -> None:
     def fail():
         raise OSError(f"quentin cannot read {tmp_path / 'x'} of acme/plans with s3cret-value")
@@ -112,6 +171,7 @@ def test_the_report_of_a_failure_can_be_published(monkeypatch, tmp_path) -> None
     text = path.read_text("utf-8")
     assert "FAILED   OSError: *** cannot read ***" in text
     assert f"failed in ***, see {INSTALL_PAGE}" in text
+    assert 'File "coterie/launch/self_test/checks.py"' in text
     assert f"PyTorch {torch.__version__}" in text
     assert not [x for x in ("quentin", "s3cret", "acme", "plans", tmp_path.name) if x in text]
     assert "already exists" in CliRunner().invoke(app, command).output

@@ -8,7 +8,7 @@ import torch
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.machine import devices, resources, torch_device
+from coterie.machine import devices, memory_limit, resources, torch_device
 from coterie.machine.devices import Devices, device_notice, find_devices
 from coterie.machine.resources import Gpu
 
@@ -60,6 +60,58 @@ def test_a_gpu_for_which_the_build_has_no_kernels_is_reported(monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: card)
     monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "compute_120"])
     assert "CUDA 13.0 has no kernels for GTX 1080" in device_notice()[1]
+    assert (torch_device.best_device(), devices.visible_gpus()) == ("cpu", ())
+
+
+@pytest.mark.parametrize(
+    ("compiled", "usable"),
+    [
+        (["gfx1100"], ("3",)),
+        (["gfx110X"], ("5", "3")),
+        (["gfx1100", "gfx10-3-generic"], ("5", "3")),
+    ],
+)
+def test_amd_s_integrated_gpu_is_left_out_only_if_the_list_is_exact(monkeypatch, compiled, usable):
+    names = ("gfx1036", "gfx1100:xnack-")
+    cards = [SimpleNamespace(name="Radeon", total_memory=1, gcnArchName=each) for each in names]
+    monkeypatch.setenv("HIP_VISIBLE_DEVICES", "5,3")
+    monkeypatch.setattr(torch_device, "_available_device", lambda: "cuda")
+    monkeypatch.setattr(torch.version, "hip", "7.1")
+    monkeypatch.setattr(torch.cuda, "device_count", cards.__len__)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", cards.__getitem__)
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: compiled)
+    assert devices.visible_gpus() == usable
+
+
+def fail(*_):
+    raise RuntimeError("The query has failed.")
+
+
+def test_a_failing_query_of_memory_gives_the_last_value(monkeypatch, tmp_path):
+    last_bytes = resources.memory_available_bytes(tmp_path)
+    monkeypatch.setattr("psutil.virtual_memory", fail)
+    assert resources.memory_available_bytes(tmp_path) == last_bytes
+    resources._last_memory_bytes.clear()
+    assert 0 < resources.memory_available_bytes(tmp_path) < resources.memory_limit_bytes(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("is_integrated", "query", "expected"),
+    [(False, lambda _: (5, 100), 5), (True, lambda _: (5, 100), 70), (False, fail, 100)],
+)
+def test_the_free_memory_of_a_gpu(monkeypatch, is_integrated, query, expected):
+    card = SimpleNamespace(total_memory=100, is_integrated=is_integrated)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: card)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", query)
+    monkeypatch.setattr(torch_device, "memory_available_bytes", lambda: 70)
+    assert torch_device.device_free_bytes("cuda") == expected
+
+
+def test_a_limit_can_exceed_the_available_memory_of_a_mac(monkeypatch):
+    monkeypatch.setattr(devices, "_ask_torch", lambda: Devices("mps", (Gpu("Apple GPU", None),)))
+    monkeypatch.setattr(memory_limit, "memory_available_bytes", lambda: 50)
+    monkeypatch.setattr(memory_limit, "memory_limit_bytes", lambda: 150)
+    assert [memory_limit.agent_memory_bytes(n, 1) for n in (None, 90, 500)] == [40, 90, 100]
 
 
 def test_a_machine_without_a_sign_of_a_gpu_does_not_ask(monkeypatch):

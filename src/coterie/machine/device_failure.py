@@ -5,6 +5,7 @@ After a kernel has read an index that is out of range, CUDA fails every later ca
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -51,3 +52,19 @@ def _check_ids(module: Any, args: tuple[Any, ...], kwargs: Any = None) -> None:
     for each in torch.stack(ids.aminmax()).tolist():
         if not 0 <= each < size:
             raise IndexError(f"The id {each} is out of range for an embedding of {size} rows.")
+
+
+def _probe(kind: str) -> str | None:
+    """Compute on each visible GPU, and return the first error that is not a lack of memory."""
+    try:
+        for index in range(max(1, torch.cuda.device_count())):
+            ones = torch.ones(64, 64, device=torch.device(kind, index))
+            if nn.functional.linear(ones, ones).mean().item() != len(ones):
+                return "a matrix product is wrong"
+    except RuntimeError as error:
+        return None if is_out_of_memory(error) else str(error).partition("\n")[0]
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(_probe(sys.argv[1]))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import torch
 
+from coterie.machine.devices import find_devices
 from coterie.machine.precision import tuned_dtype
 from coterie.machine.torch_device import device_time_s
 
@@ -22,6 +23,17 @@ def measure_speed(device: str) -> tuple[float, float]:
     weights = torch.full(WEIGHT_SHAPE, 0.01, device=device).flatten(0, 1)
     token = torch.ones(WEIGHT_SHAPE[-1], device=device)
     return flops_per_s, weights.nbytes * _calls_per_s(lambda: weights @ token, MEASURE_S)
+
+
+def measure_each_device(kind: str, num_devices: int) -> list[tuple[float, float]]:
+    """Return `measure_speed` for each of the first usable devices."""
+    if num_devices == 1:
+        return [measure_speed(kind)]
+    speeds = []
+    for index in find_devices().indices[:num_devices]:
+        with torch.cuda.device(index):
+            speeds.append(measure_speed(kind))
+    return speeds
 
 
 def measure_flops(device: str, duration_s: float) -> float:

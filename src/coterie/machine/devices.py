@@ -35,15 +35,30 @@ QUERY_TIMEOUT_S = 300.0  # The first import from a network file system can take 
 INSTALL_PAGE = "https://pytorch.org/get-started/locally/"
 
 
+@dataclass(frozen=True, kw_only=True)
+class UnusedGpu(Gpu):
+    """A GPU that PyTorch lists, but on which it cannot compute."""
+
+    index: int  # among all that PyTorch lists
+    reason: str
+
+
 @dataclass(frozen=True)
 class Devices:
     """PyTorch's answer about the accelerators of a machine."""
 
     kind: str = "cpu"  # "cuda" also stands for ROCm
-    gpus: tuple[Gpu, ...] = ()
+    gpus: tuple[Gpu, ...] = ()  # the usable ones
     build: str = ""  # such as "CUDA 12.8" or "ROCm 7.1"; empty for the CPU build
     problem: str = ""  # what PyTorch has said about a GPU that it cannot use
     uuids: Sequence[str] = field(default=(), compare=False)  # of the GPUs, where PyTorch has them
+    unused: tuple[UnusedGpu, ...] = ()
+
+    @property
+    def indices(self) -> list[int]:
+        """PyTorch's index of each usable GPU."""
+        skipped = {each.index for each in self.unused}
+        return [n for n in range(len(self.gpus) + len(skipped)) if n not in skipped]
 
     @property
     def is_rocm(self) -> bool:
@@ -68,6 +83,7 @@ class Devices:
     def from_json(cls, text: str) -> Devices:
         """Decode the result of `to_json`."""
         values = json.loads(text)
+        values["unused"] = tuple(UnusedGpu(**each) for each in values.get("unused", ()))
         return cls(**values | {"gpus": tuple(Gpu(**each) for each in values["gpus"])})
 
 
@@ -139,8 +155,8 @@ def visible_gpus() -> tuple[str, ...]:
     if (devices := find_devices()).kind != "cuda":
         return ()
     variable = HIP_VARIABLE if devices.is_rocm and HIP_VARIABLE in os.environ else CUDA_VARIABLE
-    names = _listed(variable) or map(str, range(len(devices.gpus)))
-    return tuple(names)[: len(devices.gpus)]
+    names = _listed(variable)
+    return tuple(names[n] if n < len(names) else str(n) for n in devices.indices)
 
 
 def gpu_environment(gpus: Sequence[str]) -> dict[str, str]:
@@ -151,13 +167,15 @@ def gpu_environment(gpus: Sequence[str]) -> dict[str, str]:
 
 def unused_gpu_problem(devices: Devices, nvidia_gpus: Sequence[Gpu]) -> tuple[str, str] | None:
     """Return why PyTorch leaves a GPU of this machine unused and the remedy, or None."""
+    if devices.unused:
+        reasons = (
+            f"GPU {each.index} is not used, because {each.reason}" for each in devices.unused
+        )
+        return ". ".join(reasons), f"install a build that supports it from {INSTALL_PAGE}"
     is_hidden = any(name in os.environ and not _listed(name) for name in HIDING_VARIABLES)
-    if (devices.gpus and not devices.problem) or is_hidden or requested_device() == "cpu":
+    if devices.gpus or is_hidden or requested_device() == "cpu":
         return None
-    if devices.gpus:
-        gpu = "a GPU"
-        platform_name = "CUDA"
-    elif nvidia_gpus:
+    if nvidia_gpus:
         gpu = f"the GPU {nvidia_gpus[0].name}"
         platform_name = "CUDA"
     elif devices.is_rocm or any(map(shutil.which, AMD_TOOLS)):
@@ -187,10 +205,11 @@ def device_notice(named_device: str = "", num_agents: int | None = None) -> list
     lines = [f"Device: {replace(devices, gpus=used).describe()}"]
     if problem := unused_gpu_problem(devices, devices.gpus or resources.gpus()):
         found, remedy = problem
-        lines.append(
-            f"warning: {found}. To use it, {remedy}. To use the CPU without this warning, set "
-            f"{resources.DEVICE_VARIABLE}=cpu."
-        )
+        silence = f"To use the CPU without this warning, set {resources.DEVICE_VARIABLE}=cpu."
+        if gpus := visible_gpus():
+            variable = HIP_VARIABLE if devices.is_rocm else CUDA_VARIABLE
+            silence = f"To hide it, set {variable}={','.join(gpus)}."
+        lines.append(f"warning: {found}. To use it, {remedy}. {silence}")
     return lines
 
 

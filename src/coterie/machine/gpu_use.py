@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-import subprocess
+import re
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
+from xml.etree import ElementTree
 
 from coterie.errors import JobError
-from coterie.machine.resources import NVIDIA_SMI_TIMEOUT_S
+from coterie.machine.resources import CSV_FORMAT, MIB, system_memory_bytes, tool_output
 
 YIELD_ABOVE = 0.25  # This leaves room for a desktop.
 FREE_AFTER_S = 30.0  # A program may free its memory briefly, for example between two runs.
+UNREADABLE = (
+    "nvidia-smi does not show whether other programs use it; run nvidia-smi to see why, or pass "
+    "--yield-above 1"
+)
 
 
 @dataclass(frozen=True)
@@ -45,27 +51,48 @@ def check_share(share: float) -> None:
 
 
 def read_gpu_use() -> list[GpuUse]:
-    """Return the use of NVIDIA's GPUs, without those for which the driver reports none."""
+    """Return the use of NVIDIA's GPUs, without those for which the driver reports an error."""
     gpus = _query("--query-gpu=index,uuid,memory.used,memory.total", num_columns=4)
-    programs = _query("--query-compute-apps=gpu_uuid,pid,used_memory", num_columns=3)
+    programs = _read_programs()
+    uses = []
+    for index, uuid, used, total in gpus:
+        mib_by_pid = {pid: mib for gpu, pid, mib in programs if gpu == uuid}
+        if used.isdecimal() and total.isdecimal() and int(total):
+            uses.append(GpuUse(index, uuid, int(used), int(total), mib_by_pid))
+        elif total in ("[N/A]", "[Not Supported]"):  # The GPU shares the main memory.
+            total_mib = system_memory_bytes()[0] // MIB
+            uses.append(GpuUse(index, uuid, sum(mib_by_pid.values()), total_mib, mib_by_pid))
+    return uses
+
+
+def read_mig_use() -> list[GpuUse]:
+    """Return the use of each MIG instance. Only the list has its UUID, and only XML its memory."""
+    mib_by_pid = {pid: mib for _, pid, mib in _read_programs()}
+    uses = []
+    with suppress(ElementTree.ParseError):
+        report = ElementTree.fromstring(tool_output("nvidia-smi", "-q", "-x"))
+        listing = tool_output("nvidia-smi", "-L")
+        for gpu, lines in re.findall(r"UUID: (GPU-[\w-]+)\)((?:\s+MIG .*)+)", listing):
+            for index, uuid in re.findall(r"Device +(\d+): \(UUID: (\S+)\)", lines):
+                path = f"gpu[uuid='{gpu}']/mig_devices/mig_device[index='{index}']/fb_memory_usage"
+                used, total = (report.findtext(f"{path}/{n}", "") for n in ("used", "total"))
+                if sizes := re.fullmatch(r"(\d+) MiB ([1-9]\d*) MiB", f"{used} {total}"):
+                    uses.append(GpuUse("", uuid, int(sizes[1]), int(sizes[2]), mib_by_pid))
+    return uses
+
+
+def _read_programs() -> list[tuple[str, int, int]]:
+    rows = _query("--query-compute-apps=gpu_uuid,pid,used_memory", num_columns=3)
     return [
-        GpuUse(
-            *(index, uuid, int(used), int(total)),
-            {int(pid): int(mib) for gpu, pid, mib in programs if gpu == uuid},
-        )
-        for index, uuid, used, total in gpus
-        if int(total)
+        (gpu, int(pid), int(mib)) for gpu, pid, mib in rows if pid.isdecimal() and mib.isdecimal()
     ]
 
 
 def _query(option: str, num_columns: int) -> list[list[str]]:
-    command = ["nvidia-smi", option, "--format=csv,noheader,nounits"]
-    try:
-        output = subprocess.run(command, capture_output=True, timeout=NVIDIA_SMI_TIMEOUT_S).stdout
-    except (OSError, subprocess.SubprocessError):
-        return []
-    rows = [line.replace(",", " ").split() for line in output.decode(errors="replace").splitlines()]
-    return [row for row in rows if len(row) == num_columns and "".join(row[-2:]).isdecimal()]
+    # One broken GPU makes the command fail, although it still lists the others.
+    lines = tool_output("nvidia-smi", option, CSV_FORMAT, check=False).splitlines()
+    rows = [[cell.strip() for cell in line.split(",")] for line in lines]
+    return [row for row in rows if len(row) == num_columns]
 
 
 @dataclass

@@ -13,10 +13,17 @@ import psutil
 
 from coterie.errors import JobError
 from coterie.machine.devices import find_devices, visible_gpus
-from coterie.machine.resources import MEMORY_FRACTION, ROOT, memory_available_bytes, read_text
+from coterie.machine.resources import (
+    MEMORY_FRACTION,
+    ROOT,
+    memory_available_bytes,
+    memory_limit_bytes,
+    read_text,
+)
 
 LIMIT_VARIABLE = "COTERIE_MEMORY_BYTES"
 MIN_BYTES = 10**6  # A smaller number lacks its unit.
+METAL_FRACTION = 2 / 3  # of a Mac's memory, which its GPU may use at least
 CHECK_INTERVAL_S = 0.01
 MAX_GROWTH_BYTES_PER_S = 4e9  # on one core, which page faults limit
 _SIZE = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([kmgt])(i?))?b?")
@@ -48,12 +55,23 @@ def own_limit_bytes() -> int | None:
 
 
 def agent_memory_bytes(limit: int | None, num_agents: int) -> int:
+    """Return the memory that even the smallest of this machine's agents would have."""
+    return min(memory_bytes_by_agent(limit, max(1, num_agents)))
+
+
+def memory_bytes_by_agent(limit: int | None, num_agents: int) -> list[int]:
     """Return the memory of each agent that this machine would start, without importing torch."""
-    num_gpus = max(1, len(visible_gpus()))  # Agents on other kinds of GPU share the first one.
-    used = find_devices().gpus[: min(num_gpus, max(1, num_agents))]
-    sizes = [gpu.memory_bytes for gpu in used if gpu.memory_bytes]
-    num_sharing = -(-num_agents // num_gpus) if sizes else num_agents
-    return share_bytes(limit, min(sizes) if sizes else memory_available_bytes(), num_sharing)
+    devices = find_devices()
+    gpus = devices.gpus[: max(1, len(visible_gpus()))]  # Agents share the first GPU of other kinds.
+    main_bytes = memory_available_bytes()
+    if limit and devices.kind == "mps":  # macOS makes room by compressing other programs.
+        main_bytes = max(main_bytes, int(METAL_FRACTION * memory_limit_bytes()))
+    sizes = [gpu.memory_bytes for gpu in gpus if gpu.memory_bytes] or [main_bytes]
+    shares = [
+        share_bytes(limit, size, len(range(index, num_agents, len(sizes))))
+        for index, size in enumerate(sizes)
+    ]
+    return [shares[number % len(shares)] for number in range(num_agents)]
 
 
 def share_bytes(limit: int | None, free_bytes: int, num_sharing: int) -> int:

@@ -25,8 +25,10 @@ from coterie.errors import CoterieError
 ROOT = Path("/")
 DEVICE_VARIABLE = "COTERIE_DEVICE"
 NVIDIA_SMI_TIMEOUT_S = 20.0  # a sleeping driver takes seconds to respond
+CSV_FORMAT = "--format=csv,noheader,nounits"
 MIB = 1024**2
 MEMORY_FRACTION = 0.8  # of a machine's free memory that a run uses, for all its agents together
+_last_memory_bytes: list[int] = []
 
 # The processes wait for a start signal: if their measurements did not overlap, each could use the
 # whole quota.
@@ -51,6 +53,7 @@ class Gpu:
 
     name: str
     memory_bytes: int | None
+    architecture: str = ""  # such as "sm_89" or "gfx1100"
 
     def describe(self) -> str:
         """Return the name with the memory."""
@@ -156,7 +159,7 @@ def memory_limit_bytes(root: Path = ROOT) -> int:
     >>> memory_limit_bytes() >= memory_available_bytes()
     True
     """
-    physical = _meminfo_bytes(root, "MemTotal") or psutil.virtual_memory().total
+    physical = _meminfo_bytes(root, "MemTotal") or system_memory_bytes()[0]
     return _smallest_limit(_memory_limit_bytes, physical, root)
 
 
@@ -177,8 +180,25 @@ def memory_available_bytes(root: Path = ROOT) -> int:
     >>> memory_available_bytes() > 0
     True
     """
-    free = _meminfo_bytes(root, "MemAvailable") or psutil.virtual_memory().available
+    free = _meminfo_bytes(root, "MemAvailable") or system_memory_bytes()[1]
     return _smallest_limit(_memory_free_bytes, free, root)
+
+
+def system_memory_bytes() -> tuple[int, int]:
+    """Return the total and the available memory, or the last known values if the query fails.
+
+    It is reported to fail on some releases of macOS. Without any value, half counts as available.
+    """
+    try:
+        memory = psutil.virtual_memory()
+        _last_memory_bytes[:] = memory.total, memory.available
+    except (RuntimeError, OSError):
+        if not _last_memory_bytes:
+            if not hasattr(os, "sysconf"):
+                raise
+            total_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+            return total_bytes, total_bytes // 2
+    return _last_memory_bytes[0], _last_memory_bytes[1]
 
 
 def gpus() -> tuple[Gpu, ...]:
@@ -187,17 +207,19 @@ def gpus() -> tuple[Gpu, ...]:
     >>> all(gpu.name for gpu in gpus())
     True
     """
-    tool = shutil.which("nvidia-smi")
-    if tool is None:
-        return ()
-    query = [tool, "--query-gpu=name,memory.total", "--format=csv,noheader,nounits"]
-    try:
-        answer = subprocess.run(
-            query, capture_output=True, text=True, timeout=NVIDIA_SMI_TIMEOUT_S, check=True
-        )
-    except (OSError, subprocess.SubprocessError):
-        return ()  # without a working driver, GPUs cannot be used
-    return tuple(_gpu(line) for line in answer.stdout.splitlines() if line.strip())
+    output = tool_output("nvidia-smi", "--query-gpu=name,memory.total", CSV_FORMAT)
+    return tuple(_gpu(line) for line in output.splitlines() if line.strip())
+
+
+def tool_output(name: str, *options: str, check: bool = True) -> str:
+    """Return the output of a tool that describes the hardware, or "" if it is missing or fails."""
+    if tool := shutil.which(name):
+        with suppress(OSError, subprocess.SubprocessError):
+            done = subprocess.run(
+                [tool, *options], capture_output=True, timeout=NVIDIA_SMI_TIMEOUT_S, check=check
+            )
+            return done.stdout.decode(errors="replace").strip()
+    return ""
 
 
 def requested_device(environment: Mapping[str, str] = os.environ) -> str:

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.machine.devices import Devices, has_kernels
+from coterie.machine.devices import Devices, UnusedGpu, find_devices, has_kernels
 from coterie.machine.host_copies import to_device
 from coterie.machine.memory_limit import own_limit_bytes, peak_resident_bytes
 from coterie.machine.resources import DEVICE_VARIABLE, Gpu, memory_available_bytes, requested_device
@@ -36,11 +36,16 @@ PATH_ERRORS = (
 def best_device() -> str:
     """Return the type of this machine's accelerator, such as "cuda", "mps" or "xpu", or "cpu".
 
-    Raises JobError if `COTERIE_DEVICE` names a device that is not available.
+    If the current GPU is unusable, the first usable one replaces it. Raises JobError if
+    `COTERIE_DEVICE` names a device that is not available.
     """
     if (wanted := requested_device()) == "cpu":
         return wanted
     found = _available_device()
+    if found == "cuda" and (devices := find_devices()).unused:
+        found = devices.kind
+        if devices.gpus and torch.cuda.current_device() not in devices.indices:
+            torch.cuda.set_device(devices.indices[0])
     if wanted not in ("", found):
         raise JobError(
             f"{DEVICE_VARIABLE} is {wanted!r:.40}, but PyTorch offers no such type of device here. "
@@ -67,12 +72,34 @@ def query_devices() -> Devices:
         return Devices(kind, (Gpu("Apple GPU" if kind == "mps" else kind, None),))
     backend = _backend(kind)
     cards = [*map(backend.get_device_properties, range(backend.device_count()))]
-    gpus = tuple(Gpu(card.name, card.total_memory) for card in cards)
-    problem = ""
-    if build.startswith("CUDA") and (compiled := torch.cuda.get_arch_list()):
-        lacking = [c for c in cards if not has_kernels((c.major, c.minor), compiled)]
-        problem = f"Its build for {build} has no kernels for {lacking[0].name}" if lacking else ""
-    return Devices(kind, gpus, build, problem, [str(getattr(card, "uuid", "")) for card in cards])
+    compiled = torch.cuda.get_arch_list() if build else []
+    gpus, uuids, unused = [], [], []
+    for index, card in enumerate(cards):
+        gpu = Gpu(card.name, card.total_memory, _architecture(card))
+        if compiled and _lacks_kernels(card, cards, compiled):
+            reason = (
+                f"PyTorch's build for {build} has no kernels for {gpu.name} ({gpu.architecture})"
+            )
+            unused.append(UnusedGpu(**vars(gpu), index=index, reason=reason))
+        else:
+            gpus.append(gpu)
+            uuids.append(str(getattr(card, "uuid", "")))
+    return Devices(kind if gpus else "cpu", tuple(gpus), build, "", uuids, tuple(unused))
+
+
+def _architecture(card: Any) -> str:
+    if torch.version.hip:
+        return str(getattr(card, "gcnArchName", "")).partition(":")[0]
+    return f"sm_{card.major}{card.minor}" if hasattr(card, "major") else ""
+
+
+def _lacks_kernels(card: Any, cards: list[Any], compiled: list[str]) -> bool:
+    if not torch.version.hip:
+        return not has_kernels((card.major, card.minor), compiled)
+    # ROCm's list may name whole families, so it counts only if it names another of these cards.
+    names = {each.partition(":")[0] for each in compiled}
+    is_exact = "generic" not in str(names) and any(_architecture(c) in names for c in cards)
+    return is_exact and _architecture(card) not in names
 
 
 def has_float64(device: str | torch.device) -> bool:
@@ -149,13 +176,18 @@ def device_free_bytes(device: str) -> int:
         return memory_available_bytes()
     if backend is torch.mps:  # It shares main memory, of which Metal grants only a part.
         granted_bytes = torch.mps.recommended_max_memory() - used_bytes(device)
-        return max(0, min(granted_bytes, memory_available_bytes() + _cached_bytes(device)))
+        if own_limit_bytes() is None:  # Otherwise, macOS makes room by compressing other programs.
+            granted_bytes = min(granted_bytes, memory_available_bytes() + _cached_bytes(device))
+        return max(0, granted_bytes)
+    card = backend.get_device_properties(device)
     try:
-        return int(backend.mem_get_info(device)[0]) + _cached_bytes(device)
-    except RuntimeError:
-        if backend is not torch.xpu:  # Some of Intel's GPUs cannot report their free memory.
-            raise
-        return int(backend.get_device_properties(device).total_memory) - used_bytes(device)
+        unused_bytes = int(backend.mem_get_info(device)[0])
+    except RuntimeError as error:  # Some GPUs cannot report their free memory.
+        return 0 if is_out_of_memory(error) else int(card.total_memory) - used_bytes(device)
+    if getattr(card, "is_integrated", False) and not torch.version.hip:
+        # CUDA counts the page cache as used, although the system drops it on demand.
+        unused_bytes = min(card.total_memory, memory_available_bytes())
+    return unused_bytes + _cached_bytes(device)
 
 
 def used_bytes(device: str) -> int:
@@ -197,7 +229,7 @@ def device_id(device: str) -> str:
     """
     if device not in ("cuda", "xpu"):
         return device
-    return f"{device} {getattr(_backend(device).get_device_properties(0), 'uuid', 0)}"
+    return f"{device} {getattr(_backend(device).get_device_properties(device), 'uuid', 0)}"
 
 
 def active_accelerator() -> str | None:

@@ -27,6 +27,7 @@ import torch
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.activity_meter import ActivityMeter
 from coterie.machine.device_failure import has_device_failed
+from coterie.machine.gpu_health import exit_if_gpu_is_broken
 from coterie.machine.keep_awake import note_request
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_device import is_out_of_memory
@@ -188,6 +189,8 @@ class StageWorker:
         except BaseException as error:  # The coordinator would otherwise wait forever.
             result = _failure(name, error)
             self._has_device_failed = has_device_failed(self._context.device)
+            if self._has_device_failed:
+                exit_if_gpu_is_broken(quoted(error))
         self._watchdog.end(busy_s := time.perf_counter() - began_s)
         if rest_s := self._context.duty.rest_s(busy_s):
             time.sleep(rest_s)

@@ -13,6 +13,7 @@ from coterie.cli.machines.join import KeyOption, _read_key
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import EXIT_FAILED, JobError
 from coterie.machine.atomic_file import atomic_write
+from coterie.machine.devices import find_devices
 
 
 def doctor(
@@ -27,7 +28,7 @@ def doctor(
         bool,
         typer.Option(
             "--self-test",
-            help="Train, fine-tune and generate with tiny models on this machine's GPU. Compare "
+            help="Train, fine-tune and generate with tiny models on each GPU. Compare "
             "the results with the CPU, and the speed and memory with plain PyTorch.",
         ),
     ] = False,
@@ -82,13 +83,18 @@ def _test_device(model: str | None, path: Path | None) -> Any:
         raise JobError(f"{path} already exists. Give --report the name of a new file.")
     if path is not None and not (path.parent.is_dir() and os.access(path.parent, os.W_OK)):
         raise JobError(f"{path} cannot be written. Give --report a file in a writable folder.")
-    from coterie.launch.self_test.report import run_self_test
+    find_devices()  # Before PyTorch is imported, this starts the driver only in a child process.
+    from coterie.launch.self_test.report import SelfTestReport, run_self_test
 
-    found = run_self_test(_show_progress, model)
+    def save(report: SelfTestReport) -> None:
+        if path is not None:
+            with atomic_write(path) as draft:
+                draft.write_text(report.markdown(), "utf-8")
+
+    found = run_self_test(_show_progress, model, save)
     if path is not None:
-        with atomic_write(path) as draft:
-            draft.write_text(found.markdown(), "utf-8")
-        print(f"The report is in {path}.", file=sys.stderr)
+        request = 'Please paste it into a "Hardware report" issue in Coterie\'s repository.'
+        print(f"The report is in {path}. {request}", file=sys.stderr)
     return found
 
 

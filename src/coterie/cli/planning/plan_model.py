@@ -70,7 +70,9 @@ def plan_model(options: ModelPlanOptions, cluster: Path | None, serves: bool) ->
     training = Training(batch * tokens, tokens, batch, trains_all=options.full, bits=options.bits)
     generation = Generation(options.tokens or CONTEXT_TOKENS, bits=options.bits)
     plan = _plan(options, generation if serves else training, machines)
-    return plan if cluster else replace(plan, notes=(*plan.notes, *_memory_notes(machines)))
+    if options.memory is None:
+        return plan
+    return replace(plan, notes=(*plan.notes, *_memory_notes(machines)))
 
 
 def _plan(options: ModelPlanOptions, work: Work, machines: list[StageMachine]) -> ModelPlan:
@@ -131,9 +133,9 @@ def _check(options: ModelPlanOptions, has_cluster: bool, serves: bool) -> None:
 
 
 def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
-    from coterie.machine.device_speed import measure_speed
-    from coterie.machine.devices import visible_gpus
-    from coterie.machine.memory_limit import agent_memory_bytes, parse_size
+    from coterie.machine.device_speed import measure_each_device
+    from coterie.machine.devices import announce_device, visible_gpus
+    from coterie.machine.memory_limit import memory_bytes_by_agent, parse_size
     from coterie.machine.precision import default_gpu_bits
     from coterie.machine.resources import granted_cores
     from coterie.machine.torch_device import best_device
@@ -143,12 +145,16 @@ def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
     num_devices = max(1, len(visible_gpus()))
     num_agents = options.agents or num_devices
     limit = None if options.memory is None else parse_size(options.memory)
-    memory_bytes = limit or agent_memory_bytes(None, num_agents)
-    flops_per_s, read_bytes_per_s = measure_speed(best_device())
-    share = min(1.0, num_devices / num_agents)
-    # Stages take turns when they generate, so each has at least one core to itself.
-    speeds = share * flops_per_s, max(share, min(1.0, 1 / granted_cores())) * read_bytes_per_s
-    names = (f"agent-{number}" for number in range(num_agents))
+    announce_device(num_agents=num_agents)
+    measured = measure_each_device(best_device(), min(num_devices, num_agents))
     gpu_bits = default_gpu_bits(best_device())
     base_bytes = 0 if gpu_bits else PROCESS_BYTES
-    return [StageMachine(n, memory_bytes, base_bytes, *speeds, gpu_bits=gpu_bits) for n in names]
+    machines = []
+    for number, own_bytes in enumerate(memory_bytes_by_agent(None, num_agents)):
+        flops_per_s, read_bytes_per_s = measured[number % num_devices]
+        share = 1 / len(range(number % num_devices, num_agents, num_devices))
+        # Stages take turns when they generate, so each has at least one core to itself.
+        speeds = share * flops_per_s, max(share, min(1.0, 1 / granted_cores())) * read_bytes_per_s
+        sizes = limit or own_bytes, base_bytes
+        machines.append(StageMachine(f"agent-{number}", *sizes, *speeds, gpu_bits=gpu_bits))
+    return machines

@@ -30,7 +30,7 @@ from coterie.machine.child_process import (
     kill_with_descendants,
     last_log_line,
 )
-from coterie.machine.devices import gpu_environment, visible_gpus
+from coterie.machine.devices import find_devices, gpu_environment, visible_gpus
 from coterie.machine.fork_client import (
     ForkedProcess,
     ForkServer,
@@ -147,7 +147,7 @@ class LocalAgents(AgentSupervisor):
     def _gpu_environment(self, index: int) -> dict[str, str]:
         """Return the environment that gives each of several agents one GPU."""
         is_single = int(self.job.agents.local) + self.job.agents.spares == 1
-        if is_single or not self.gpus:
+        if not self.gpus or (is_single and not find_devices().unused):
             return {}
         return gpu_environment([self.gpus[index % len(self.gpus)]])
 

@@ -14,7 +14,8 @@ from pathlib import Path
 
 from coterie.launch.lending.lent_process import ForkServers, LentProcess
 from coterie.machine.devices import find_devices, gpu_environment, visible_gpus
-from coterie.machine.gpu_use import GpuClaim, read_gpu_use
+from coterie.machine.gpu_health import LENT_GPU_VARIABLE, OUT_OF_USE, GpuHealth
+from coterie.machine.gpu_use import UNREADABLE, GpuClaim, read_gpu_use, read_mig_use
 from coterie.machine.resources import granted_cores, memory_available_bytes, read_text
 from coterie.runs.folder.liveness import file_age_s
 from coterie.transport.pairing.store import StoredPairing
@@ -39,6 +40,19 @@ class LentDevice:
     flops: float | None = None  # 0 if the measurement has failed
     measuring: LentProcess | None = None
     claim: GpuClaim = field(default_factory=GpuClaim)
+    unusable: str = ""  # why PyTorch can never compute on it
+    health: GpuHealth = field(default_factory=GpuHealth)
+
+    @property
+    def problem(self) -> str:
+        """Why the device cannot work, or ""."""
+        if error := self.health.error:
+            return f"{OUT_OF_USE} after a device error ({error}); reset the GPU or reboot"
+        return self.unusable and f"{OUT_OF_USE}, because {self.unusable}"
+
+    @property
+    def is_mig(self) -> bool:
+        return self.gpu.startswith("MIG-") or " MIG " in self.label
 
     def read_idle_memory(self) -> None:
         self.idle_bytes = self.own_bytes or memory_available_bytes()
@@ -69,6 +83,8 @@ class LentDevice:
                 self.flops = float(process.last_words())
             except ValueError:
                 self.flops = None if process.is_leaving else 0.0
+                if not process.is_leaving:
+                    have_been_tested([self], process)
 
 
 def list_devices() -> list[LentDevice]:
@@ -79,6 +95,10 @@ def list_devices() -> list[LentDevice]:
         LentDevice(found.kind, gpu.name, name, uuids.get(index, ""), gpu.memory_bytes)
         for index, (gpu, name) in enumerate(zip(found.gpus, names, strict=False))
     ] or [LentDevice()]
+    for gpu in found.unused:  # They come last, because a machine may lend only its first device.
+        devices.append(
+            LentDevice("cuda", gpu.name, own_bytes=gpu.memory_bytes, unusable=gpu.reason)
+        )
     for device in devices:
         device.read_idle_memory()
     return devices
@@ -86,7 +106,13 @@ def list_devices() -> list[LentDevice]:
 
 def environment_for(devices: Sequence[LentDevice]) -> dict[str, str]:
     """Return the variables with which a process sees only these devices."""
-    return gpu_environment([each.gpu for each in devices]) if devices[0].gpu else {}
+    variables = gpu_environment([each.gpu for each in devices]) if devices[0].gpu else {}
+    return {} if devices[0].kind == "cpu" else {**variables, LENT_GPU_VARIABLE: devices[0].kind}
+
+
+def have_been_tested(devices: Sequence[LentDevice], cause: object) -> bool:
+    """Test the GPUs of a process that has failed, and return whether all results are known."""
+    return all(each.health.has_tested(cause, environment_for([each])) for each in devices)
 
 
 class OwnerWatch:
@@ -98,7 +124,8 @@ class OwnerWatch:
     def __init__(
         self, devices: Sequence[LentDevice], own_pids: Callable[[LentDevice], list[int]]
     ) -> None:
-        self._gpus = [each for each in devices if each.gpu] if shutil.which("nvidia-smi") else []
+        is_nvidia = shutil.which("nvidia-smi") and not find_devices().is_rocm
+        self._gpus = [each for each in devices if each.gpu] if is_nvidia else []
         self._own_pids = own_pids
         self._pairings: Sequence[StoredPairing] = ()
         self._thread: threading.Thread | None = None
@@ -115,8 +142,10 @@ class OwnerWatch:
 
     def reason(self, device: LentDevice) -> str:
         """Return why the device must not be lent now, or ""."""
-        if not self._has_checks:
-            return ""
+        if device.health.is_due:
+            have_been_tested([device], cause=object())
+        if device.problem or not self._has_checks:
+            return device.problem
         return (self._command_reason or device.claim.reason) if self._is_current else UNCHECKED
 
     @property
@@ -132,14 +161,19 @@ class OwnerWatch:
     def check(self) -> None:
         limit = min((each.yield_above for each in self._pairings), default=1.0)
         before = {gpu: self._own_pids(gpu) for gpu in self._gpus}
-        uses = read_gpu_use() if self._gpus else []
+        whole = read_gpu_use() if self._gpus else []
+        instances = read_mig_use() if any(gpu.is_mig for gpu in self._gpus) else []
         for gpu in self._gpus:
+            uses = instances if gpu.is_mig else whole
             pids = before[gpu] + self._own_pids(gpu)
             # CUDA may number the GPUs in another order than nvidia-smi does.
             matches = [use for use in uses if gpu.uuid and use.uuid.endswith(gpu.uuid)]
             matches += [u for u in uses if u.index == gpu.gpu or u.uuid.startswith(gpu.gpu)]
             share = matches[0].share_of_others(set(pids)) if matches else None
-            gpu.claim.update(share, limit, bool(pids), time.monotonic())
+            if matches or pids or limit == 1:  # A failed query never ends running work.
+                gpu.claim.update(share, limit, bool(pids), time.monotonic())
+            else:
+                gpu.claim.reason = UNREADABLE
         is_needed = any(_succeeds(each) for each in self._pairings if each.pause_when)
         self._command_reason = "paused by --pause-when" if is_needed else ""
         self._is_current = True

@@ -18,6 +18,7 @@ from coterie.launch.lending.lent_devices import (
     LentDevice,
     OwnerWatch,
     environment_for,
+    have_been_tested,
     list_devices,
 )
 from coterie.launch.lending.lent_process import ForkServers, LentProcess
@@ -212,7 +213,8 @@ class StayingMachine:
         return dict(zip(names, devices, strict=True))
 
     def _num_threads(self, owner: StoredPairing) -> int:
-        share = max(1, int(granted_cores()) // len(self._lent_to(owner)))
+        num_usable = sum(not each.unusable for each in self._lent_to(owner).values())
+        share = max(1, int(granted_cores()) // num_usable)
         return int(owner.option("threads") or share)
 
     def _ask_now(self) -> None:
@@ -234,7 +236,7 @@ class StayingMachine:
             earlier = self._held[device]
             is_news = reason not in (earlier, UNCHECKED) and (reason or earlier != UNCHECKED)
             if is_news and not self._is_closing:
-                name = f"GPU {number}" if device.gpu else "This machine"
+                name = f"GPU {number}" if device.gpu or device.unusable else "This machine"
                 self._tell(f"{name} is not lent: {reason}." if reason else f"{name} is lent again.")
         if held != self._held:
             self._held = held
@@ -290,7 +292,11 @@ class StayingMachine:
             process.stop()
         if (exit_code := process.poll()) is None:
             return
-        if not (process.is_leaving or describe_pause()):
+        if exit_code and not process.is_leaving and not have_been_tested(work.devices, process):
+            return
+        if any(device.problem for device in work.devices):  # The job is not to blame.
+            self._update_holds()
+        elif not (process.is_leaving or describe_pause()):
             worked_s = time.monotonic() - process.began_s
             error = process.last_words() if exit_code else ""
             self._record_exit(work.owner, work.run_id, work.devices, exit_code, error, worked_s)

@@ -15,6 +15,8 @@ from coterie.data.pretrained.loading import load_tokenizer
 from coterie.launch.self_test import runs
 from coterie.launch.self_test.comparison import Outcome
 from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.llm.kernels.packed_matrix import packed_kernels
+from coterie.machine.device_speed import measure_speed
 from coterie.machine.precision import pretrained_dtype, training_dtype
 from coterie.machine.torch_device import device_time_s, used_bytes
 from coterie.serving.loading.load import load
@@ -116,6 +118,29 @@ def of_generation(trial: runs.Trial) -> Outcome:
         return partial(model.generate, **inputs, **lengths, do_sample=False, pad_token_id=0)
 
     return _compare(with_coterie, plain, trial.device, "transformers")
+
+
+def of_chat(trial: runs.Trial) -> Outcome:
+    """Measure one response in 4 bits, also on the CPU, whose compiled kernels may be faster."""
+    kernels: set[str] = set()
+
+    def build(device: str) -> Step:
+        model = trial.load_in_4_bits(device)
+        engine = Engine(model, load_tokenizer(trial.base), EngineOptions(speculates=False))
+        kernels.update(packed_kernels([model]))
+        return partial(runs.generate, engine, trial.prompts[:1])
+
+    speeds = ", ".join(
+        f"{runs.NEW_TOKENS / _measure(partial(build, device), device)[0]:.1f} tokens/s on {device}"
+        for device in dict.fromkeys((trial.device, "cpu"))
+    )
+    return True, f"{speeds} (compiled CPU kernels: {', '.join(sorted(kernels)) or 'none'})"
+
+
+def of_products(device: str) -> Outcome:
+    """Measure the two speeds from which plans predict those of large models."""
+    flops_per_s, bytes_per_s = measure_speed(device)
+    return True, f"{flops_per_s / 1e12:.3g} TFLOP/s, {bytes_per_s / 1e9:.1f} GB/s"
 
 
 def _compare(own: Callable[[], Step], plain: Callable[[], Step], device: str, name: str) -> Outcome:

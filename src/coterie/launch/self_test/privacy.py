@@ -37,6 +37,16 @@ def private_words() -> list[str]:
     return words
 
 
+def shorten_frames(traceback: str) -> str:
+    """Make the paths of libraries relative, so that `anonymize` keeps them.
+
+    >>> shorten_frames('File "/home/ann/env/site-packages/torch/nn/init.py", line 3')
+    'File "torch/nn/init.py", line 3'
+    """
+    own = re.escape(str(Path(__file__).parents[3]))
+    return re.sub(rf'(?<=File ")(?:.*(?:site|dist)-packages|{own}(?=.coterie))[\\/]', "", traceback)
+
+
 def anonymize(text: str, words: Sequence[str] = (), kept: str = "") -> str:
     """Hide paths, URLs, addresses, tokens and the given words, but not the text `kept`.
 

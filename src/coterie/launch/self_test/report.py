@@ -2,30 +2,37 @@
 
 from __future__ import annotations
 
-import io
+import os
 import platform
 import re
-import tempfile
-from collections.abc import Callable
-from contextlib import redirect_stderr
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass, replace
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import torch
 
 import coterie
-from coterie.config.installed import require_package
-from coterie.errors import JobError
-from coterie.launch.self_test import costs, layers, runs
-from coterie.launch.self_test.comparison import Check
-from coterie.launch.self_test.privacy import anonymize, private_words
-from coterie.launch.self_test.setup import LANGUAGE_PACKAGES, describe_setup, find_model
-from coterie.machine.devices import INSTALL_PAGE, device_notice
-from coterie.machine.precision import dtype_name, tuned_dtype
+from coterie.launch.self_test.checks import all_checks
+from coterie.launch.self_test.privacy import anonymize, private_words, shorten_frames
+from coterie.launch.self_test.runs import Trial
+from coterie.launch.self_test.setup import describe_setup, find_model
+from coterie.launch.self_test.supervision import run_in_child
+from coterie.machine.devices import (
+    INSTALL_PAGE,
+    device_notice,
+    find_devices,
+    gpu_environment,
+    visible_gpus,
+)
+from coterie.machine.resources import DEVICE_VARIABLE, requested_device
 from coterie.machine.torch_device import best_device
 
 MAX_DETAIL = 300  # characters
+MAX_TRACEBACK_LINES = 100
+UNFINISHED = "the self-test has ended during this check"
 
 
 @dataclass(frozen=True)
@@ -36,6 +43,10 @@ class CheckResult:
     passed: bool
     detail: str
     skipped: bool = False
+    gpu: str = ""
+    precision: str = ""  # of language models on that GPU
+    traceback: str = ""
+    warnings: Sequence[str] = ()
 
     def line(self) -> str:
         """Return the result as a row of a table."""
@@ -70,78 +81,102 @@ class SelfTestReport:
             verdict = f"Training on {self.device} failed the test. Update PyTorch"
             on_cpu = " and the driver, or set COTERIE_DEVICE=cpu to train on the CPU."
             verdict += "." if self.device == "cpu" else on_cpu
+            if len({check.gpu for check in self.checks}) > 1:
+                mask = "ZE_AFFINITY_MASK" if self.device == "xpu" else "CUDA_VISIBLE_DEVICES"
+                verdict += f" If only some GPUs fail, list the others in {mask}."
         elif self.device == "cpu":
             verdict = "Training works on the CPU. No GPU is in use, so none was tested."
         else:
             verdict = f"Training on {self.device} agrees with the CPU."
-        precision = [] if self.device == "cpu" else [f"Language models use {self.precision}."]
-        rows = (check.line() for check in self.checks)
+        rows = []
+        for gpu, group in groupby(self.checks, lambda check: check.gpu):
+            checks = [*group]
+            if gpu:
+                precision = max(check.precision for check in checks)
+                rows.append(f"{gpu}, with language models in {precision}" if precision else gpu)
+            rows += [check.line() for check in checks]
         warnings = (f"warning: {text}" for text in self.warnings)
-        return [*self.notice, self.system, *self.setup, *precision, *rows, *warnings, verdict]
+        return [*self.notice, self.system, *self.setup, *rows, *warnings, verdict]
 
     def markdown(self) -> str:
         """Return the report in a form that can be pasted into a bug report."""
-        return "\n".join(
-            ["### coterie doctor --self-test", "", "````text", *self.lines(), "````\n"]
-        )
+        blocks = {"\n".join(self.lines()): "### coterie doctor --self-test"}
+        for check in self.checks:
+            if check.traceback:
+                blocks.setdefault(check.traceback, f"#### {check.name} on {check.gpu or 'the CPU'}")
+        return "\n".join(f"{title}\n\n````text\n{text}\n````\n" for text, title in blocks.items())
+
+    def with_check(self, check: CheckResult) -> SelfTestReport:
+        checks = (*self.checks, check)
+        precision = next((each.precision for each in checks if each.precision), self.precision)
+        warnings = tuple(dict.fromkeys([*self.warnings, *check.warnings]))
+        return replace(self, checks=checks, precision=precision, warnings=warnings)
 
 
 def run_self_test(
-    on_start: Callable[[str], object] = lambda name: None, model: str | None = None
+    on_start: Callable[[str], object] = lambda name: None,
+    model: str | None = None,
+    save: Callable[[SelfTestReport], object] = lambda report: None,
 ) -> SelfTestReport:
-    """Run all checks on the device that agents would use. `on_start` receives each one's name.
+    """Run all checks on every usable GPU, or on the CPU if there is none.
 
-    `model` names a pretrained language model, which replaces the tiny random one.
+    Args:
+        on_start: Receives the name of each check.
+        model: A pretrained language model, which replaces the tiny random one.
+        save: Receives the report before each check and at the end, in case the machine freezes.
     """
-    device = best_device()
+    device = find_devices().kind
+    if requested_device() not in ("", device):
+        device = best_device()  # It refuses a device that is not available.
     pretrained, description = find_model(model) if model else (None, "a tiny random Llama")
     words = [*private_words(), *re.findall(r"[^\\/]*\w[^\\/]*", model or "")]
-    results = []
-    with tempfile.TemporaryDirectory(prefix="coterie-", ignore_cleanup_errors=True) as folder:
-        trial = runs.Trial(Path(folder), device, pretrained)
-        for name, (check, packages) in all_checks(trial).items():
-            on_start(name)
-            result = _run(name, check, packages)
-            if not (result.passed or result.skipped):  # Only errors can quote private data.
-                result = replace(result, detail=anonymize(result.detail, words)[:MAX_DETAIL])
-            results.append(result)
     system = (
         f"Coterie {coterie.__version__}, PyTorch {torch.__version__}, Python "
         f"{platform.python_version()}, {platform.system()} {platform.machine()}"
     )
-    precision = dtype_name(tuned_dtype("auto", device))
     names, *problems = device_notice()  # A problem quotes PyTorch.
-    hidden = (anonymize(each, words, kept=INSTALL_PAGE) for each in problems)
-    notice = (names, *hidden)
+    notice = (names, *(anonymize(each, words, kept=INSTALL_PAGE) for each in problems))
     setup = (*describe_setup(device), f"Language model: {description}")
-    warnings = tuple(dict.fromkeys(trial.warnings))
-    return SelfTestReport(device, system, tuple(results), precision, notice, setup, warnings)
+    report = SelfTestReport(device, system, (), notice=notice, setup=setup)
+
+    def begin(name: str, gpu: str) -> None:
+        save(report.with_check(CheckResult(name, False, UNFINISHED, gpu=gpu)))
+        on_start(f"{name} on {gpu}" if gpu else name)
+
+    for gpu, selection in _selections().items():
+        waiting = [*all_checks(Trial(Path(), device))]
+        if waiting:
+            begin(waiting[0], gpu)
+        while waiting:
+            # With the variable, a GPU that has disappeared is not replaced by the CPU.
+            variables = {**selection, DEVICE_VARIABLE: device}
+            with closing(run_in_child([*waiting], variables, pretrained)) as results:
+                for fields in results:
+                    report = report.with_check(_publishable(CheckResult(**fields, gpu=gpu), words))
+                    if waiting := waiting[1:]:
+                        begin(waiting[0], gpu)
+    save(report)
+    return report
 
 
-def all_checks(trial: runs.Trial) -> dict[str, tuple[Check, tuple[str, ...]]]:
-    """Return each check with the optional packages that it needs."""
-    device = trial.device
-    return {
-        **{name: (check, ()) for name, check in layers.checks(device).items()},
-        "two agents": (trial.train_on_two_agents, ()),
-        "fine-tuning": (trial.fine_tune, LANGUAGE_PACKAGES),
-        "generation": (trial.generate, LANGUAGE_PACKAGES),
-        "generation in 4 bits": (trial.generate_in_4_bits, LANGUAGE_PACKAGES),
-        "split model": (trial.fine_tune_split, LANGUAGE_PACKAGES),
-        "cost of a training step": (lambda: costs.of_training(device), ()),
-        "cost of a LoRA step": (lambda: costs.of_fine_tuning(trial), LANGUAGE_PACKAGES),
-        "cost of generation": (lambda: costs.of_generation(trial), LANGUAGE_PACKAGES),
-    }
+def _selections() -> dict[str, dict[str, str]]:
+    """Return each GPU's title, with the variables that make it the first one of a process."""
+    devices = find_devices()
+    selections = {}
+    for number, (index, gpu) in enumerate(zip(devices.indices, devices.gpus, strict=True)):
+        variables = {}
+        if names := visible_gpus():  # The checks with two agents also use the next GPU.
+            variables = gpu_environment([*names[number:], *names[:number]][:2])
+        elif devices.kind == "xpu":
+            mask = os.environ.get("ZE_AFFINITY_MASK")
+            variables = {"ZE_AFFINITY_MASK": mask.split(",")[index] if mask else str(index)}
+        selections[f"GPU {index}: {gpu.describe()} {gpu.architecture}".strip()] = variables
+    return selections or {"": {}}
 
 
-def _run(name: str, check: Check, packages: tuple[str, ...]) -> CheckResult:
-    try:
-        for package in packages:
-            require_package(package, "this check")
-    except JobError as error:
-        return CheckResult(name, False, str(error), skipped=True)
-    try:
-        with redirect_stderr(io.StringIO()):  # Libraries print progress bars.
-            return CheckResult(name, *check())
-    except Exception as error:  # Backends raise many types, and the other checks should still run.
-        return CheckResult(name, False, f"{type(error).__name__}: {error}")
+def _publishable(result: CheckResult, words: Sequence[str]) -> CheckResult:
+    if result.passed or result.skipped:  # Only errors can quote private data.
+        return result
+    lines = anonymize(shorten_frames(result.traceback), words).strip().splitlines()
+    traceback = "\n".join(line[:MAX_DETAIL] for line in lines[-MAX_TRACEBACK_LINES:])
+    return replace(result, detail=anonymize(result.detail, words)[:MAX_DETAIL], traceback=traceback)

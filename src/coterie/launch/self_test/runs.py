@@ -108,10 +108,12 @@ class Trial:
 
     def generate_in_4_bits(self) -> Outcome:
         """Generate with the device's kernels, and let the CPU expand the same rounded weights."""
+        return self._compare_responses(*map(self.load_in_4_bits, (self.device, "cpu")))
+
+    def load_in_4_bits(self, device: str) -> Any:
         source = Source.find(self.base)
         try:
-            models = (load_trained(source, device=d, bits=4).module for d in (self.device, "cpu"))
-            return self._compare_responses(*models)
+            return load_trained(source, device=device, bits=4).module
         finally:
             if not self.pretrained:
                 RoundedCache(pretrained_source(source), 4).remove()
@@ -209,7 +211,11 @@ class Trial:
         if result.exit_code == EXIT_INTERRUPTED:  # The run has answered Ctrl-C by stopping early.
             raise KeyboardInterrupt
         if result.exit_code:
-            raise TrainingError(str(result.summary.get("error")))
+            error = TrainingError(str(result.summary.get("error")))
+            error.add_note(
+                "".join(e.get("traceback", "") for e in read(result.folder / "events.jsonl"))
+            )
+            raise error
         texts = (e["text"] for e in read(result.folder / "events.jsonl") if e["kind"] == "warning")
         self.warnings += [text for text in texts if text == UNPACKED]
         return result

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
@@ -18,6 +19,15 @@ from coterie.errors import JobError
 from coterie.llm.generation.linear import can_pack
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.quantization.quantized import quantization_of
+from coterie.machine.devices import find_devices
+from coterie.machine.resources import (
+    CSV_FORMAT,
+    ROOT,
+    granted_cores,
+    memory_limit_bytes,
+    read_text,
+    tool_output,
+)
 from coterie.transport.data.nccl import has_nccl
 
 LANGUAGE_PACKAGES = ("transformers", "peft")
@@ -51,15 +61,27 @@ def describe_setup(device: str) -> list[str]:
             libraries.append(f"{name} {metadata.version(name)}")
     release = platform.mac_ver()[0] or platform.release().partition("-")[0]
     lines = [f"System release: {release}", f"Libraries: {', '.join(libraries)}"]
+    memory_gib = memory_limit_bytes() / 2**30
+    lines.append(f"CPU: {_processor()}, {granted_cores():g} cores, {memory_gib:.1f} GiB of memory")
     lines.append(f"CPU instructions: {torch.backends.cpu.get_cpu_capability()}")
     kernels = {"FBGEMM": can_pack()}
+    drivers = tool_output("nvidia-smi", "--query-gpu=driver_version", CSV_FORMAT)
+    driver = drivers.partition("\n")[0].strip() or read_text(ROOT / "sys/module/amdgpu/version")
+    if (build := find_devices().build) or driver:
+        lines.append(
+            f"GPU: {build or 'a build without CUDA or ROCm'}, driver {driver or 'unknown'}"
+        )
     if device == "cuda":
-        build = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
-        major, minor = torch.cuda.get_device_capability()
-        lines.append(f"GPU: {build}, compute capability {major}.{minor}")
         backend: Any = torch.backends.cuda
         kernels["flash attention"] = backend.is_flash_attention_available()
         kernels["NCCL"] = has_nccl()
     parts = (f"{'with' if has else 'without'} {name}" for name, has in kernels.items())
     lines.append(f"PyTorch was built {', '.join(parts)}.")
     return lines + [f"{name}={os.environ[name]}" for name in VARIABLES if name in os.environ]
+
+
+def _processor() -> str:
+    if platform.system() == "Darwin":
+        return tool_output("sysctl", "-n", "machdep.cpu.brand_string")
+    found = re.search(r"^model name\s*: (.+)", read_text(ROOT / "proc/cpuinfo"), re.M)
+    return found[1] if found else platform.processor() or platform.machine()

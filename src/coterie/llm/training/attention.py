@@ -140,7 +140,7 @@ def check_causal(model: nn.Module, name: str) -> None:
         with _training(wrappers_of(model)):  # Some ask for further inputs only in training.
             _, influence_T = _trace(model, tokens_T, [len(tokens_T)], 1)
     except Exception as error:  # raised by the model's code
-        if is_out_of_memory(error):
+        if is_out_of_memory(error) or isinstance(error, torch.AcceleratorError):
             raise
         raise JobError(
             f"{name} cannot be trained on text alone, because a trial on {len(tokens_T)} tokens "

@@ -14,6 +14,7 @@ import psutil
 
 from coterie.config.installed import require_package
 from coterie.errors import EXIT_FAILED, quoted
+from coterie.machine.resources import system_memory_bytes
 from coterie.machine.standard_streams import take_input
 from coterie.monitor.trackers.backends import (
     MLflow,
@@ -68,9 +69,10 @@ class Watchdog:
 
 def machine_figures() -> dict[str, float]:
     """Return this machine's CPU and memory use."""
+    total_bytes, available_bytes = system_memory_bytes()
     return {
         "system/cpu_percent": psutil.cpu_percent(),
-        "system/memory_percent": psutil.virtual_memory().percent,
+        "system/memory_percent": round(100 * (1 - available_bytes / total_bytes), 1),
     }
 
 

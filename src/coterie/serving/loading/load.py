@@ -241,8 +241,8 @@ def reporting_full_device() -> Iterator[None]:
         yield
     except torch.OutOfMemoryError as error:
         raise JobError(
-            f"The model does not fit into the GPU's memory ({quoted(error):.200}). Use the device "
-            "cpu, or split the model with `coterie serve --stages`."
+            f"The model does not fit into the GPU's memory ({quoted(error):.200}). Pass --bits 4 "
+            "for a language model, use the device cpu, or split it with `coterie serve --stages`."
         ) from error
 
 

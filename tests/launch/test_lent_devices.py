@@ -1,0 +1,90 @@
+"""A machine says why it does not lend a GPU."""
+
+import sys
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.launch.lending import lent_devices
+from coterie.launch.lending.lent_devices import LentDevice, OwnerWatch, have_been_tested
+from coterie.machine import gpu_health, gpu_use
+from coterie.machine.devices import Devices, UnusedGpu
+from coterie.machine.resources import Gpu
+
+INSTANCE = (
+    "<mig_device><index>{}</index><fb_memory_usage><total>100 MiB</total><used>{} MiB</used>"
+    "</fb_memory_usage></mig_device>"
+)
+MIG = {
+    "--query-gpu": "0, GPU-a, 91, 200",
+    "-L": "GPU 0: A100 (UUID: GPU-a)\n  MIG 3g.20gb  Device  0: (UUID: MIG-b)\n"
+    "  MIG 3g.20gb  Device  1: (UUID: MIG-c)",
+    "-q": "<log><gpu><uuid>GPU-a</uuid><mig_devices>"
+    f"{INSTANCE.format(0, 1)}{INSTANCE.format(1, 90)}</mig_devices></gpu></log>",
+}
+UNIFIED = {"--query-gpu": "0, GPU-a, [N/A], [N/A]"}
+MISMATCH = {"--query-gpu": "Failed to initialize NVML: Driver/library version mismatch"}
+IN_USE = "other programs use more than 25% of its memory"
+
+
+@pytest.fixture
+def reason(monkeypatch):
+    def check(outputs, pids=(), limit=0.25, **fields):
+        def output(name, option, *_, **__):
+            return outputs.get(option.partition("=")[0], "")
+
+        monkeypatch.setattr(gpu_use, "tool_output", output)
+        device = LentDevice("cuda", **{"gpu": "0", **fields})
+        watch = OwnerWatch([device], lambda device: [*pids])
+        watch.update([SimpleNamespace(yield_above=limit, pause_when="")], is_wanted=False)
+        watch.check()
+        return watch.reason(device)
+
+    monkeypatch.setattr(lent_devices.shutil, "which", lambda name: name)
+    monkeypatch.setattr(lent_devices, "find_devices", Devices)
+    monkeypatch.setattr(gpu_use, "system_memory_bytes", lambda: (128 << 30, 0))
+    return check
+
+
+def test_programs_count_against_unified_memory(reason):
+    assert reason(UNIFIED) == ""
+    assert reason(UNIFIED | {"--query-compute-apps": "GPU-a, 7, 100000"}) == IN_USE
+
+
+def test_a_gpu_that_cannot_be_checked_gets_no_new_work(reason):
+    assert reason(MISMATCH) == gpu_use.UNREADABLE
+    assert reason(MISMATCH, pids=[7]) == reason(MISMATCH, limit=1) == ""
+
+
+def test_a_mig_instance_is_judged_by_its_own_memory(reason):
+    assert reason(MIG, label="A100 MIG 3g.20gb", uuid="b") == ""
+    assert reason(MIG, gpu="MIG-c") == IN_USE
+    assert reason(MIG | {"-q": ""}, gpu="MIG-c") == gpu_use.UNREADABLE
+
+
+def test_an_unusable_gpu_is_listed_last_with_its_reason(monkeypatch):
+    old = UnusedGpu("Old", 6, index=0, reason="it has no kernels")
+    found = Devices("cuda", (Gpu("New", 24),), unused=(old,))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr("coterie.machine.devices.find_devices", lambda: found)
+    monkeypatch.setattr(lent_devices, "find_devices", lambda: found)
+    first, last = lent_devices.list_devices()
+    assert (first.gpu, first.idle_bytes, first.problem) == ("1", 24, "")
+    assert OwnerWatch([last], list).reason(last) == "out of use, because it has no kernels"
+
+
+@pytest.mark.processes
+def test_a_broken_gpu_returns_once_it_passes_the_test(monkeypatch):
+    device = LentDevice("mps")
+    watch = OwnerWatch([device], list)
+    monkeypatch.setattr(gpu_health, "PROBE_COMMAND", (sys.executable, "-c", "exit('Xid 79')"))
+    while not have_been_tested([device], "an exit"):
+        time.sleep(0.01)
+    assert "after a device error (Xid 79)" in watch.reason(device)
+    monkeypatch.setattr(gpu_health, "PROBE_COMMAND", (sys.executable, "-c", ""))
+    monkeypatch.setattr(gpu_health, "RECHECK_S", 0)
+    deadline_s = time.monotonic() + 120
+    while watch.reason(device):
+        assert time.monotonic() < deadline_s
+        time.sleep(0.01)
