@@ -16,7 +16,7 @@ jobs:
     outputs:
       parts: ${{ steps.list.outputs.parts }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - id: list
         run: echo "parts=$(make --silent list-parts | jq -Rc 'split(" ")')" >>"$GITHUB_OUTPUT"
 
@@ -34,10 +34,10 @@ jobs:
     env:
       PART: ${{ matrix.part }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       # New releases of libraries can break `newest` although the commit is the same.
       - if: matrix.part != 'newest'
-        uses: actions/cache@v4
+        uses: actions/cache@v5
         with:
           path: build/passed
           key: passed-${{ matrix.part }}-${{ github.sha }}
@@ -46,9 +46,9 @@ jobs:
       - if: matrix.part == 'containers'
         run: sudo apt-get install -y podman runc catatonit netavark aardvark-dns iptables mmdebstrap debian-archive-keyring
       - if: matrix.part == 'wine'
-        uses: astral-sh/setup-uv@v6
+        uses: astral-sh/setup-uv@v7
       - if: matrix.part == 'wine'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
       - if: matrix.part == 'wine'
         run: sudo apt-get install -y --no-install-recommends wine wine64 binutils
       - run: sudo --preserve-env env "PATH=$PATH" make test-all PARTS="$PART"

@@ -4,7 +4,7 @@ description: Prepares a Linux runner for tests that run as root, which network n
 runs:
   using: composite
   steps:
-    - uses: actions/setup-python@v5
+    - uses: actions/setup-python@v6
       with:
         python-version: "3.11"
     # PyTorch's default build includes CUDA, and would fill the runner's disk.

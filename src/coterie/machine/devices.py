@@ -181,6 +181,9 @@ def unused_gpu_problem(devices: Devices, nvidia_gpus: Sequence[Gpu]) -> tuple[st
     elif devices.is_rocm or any(map(shutil.which, AMD_TOOLS)):
         gpu = "AMD's GPU"
         platform_name = "ROCm"
+    elif devices.problem and sys.platform == "darwin":
+        gpu = "Apple's GPU"
+        platform_name = "MPS"
     else:
         return None
     if not devices.problem and not devices.build.startswith(platform_name):
