@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from coterie.errors import EXIT_FAILED
@@ -45,7 +45,7 @@ def gpu_error(variables: Mapping[str, str]) -> str:
     return last_line[:300] or describe_exit(done.returncode)
 
 
-def exit_if_gpu_is_broken(failure: str) -> None:
+def exit_if_gpu_is_broken(failure: str, leave: Callable[[], object] = lambda: None) -> None:
     """End a lent process before it reports a failure that its GPU has caused.
 
     Its job then continues as it does after the loss of a machine.
@@ -53,6 +53,7 @@ def exit_if_gpu_is_broken(failure: str) -> None:
     # In exclusive mode, this process itself keeps the new one from using the GPU.
     if (error := gpu_error(os.environ)) and "busy or unavailable" not in error:
         print(f"coterie: {failure} (the GPU also fails a test: {error})", flush=True)
+        leave()
         os._exit(EXIT_FAILED)
 
 

@@ -232,11 +232,12 @@ class StayingMachine:
     def _update_holds(self) -> None:
         paused = "shutting down" if self._is_closing else describe_pause()
         held = {device: paused or self._watch.reason(device) for device in self._devices}
-        for number, (device, reason) in enumerate(held.items()):
+        for device, reason in held.items():
             earlier = self._held[device]
             is_news = reason not in (earlier, UNCHECKED) and (reason or earlier != UNCHECKED)
             if is_news and not self._is_closing:
-                name = f"GPU {number}" if device.gpu or device.unusable else "This machine"
+                name = f"GPU {device.gpu}" if device.gpu else "This machine"
+                name = device.label if device.unusable else name
                 self._tell(f"{name} is not lent: {reason}." if reason else f"{name} is lent again.")
         if held != self._held:
             self._held = held

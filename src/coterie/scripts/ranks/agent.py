@@ -28,7 +28,6 @@ from coterie.machine.addresses import (
 )
 from coterie.machine.device_speed import measure_flops
 from coterie.machine.devices import visible_gpus
-from coterie.machine.gpu_health import exit_if_gpu_is_broken
 from coterie.machine.memory_limit import release_freed_memory
 from coterie.machine.torch_device import empty_cache, used_bytes
 from coterie.runs.folder.written_files import WrittenFiles
@@ -280,9 +279,6 @@ class RankAgent:
         if self._snapshots.is_busy:  # The coordinator acts on exits, and needs the snapshot then.
             self._update(is_settling=True)
         elif exits := {each.rank: each.exit for each in self._ranks if each.exit}:
-            for rank, end in exits.items():
-                if end.code and end.fault != "network" and rank not in self._status.exits:
-                    exit_if_gpu_is_broken(f"Rank {rank} has failed")
             if len(exits) == len(self._ranks) > len(self._status.exits):
                 self._settle_files()  # The run may end as soon as it learns of the last exit.
             self._update(exits=self._status.exits | exits)
