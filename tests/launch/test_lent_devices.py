@@ -2,15 +2,20 @@
 
 import sys
 import time
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 
 from coterie.launch.lending import lent_devices
 from coterie.launch.lending.lent_devices import LentDevice, OwnerWatch, have_been_tested
+from coterie.launch.processes.gpu_checking_client import GpuCheckingClient
 from coterie.machine import gpu_health, gpu_use
 from coterie.machine.devices import Devices, UnusedGpu
 from coterie.machine.resources import Gpu
+from coterie.transport.control.channel import ControlClient
+from coterie.transport.control.messages import Goodbye, JobRefused
+from coterie.transport.control.rank_messages import RankExit, RankStatus
 
 INSTANCE = (
     "<mig_device><index>{}</index><fb_memory_usage><total>100 MiB</total><used>{} MiB</used>"
@@ -88,3 +93,19 @@ def test_a_broken_gpu_returns_once_it_passes_the_test(monkeypatch):
     while watch.reason(device):
         assert time.monotonic() < deadline_s
         time.sleep(0.01)
+
+
+@pytest.mark.parametrize("error", ["", "device(s) is/are busy or unavailable", "Xid 79"])
+@pytest.mark.parametrize(
+    "failure",
+    [JobRefused(reason="x"), RankStatus.model_construct(attempt=1, exits={0: RankExit(code=1)})],
+)
+def test_an_agent_reports_a_failure_unless_its_gpu_is_broken(monkeypatch, failure, error):
+    sent = []
+    monkeypatch.setattr(ControlClient, "send", lambda self, message: sent.append(type(message)))
+    monkeypatch.setattr(ControlClient, "close", lambda self: None)
+    monkeypatch.setattr(gpu_health, "gpu_error", lambda variables: error)
+    monkeypatch.setattr(gpu_health.os, "_exit", sys.exit)
+    with suppress(SystemExit):
+        object.__new__(GpuCheckingClient).send(failure)
+    assert sent == [Goodbye if "Xid" in error else type(failure)]

@@ -17,7 +17,7 @@ from coterie.cli.machines import join_code
 from coterie.errors import JobError
 from coterie.launch.lending import asker, lent_devices, lent_process
 from coterie.launch.processes import stay
-from coterie.machine import gpu_use, lent_agents
+from coterie.machine import gpu_health, gpu_use, lent_agents
 from coterie.machine.devices import Devices
 from coterie.machine.identity import machine_id
 from coterie.machine.parent_process import is_alive
@@ -245,6 +245,19 @@ def test_a_failure_is_reported_and_retried_only_after_its_delay(setup):
     retries[key] = (10.0, 0.0)
     setup.until(lambda: setup.device.last_exit.id != ended.id)
     assert "tried again in 20 s" in setup.told[-1]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("error", ["Xid 79", ""])
+def test_either_the_gpu_or_the_job_is_blamed_for_a_failure(setup, monkeypatch, error):
+    monkeypatch.setattr(lent_devices, "find_devices", lambda: Devices("mps", (Gpu("M4", None),)))
+    monkeypatch.setattr(gpu_health, "gpu_error", lambda variables: error)
+    setup.assignments = [job("fail")]
+    setup.lend()
+    setup.starts(1)
+    setup.until(lambda: not setup.machine._works)
+    setup.exchange()
+    assert bool(setup.device.held) == (setup.device.last_exit is None) == bool(error)
 
 
 @pytest.mark.processes
