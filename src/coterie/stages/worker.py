@@ -188,9 +188,9 @@ class StageWorker:
                 result = _success(result)
         except BaseException as error:  # The coordinator would otherwise wait forever.
             result = _failure(name, error)
-            self._has_device_failed = has_device_failed(self._context.device)
-            if self._has_device_failed:
+            if has_device_failed(self._context.device):
                 exit_if_gpu_is_broken(quoted(error))
+                self._has_device_failed = True  # This makes the agent leave, so it comes last.
         self._watchdog.end(busy_s := time.perf_counter() - began_s)
         if rest_s := self._context.duty.rest_s(busy_s):
             time.sleep(rest_s)
