@@ -60,9 +60,11 @@ from coterie.errors import (
 )
 from coterie.launch.processes.agent_presence import AgentPresence
 from coterie.launch.processes.full_disk import is_disk_full, wait_for_space
+from coterie.launch.processes.gpu_checking_client import GpuCheckingClient
 from coterie.launch.start.early_imports import import_workload, workload_of
 from coterie.machine.addresses import address_towards, format_host_port
 from coterie.machine.cpu_quota import make_cores_reader
+from coterie.machine.gpu_health import exit_if_gpu_is_broken
 from coterie.machine.keep_awake import keep_awake
 from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE
 from coterie.machine.memory_limit import own_limit_bytes
@@ -205,6 +207,8 @@ def _join_once(
         address = address_towards(client.endpoint)  # the only one that the agent listens on
         transports = AgentTransports(address, key, name, client.inbox, forwarder)
         hello = make_hello(name, format_host_port(address, 0), best_device())  # not yet listening
+        if hello.device == "cpu":
+            exit_if_gpu_is_broken("PyTorch finds no GPU")
         welcome = receive_welcome(client, hello, endpoint, timeout_s)
         print(f"joined the run at {endpoint} as {name}", flush=True)
         if welcome.job.get("kind") == SERVING:
@@ -263,7 +267,7 @@ def _work_for_pool(
 
 
 def _connect(name: str, key: JoinKey, settings: JoinSettings) -> ControlClient:
-    client = ControlClient(settings.endpoint, key, make_identity(name))
+    client = GpuCheckingClient(settings.endpoint, key, make_identity(name))
     settings.watch.last_contact_s = lambda: client.last_received_s
     process = psutil.Process()
     client.memory_bytes = lambda: process.memory_info().rss
