@@ -13,6 +13,7 @@ import importlib
 from importlib import metadata
 from typing import TYPE_CHECKING
 
+from coterie.debug_log import set_up_debug_log
 from coterie.errors import (
     Aborted,
     CheckpointError,
@@ -129,6 +130,7 @@ __all__ = [
 
 add_former_names(globals())
 add_former_modules()
+set_up_debug_log()
 
 try:
     __version__ = metadata.version("coterie")

@@ -200,3 +200,31 @@ def test_a_mirror_that_cannot_list_files_still_provides_a_tokenizer(hub):
     save_model(Path("base"))
     hub.faults["/api/"] = [404] * FOREVER
     assert load_tokenizer("org/base")
+
+
+@pytest.mark.parametrize("code", [{}, {"X-Error-Code": "GatedRepo"}])
+def test_the_hub_explains_why_it_denies_access(hub, code):
+    hub.faults[""] = [(403, code | {"X-Error-Message": "Your request awaits a review."})] * FOREVER
+    with pytest.raises(JobError, match="awaits a review"):
+        download()
+
+
+def test_a_download_continues_after_its_link_has_expired(hub):
+    hub.faults["GET"] = ["cut", 403] * 5
+    assert (download(), hub.sent_bytes) == (CONTENT, len(CONTENT))
+
+
+def test_a_lasting_refusal_keeps_the_partial_file_until_the_whole_one_arrives(hub):
+    hub.faults["GET"] = ["cut", *[403] * FOREVER]
+    with pytest.raises(JobError, match="status 403"):
+        download()
+    assert any(Path("hub").rglob("*.incomplete"))
+    hub.faults["GET"] = [403] * 4
+    assert download() == CONTENT
+    assert not any(Path("hub").rglob("*.incomplete"))
+
+
+def test_a_mirror_without_an_api_is_named(hub):
+    hub.faults["/api/"] = [404] * FOREVER
+    with pytest.raises(JobError, match=r"does not list its files.*HF_ENDPOINT"):
+        model_files.download.__wrapped__("org/base")

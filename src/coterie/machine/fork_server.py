@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
+from coterie.debug_log import set_up_debug_log
 from coterie.machine.fork_safety import fork_hazard, reseed, set_command_line, stop_thread_pools
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.signals import drain, wake_on_signals
@@ -134,6 +135,7 @@ def _report_exits(children: dict[int, _Request]) -> None:
 def _become(request: _Request, initial_environment: Mapping[str, str]) -> None:
     """Turn this child into the requested process, or raise OSError."""
     _change_environment(initial_environment, request.environment)
+    set_up_debug_log()
     sys.argv, sys.orig_argv = request.arguments, [sys.executable, "-m", *request.arguments]
     set_command_line(sys.orig_argv)  # A restarted coordinator recognises its agents by it.
     for target, source in enumerate((request.stdin_fd, request.log_fd, request.log_fd)):

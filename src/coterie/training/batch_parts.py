@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
+from coterie.debug_log import log_fallback
 from coterie.machine.less_memory import SampleTooLarge
 from coterie.machine.torch_device import fork_random_state
 from coterie.machine.torch_internals import BatchNorm, write_count
@@ -87,4 +88,5 @@ class BatchParts:
                 both, first = (extract_predictions(self._model(x)) for x in (inputs, inputs[:1]))
                 return torch.allclose(both[:1], first, 0, TOLERANCE * float(first.abs().max()))
         except Exception:  # The model does not work on so few samples, or they do not fit.
+            log_fallback("The model failed on a part of a batch.")
             return False

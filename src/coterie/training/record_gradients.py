@@ -27,6 +27,7 @@ from torch.autograd.forward_ad import unpack_dual
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import TensorDataset, default_collate
 
+from coterie.debug_log import log_fallback
 from coterie.machine.torch_internals import has_gradient_hooks, tree_flatten, tree_unflatten
 from coterie.machine.torch_modules import IGNORED, device_of
 from coterie.tasks.base import IndexedTask, as_weighted
@@ -191,6 +192,7 @@ class RecordGradients:
             if missed := missed or _with_other_uses(tapped, losses_B):
                 return self._fall_back(missed)
         except Exception:  # an error of the task itself is raised again in the loop
+            log_fallback("The gradients of records cannot be vectorized.")
             return self._fall_back([*tapped])
         # The first shows a parameter that is used through a reference outside of the module tree,
         # whose gradient is missing. The second shows a random draw that all records have shared.

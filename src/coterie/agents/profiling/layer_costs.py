@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
+from coterie.debug_log import log_fallback
 from coterie.machine.torch_internals import BatchNorm
 from coterie.tasks.base import StagedTask
 from coterie.training.learner import ModelLearner
@@ -105,6 +106,7 @@ def _warm_stages(
     except StopIteration:
         return stages
     except Exception:  # the user's model can still be trained as a whole
+        log_fallback("The layers cannot be measured, so the model is not split.")
         return ()
 
 

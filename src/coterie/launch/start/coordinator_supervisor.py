@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import IO, Any
 
+from coterie.debug_log import DEBUG_PREFIX
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.start.caller_requests import CallerRequests
@@ -182,7 +183,7 @@ class _CoordinatorSupervisor:
                 continue
             append_line(self._run_folder, COORDINATOR, line)
             text = line.decode(errors="replace")
-            if text.startswith(WARNING_PREFIX):
+            if text.startswith((WARNING_PREFIX, DEBUG_PREFIX)):
                 print(text, end="", file=sys.stderr, flush=True)
             elif text.strip() == ERROR_HEADING:
                 self._output_lines.clear()

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from coterie.debug_log import log_fallback
 from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.lockstep import Call, Forward, Joint, form_of, intercepting
 from coterie.llm.generation.runner import ModelPart, all_modules, example_pass
@@ -141,6 +142,7 @@ def _is_independent(module: nn.Module, joint: Joint, seen: _Seen) -> bool:
             expected = joint.compute(module.forward, [call] * 4)[0]
             found = joint.compute(module.forward, [loud, call, call, loud])[2]
     except Exception:  # A module that expects a single sequence can fail in any way.
+        log_fallback("A module cannot compute several sequences at once.")
         return False
     return all(_agree(expected, found))
 

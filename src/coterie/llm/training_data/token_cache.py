@@ -22,6 +22,7 @@ from coterie.data.pretrained.model_cache import (
     transfer_lock,
     trim_cache,
 )
+from coterie.debug_log import log_fallback
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
 from coterie.machine.atomic_file import atomic_write
 
@@ -119,6 +120,7 @@ def _load(folder: Path) -> Arrays | None:
         if arrays.pop("checksum") != _checksum(folder, arrays):
             return None
     except Exception:  # A damaged archive raises errors of many kinds.
+        log_fallback("No cached tokens can be read.")
         return None
     with suppress(OSError):
         (folder / FILE_NAME).touch()

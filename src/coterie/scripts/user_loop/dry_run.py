@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.profiling.tensors import tensors_in
+from coterie.debug_log import log_fallback
 from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples
 from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.loop import ScriptLoop
@@ -64,6 +65,7 @@ class DryRunTask:
             means = [output.float().mean() for output in outputs if output.requires_grad]
             total = torch.stack(means).sum()
         except Exception:  # the script calls its model in another way: about as much arithmetic
+            log_fallback("The model's speed is estimated without calling it.")
             squares = [p.square().sum() for p in parameters for _ in range(batch.size)]
             total = torch.stack(squares).sum()
         # A mean of outputs has no minimum, so the copy would diverge. Masked logits are infinite.

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from coterie.debug_log import log_fallback
 from coterie.errors import JobError, quoted
 from coterie.machine.device_failure import has_device_failed
 from coterie.machine.torch_modules import device_of
@@ -125,6 +126,7 @@ class Predictor:
                 lengths = [min(each, limit or each) for each in measure(inputs)]
                 return batches_by_length(lengths, *(CPU_TOKENS if is_cpu else GPU_TOKENS))
             except Exception:  # The prediction finds the row that is at fault.
+                log_fallback("The rows cannot be batched by their lengths.")
                 size = MIN_ROWS
         return [rows[start : start + size] for start in rows[::size]]
 

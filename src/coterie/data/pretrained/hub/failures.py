@@ -16,10 +16,13 @@ from ssl import SSLCertVerificationError
 from typing import Any
 
 from coterie.errors import JobError, quoted
+from coterie.runs.log.event_text import printable
 
 MIRROR = "set HF_ENDPOINT to a mirror of the Hub"
 FAILED = "could not be downloaded, because"
 _TEMPORARY_STATUSES = {408, 425, 429, *range(500, 600)} - {501, 505}
+_NO_ROUTE_STATUSES = {404, 405, 501}
+_LISTING_PATH = re.compile("(?!.*/resolve/).*/api/(models|datasets)/")
 _UNCONNECTED = {"ConnectError", "ConnectTimeout", "ProxyError"}
 _INTERRUPTED = {"TimeoutException", "NetworkError", "RemoteProtocolError", "ShortResponse"}
 _PERMANENT = {
@@ -70,6 +73,7 @@ class Failure:
     is_temporary: bool = False
     is_unconnected: bool = False
     is_disk_full: bool = False
+    is_forbidden: bool = False
     wait_s: float = 0.0  # as the server demands
 
     def error(self, subject: str) -> JobError:
@@ -99,9 +103,9 @@ def _classify_one(error: BaseException) -> Failure | None:
             is_disk_full=True,
         )
     if known := [name for name in names if name in _PERMANENT]:
-        return Failure(_PERMANENT[known[0]])
+        return Failure(_PERMANENT[known[0]] + _explanation(error))
     if "HfHubHTTPError" in names:
-        return _of_response(vars(error)["response"])
+        return _of_response(vars(error)["response"], _explanation(error))
     if _UNCONNECTED.intersection(names):
         if _is_untrusted(error):
             return Failure(
@@ -123,7 +127,16 @@ def _classify_one(error: BaseException) -> Failure | None:
     return None
 
 
-def _of_response(response: Any) -> Failure:
+def _explanation(error: BaseException) -> str:
+    """Quote why the server denies access, such as a pending approval or a token's permissions."""
+    response: Any = getattr(error, "response", None)
+    if getattr(response, "status_code", None) != HTTPStatus.FORBIDDEN:
+        return ""
+    text = response.headers.get("X-Error-Message") or getattr(error, "server_message", None)
+    return f' The server says: "{printable(text):.400}"' if text else ""
+
+
+def _of_response(response: Any, explanation: str) -> Failure:
     status = response.status_code
     wait_s = demanded_wait_s(response.headers)
     if status == HTTPStatus.TOO_MANY_REQUESTS:
@@ -134,6 +147,11 @@ def _of_response(response: Any) -> Failure:
         )
     elif status in _TEMPORARY_STATUSES:
         problem = f"{FAILED} the Hub responds with status {status}. Try again later, or {MIRROR}."
+    elif status in _NO_ROUTE_STATUSES and _LISTING_PATH.match(response.url.path):
+        problem = (
+            f"{FAILED} the server does not list its files (status {status}). If the name is right, "
+            "set HF_ENDPOINT to a mirror that has the Hub's API, or use a local copy."
+        )
     elif status == HTTPStatus.NOT_FOUND:
         file = response.url.path.rpartition("/")[2]
         problem = f"{FAILED} the Hub does not have {file} (status 404). Check the name."
@@ -142,7 +160,12 @@ def _of_response(response: Any) -> Failure:
             f"{FAILED} the request was refused with status {status}. Check the name, that HF_TOKEN "
             f"is valid and may read it, and your proxy, or {MIRROR}."
         )
-    return Failure(problem, is_temporary=status in _TEMPORARY_STATUSES, wait_s=wait_s)
+    return Failure(
+        problem + explanation,
+        is_temporary=status in _TEMPORARY_STATUSES,
+        is_forbidden=status == HTTPStatus.FORBIDDEN,
+        wait_s=wait_s,
+    )
 
 
 def demanded_wait_s(headers: Mapping[str, str]) -> float:

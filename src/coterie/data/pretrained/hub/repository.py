@@ -23,6 +23,7 @@ from coterie.data.pretrained.hub.failures import DamagedFile, classify
 from coterie.data.pretrained.hub.retries import PATIENCE_S, patiently
 from coterie.data.pretrained.hub.streams import NoRanges, stream
 from coterie.data.pretrained.model_cache import cache_folder
+from coterie.debug_log import log_fallback
 from coterie.errors import format_size
 from coterie.machine.atomic_file import atomic_write, replace_file
 from coterie.machine.keep_awake import keep_awake
@@ -105,6 +106,7 @@ class Repository:
                 return cached
             if failure is None or failure.is_temporary or failure.is_disk_full:
                 raise
+            log_fallback(f"{file} is downloaded by huggingface_hub.")
         return self._download_with_library(file, etag, cached)
 
     def remember(self, commit: str) -> None:
@@ -172,6 +174,9 @@ class Repository:
             path.unlink()
             blob.unlink(missing_ok=True)
             raise DamagedFile.named(f"{self.name}/{file}")
+        if ETAG.fullmatch(etag) and path != cached and blob.with_suffix(".incomplete").exists():
+            with download_lock(blob, "HF_HUB_CACHE"):
+                blob.with_suffix(".incomplete").unlink(missing_ok=True)
         return path
 
     def _resume(self, file: str, commit: str, etag: str, num_bytes: int | None) -> Path | None:

@@ -33,21 +33,25 @@ _jitter = random.Random()  # The global generator belongs to the user's script.
 class Patience:
     """Retries a download with exponential backoff, until it has stalled for `limit_s`."""
 
-    def __init__(self, what: str, limit_s: float = PATIENCE_S) -> None:
+    def __init__(self, what: str, limit_s: float = PATIENCE_S, max_refusals: int = 0) -> None:
         self._what = what
         self._limit_s = limit_s
+        self._max_refusals = max_refusals
         self.renew()
 
     def renew(self) -> None:
         """Record progress."""
         self._since_s = time.monotonic()
         self._delay_s = 1.0
+        self._num_refusals = 0
         self._has_told = False
 
     def wait_or_raise(self, error: Exception) -> None:
         """Wait for the next attempt, or raise the error if there is no point in one."""
         failure = classify(error)
-        if failure is None or not failure.is_temporary:
+        if failure and failure.is_forbidden and self._num_refusals < self._max_refusals:
+            self._num_refusals += 1
+        elif failure is None or not failure.is_temporary:
             raise error
         is_offline = failure.is_unconnected and not hub_has_responded.is_set()
         limit_s = min(self._limit_s, FIRST_CONTACT_S) if is_offline else self._limit_s

@@ -9,6 +9,9 @@ from coterie.data.pretrained.hub.failures import ShortResponse
 from coterie.data.pretrained.hub.retries import PATIENCE_S, Patience, session, timeouts_s
 
 MAX_REQUEST_BYTES = 8 << 30  # The Hub's servers refuse responses of more than 50 GB.
+MAX_REFUSALS = (
+    3  # The CDN refuses an expired link with status 403, and each attempt gets a new one.
+)
 
 
 class NoRanges(Exception):
@@ -24,7 +27,7 @@ def stream(
         NoRanges: If the server ignores ranges, unless `is_end` says that the span ends with the
             file. In that case, the bytes before it are skipped.
     """
-    patience = Patience(what, patience_s)
+    patience = Patience(what, patience_s, MAX_REFUSALS)
     while span:
         try:
             for chunk in _request(url, span, is_end):

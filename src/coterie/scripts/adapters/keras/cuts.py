@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from coterie.agents.profiling.tensors import tensors_in
+from coterie.debug_log import log_fallback
 from coterie.scripts.user_loop.steps.micro_batches import NUM_FILLER
 from coterie.tasks.keras import keep_mask, keras_layers
 
@@ -140,6 +141,7 @@ def find_obstacle(
                 pairs = zip(tensors_in(expected), tensors_in(found), strict=True)
                 is_same = all(_is_close(*pair, model.compute_dtype) for pair in pairs)
             except Exception:  # The model needs the whole batch.
+                log_fallback("The model failed on a part of a batch.")
                 is_same = False
             if not is_same:
                 return "a part of a batch gave other predictions or states than the whole in a test"

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from coterie.debug_log import log_fallback
 from coterie.scripts.ranks.restore.capture import (
     SEPARATOR,
     TRAINED,
@@ -83,6 +84,7 @@ class Assignment:
                 else:
                     value = self._mutable(path, own, kind, name, content, is_equal)
         except Exception:
+            log_fallback(f"{path} cannot be restored.")
             self.lost.append(path)
         if old is not MISSING and value is not old and not is_equal:
             self.replaced.add(path.rpartition(SEPARATOR)[2].strip("[]"))

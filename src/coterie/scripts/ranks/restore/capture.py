@@ -30,6 +30,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from coterie.debug_log import log_fallback
 from coterie.errors import CheckpointError
 from coterie.scripts.ranks.restore.generators import GENERATOR_TYPES, read_generator
 from coterie.scripts.user_loop.state.script_variables import is_own_module
@@ -130,6 +131,7 @@ class Capture:
         except CheckpointError:
             raise
         except Exception:  # An unusual object must not prevent saving all others.
+            log_fallback(f"{path} cannot be saved.")
             kind = "opaque"
             content = None
         self.state.nodes[path] = json.dumps([kind, type_name(value), content])
