@@ -97,6 +97,8 @@ def test_predict_reads_raw_typed_and_repeated_values(values):
         ({"fp32": [1], "shape": (1 << 40, 3)}, "exceeds the limit"),
         ({"fp32": [1], "shape": (-1, 3)}, "dimensions, each from 1"),
         ({"fp64": [1, 2, 3]}, "the field for FP32 has 0"),
+        ({"fp32": [1, 2, 3, 4]}, "needs 3 values"),
+        ({"fp32": [1, 2], "shape": (1 << 40, 3)}, "exceeds the limit"),
         ({"dtype": 14}, "unsupported dtype"),
         ({"fp32": [1], "output_filter": ["scores"]}, "must be 'output'"),
         ({"fp32": [1], "spec": SUMS | {"version": {"value": 0}}}, "has version 7"),
@@ -131,3 +133,8 @@ def test_metadata_and_health_follow_a_replaced_model():
     app.is_ready = False
     assert translate(app, "ServerLive").value
     assert not translate(app, "ServerReady").value
+
+
+@pytest.mark.parametrize(("values", "total"), [([1, 4], 9), ([], 0)])
+def test_predict_restores_the_values_that_tensorflow_omits(values, total):
+    assert predict(fp32=values).outputs["output"].fp32 == [total, -total]

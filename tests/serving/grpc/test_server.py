@@ -143,3 +143,23 @@ def test_a_missing_package_names_the_extra(monkeypatch, hidden):
     check_serve_options(ServeOptions(), 1)
     with pytest.raises(JobError, match=r"coterie\[grpc\]"):
         check_serve_options(ServeOptions(grpc_port=0), 1)
+
+
+def test_health_checks_know_the_services():
+    names = ("tensorflow.serving.PredictionService", "other")
+    known, unknown = (make_request("Check", service=each).SerializeToString() for each in names)
+    with connected(SumModel()) as (channel, _):
+        check = channel.unary_unary(PATHS["Check"])
+        assert check(known) == b"\x08\x01"
+        assert check.future(unknown).code() == grpc.StatusCode.NOT_FOUND
+        assert next(channel.unary_stream(PATHS["Watch"])(unknown)) == b"\x08\x03"
+
+
+def test_watch_reports_changes_without_a_token(monkeypatch):
+    monkeypatch.setattr("coterie.serving.grpc.server.WATCH_EVERY_S", 0.01)
+    with connected(SumModel(), access=Access("long-secret")) as (channel, server):
+        statuses = channel.unary_stream(PATHS["Watch"])(b"")
+        assert next(statuses) == b"\x08\x01"
+        server._app.is_ready = False
+        assert next(statuses) == b"\x08\x02"
+        assert not server._app.figures.num_by_status

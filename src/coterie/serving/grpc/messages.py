@@ -16,6 +16,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 _MESSAGES = """
 Empty:
 Flag: 1 bool value
+HealthRequest: 1 string service
 Health: 1 int32 status
 Model: 1 string name, 2 string version
 Server: 1 string name, 2 string version, 3 string[] extensions

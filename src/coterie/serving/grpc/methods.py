@@ -22,6 +22,7 @@ INFER = "/v2/{}/infer"
 MAX_DIMENSIONS = 32
 SERVING = 1
 NOT_SERVING = 2
+SERVICE_UNKNOWN = 3
 SIGNATURES_TYPE = "type.googleapis.com/tensorflow.serving.SignatureDefMap"
 _TF_DATATYPES = {MESSAGES["TfTensor"](dtype=tf).dtype: v2 for v2, tf in TENSORFLOW_TYPES.items()}
 # Protobuf has no small integers, so they travel in the field of a wider type.
@@ -76,9 +77,18 @@ async def _health(route: str, call: Call, request: Any) -> Any:
     return MESSAGES["Flag"](value=response.status == 200)
 
 
-async def _standard_health(call: Call, request: Any) -> Any:
+async def _health_status(call: Call, request: Any) -> Any:
+    if request.service and request.service not in {path.split("/")[1] for path in METHODS}:
+        return MESSAGES["Health"](status=SERVICE_UNKNOWN)
     is_ready = (await _health("/readyz", call, request)).value
     return MESSAGES["Health"](status=SERVING if is_ready else NOT_SERVING)
+
+
+async def _standard_health(call: Call, request: Any) -> Any:
+    response = await _health_status(call, request)
+    if response.status == SERVICE_UNKNOWN:
+        raise Refusal(404, f"There is no service {request.service!r:.80}. Leave the name empty.")
+    return response
 
 
 async def _metadata(kind: str, route: str, call: Call, request: Any) -> Any:
@@ -133,20 +143,23 @@ async def _infer(call: Call, request: Any) -> Any:
     return response
 
 
-def _read_tf_tensor(name: str, tensor: Any) -> tuple[dict[str, Any], bytes, int]:
-    """Return a tensor's description, its binary values, and how often these are repeated."""
+def _read_tf_tensor(name: str, tensor: Any) -> tuple[dict[str, Any], bytes, bytes, int]:
+    """Return a tensor's description, its binary values, the last one, and its repeats."""
     if (datatype := _TF_DATATYPES.get(tensor.dtype)) is None:
         raise Refusal(400, f"{name!r} has an unsupported dtype. Use that of the model's metadata.")
     shape = [each.size for each in tensor.tensor_shape.dim]
     described = {"name": name, "datatype": datatype, "shape": shape}
     if datatype != "BYTES" and (data := tensor.tensor_content):
-        return described, data, 1
+        return described, data, b"", 0
     values = getattr(tensor, _TF_WIDER.get(datatype, datatype).lower())
     datatype = "UINT16" if datatype == "FP16" else datatype  # The field holds their bits.
     num_values = _num_values(name, shape)
-    if len(values) == 1:  # TensorFlow fills the shape with a single value.
-        return described, _binary(name, datatype, values, 1), num_values
-    return described, _binary(name, datatype, values, num_values), 1
+    # TensorFlow omits trailing repeats, and all values of a tensor of zeros.
+    if {field.name for field, _ in tensor.ListFields()} <= {"dtype", "tensor_shape"}:
+        values = [b"" if datatype == "BYTES" else 0]
+    num_given = min(len(values), num_values) or num_values
+    data = _binary(name, datatype, values, num_given)
+    return described, data, _binary(name, datatype, values[-1:], 1), num_values - num_given
 
 
 def _write_tf_tensor(tensor: Any, data: bytes, name: str, datatype: str, shape: list[int]) -> None:
@@ -163,8 +176,8 @@ async def _predict(call: Call, request: Any) -> Any:
     spec = request.model_spec
     signature = check_signature(spec.signature_name)
     given = [_read_tf_tensor(*each) for each in request.inputs.items()]
-    call.app.bodies.check_size(sum(len(data) * repeats for _, data, repeats in given))
-    inputs = [(tensor, data * repeats) for tensor, data, repeats in given]
+    call.app.bodies.check_size(sum(len(data) + len(last) * num for _, data, last, num in given))
+    inputs = [(tensor, data + last * num) for tensor, data, last, num in given]
     del given
     options = {"outputs": [{"name": name} for name in request.output_filter]}
     headers = [(SIGNATURE, signature.encode())]
@@ -188,10 +201,13 @@ async def _signatures(call: Call, request: Any) -> Any:
 _V1 = "/tensorflow.serving"
 _V2 = "/inference.GRPCInferenceService"
 _CHECK = "/grpc.health.v1.Health/Check"
-OPEN_METHODS = (_CHECK, f"{_V2}/ServerLive", f"{_V2}/ServerReady")  # Probes send no token.
+WATCH = "/grpc.health.v1.Health/Watch"
+# Probes send no token.
+OPEN_METHODS = (_CHECK, WATCH, f"{_V2}/ServerLive", f"{_V2}/ServerReady")
 # For each method, the type of its request and the function that responds.
 METHODS: dict[str, tuple[str, Callable[[Call, Any], Awaitable[Any]]]] = {
-    _CHECK: ("Empty", _standard_health),
+    _CHECK: ("HealthRequest", _standard_health),
+    WATCH: ("HealthRequest", _health_status),
     f"{_V2}/ServerLive": ("Empty", partial(_health, "/livez")),
     f"{_V2}/ServerReady": ("Empty", partial(_health, "/readyz")),
     f"{_V2}/ServerMetadata": ("Empty", partial(_metadata, "Server", "/v2")),

@@ -14,7 +14,7 @@ from coterie.errors import JobError, quoted
 from coterie.machine.addresses import format_host_port
 from coterie.serving.grpc.call import Call, UncountedRefusal
 from coterie.serving.grpc.messages import MESSAGES
-from coterie.serving.grpc.methods import METHODS, OPEN_METHODS
+from coterie.serving.grpc.methods import METHODS, OPEN_METHODS, WATCH
 from coterie.serving.http.application import Application
 from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.http.response import Refusal
@@ -24,6 +24,7 @@ _LOGGER = logging.getLogger("coterie.serving")
 FORWARDED_METADATA = ("authorization", "x-api-key", "origin")
 MAX_TEXT_CHARS = 500  # Clients refuse more than 8 kB of metadata, in which a character may take 12.
 NO_DEADLINE_S = 1e9
+WATCH_EVERY_S = 0.5
 # A Kubernetes Service balances connections, so new replicas get only the clients that reconnect.
 MAX_CONNECTION_AGE_S = 60.0
 STATUS_CODES = {
@@ -42,6 +43,7 @@ class GrpcServer:
     def __init__(self, app: Application, endpoint: Endpoint, max_silence_s: float) -> None:
         self._app = app
         self._num_computing = 0
+        self._is_stopping = False
         options = {
             "grpc.so_reuseport": 0,  # Otherwise a second server would get half of the clients.
             # gRPC's own error names no remedy and is not counted, so it is only the last resort.
@@ -55,6 +57,8 @@ class GrpcServer:
         for path in METHODS:
             service, name = path[1:].split("/")
             handlers = {name: stream(partial(self._handle, path))}
+            if path == WATCH:
+                handlers = {name: grpc.stream_stream_rpc_method_handler(self._watch)}
             generic = grpc.method_handlers_generic_handler(service, handlers)
             self._server.add_generic_rpc_handlers([generic])
         endpoint.sock.close()  # It has reserved the port, which gRPC must bind itself.
@@ -78,6 +82,7 @@ class GrpcServer:
     async def stop(self, delay_s: float, max_silence_s: float) -> None:
         """Refuse new calls after a delay, finish the others, and then drop stalled clients."""
         await asyncio.sleep(delay_s)
+        self._is_stopping = True
         stopping = asyncio.create_task(self._server.stop(NO_DEADLINE_S))
         while not stopping.done():
             was_computing = self._num_computing
@@ -86,10 +91,7 @@ class GrpcServer:
                 await self._server.stop(None)
 
     async def _handle(self, path: str, requests: Any, context: Any) -> bytes:
-        given = context.invocation_metadata()
-        call = Call(
-            self._app, [(k.encode(), v.encode()) for k, v in given if k in FORWARDED_METADATA]
-        )
+        call = self._call(context)
         try:
             response = await self._respond(path, call, context)
         except Refusal as error:
@@ -110,19 +112,47 @@ class GrpcServer:
         context.set_details(str(refusal)[:MAX_TEXT_CHARS])
         return b""
 
-    async def _respond(self, path: str, call: Call, context: Any) -> bytes:
-        kind, respond = METHODS[path]
-        request = MESSAGES[kind]()
-        if path not in OPEN_METHODS:
+    async def _watch(self, requests: Any, context: Any) -> None:
+        """Send the health status whenever it changes, until the server stops."""
+        call = self._call(context)
+        try:
+            request = await self._read(WATCH, call, context)
+        except Refusal as error:
+            await context.abort(STATUS_CODES[error.status], str(error))
+        sent = None
+        while not self._is_stopping:
+            if (status := await METHODS[WATCH][1](call, request)) != sent:
+                await context.write(status.SerializeToString())
+                sent = status
+            await asyncio.sleep(WATCH_EVERY_S)
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "The server is stopping.")
+
+    def _call(self, context: Any) -> Call:
+        given = context.invocation_metadata()
+        return Call(
+            self._app, [(k.encode(), v.encode()) for k, v in given if k in FORWARDED_METADATA]
+        )
+
+    async def _read(self, path: str, call: Call, context: Any) -> Any:
+        request = MESSAGES[METHODS[path][0]]()
+        try:
             self._app.access.check(dict(call.headers))
-            if (data := await context.read()) is grpc.aio.EOF:  # usually after a cancellation
-                raise UncountedRefusal(400, "The call has no message. Send a request.")
-            self._app.bodies.check_size(len(data))
-            try:
-                request.ParseFromString(data)
-            except DecodeError:
-                raise Refusal(400, f"The message is not a valid request for {path}.") from None
-            del data
+        except Refusal:
+            if path in OPEN_METHODS:  # Reading it would let anyone fill the server's memory.
+                return request
+            raise
+        if (data := await context.read()) is grpc.aio.EOF:  # usually after a cancellation
+            raise UncountedRefusal(400, "The call has no message. Send a request.")
+        self._app.bodies.check_size(len(data))
+        try:
+            request.ParseFromString(data)
+        except DecodeError:
+            raise Refusal(400, f"The message is not a valid request for {path}.") from None
+        return request
+
+    async def _respond(self, path: str, call: Call, context: Any) -> bytes:
+        _, respond = METHODS[path]
+        request = await self._read(path, call, context)
         self._num_computing += 1
         try:
             return bytes((await respond(call, request)).SerializeToString())
