@@ -231,6 +231,20 @@ def test_a_folder_of_boxes_does_not_train_a_classifier_of_its_splits():
         image_job(Path(), "", Path())
 
 
+def test_generation_keeps_within_the_cpu_quota(monkeypatch):
+    config = transformers.Qwen3Config(**SIZES, vocab_size=32, num_key_value_heads=2)
+    save_with_words(transformers.Qwen3ForCausalLM(config), Path("model"))
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.setattr("coterie.machine.resources.cpu_quota_cores", lambda root: 1.0)
+    before = torch.get_num_threads()
+    torch.set_num_threads(2)
+    try:
+        coterie.predict("model", table(text=TEXTS[:1]), max_tokens=2)
+        assert torch.get_num_threads() == 1
+    finally:
+        torch.set_num_threads(before)
+
+
 def test_yarn_extends_the_context():
     rope = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 16}
     sizes = {"vocab_size": 32, "num_key_value_heads": 2, "max_position_embeddings": 16}

@@ -6,6 +6,7 @@ Reading the limits is faster and more reliable than measuring the time of steps.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +19,7 @@ from coterie.machine.resources import (
     affinity_cores,
     cgroup_of,
     cgroup_quota_cores,
+    granted_cores,
     read_text,
 )
 
@@ -77,3 +79,13 @@ def make_cores_reader(device: str) -> Callable[[], float | None]:
 def _read_hertz(file: Path) -> int:
     text = read_text(file)
     return int(text) if text.isdecimal() else 0
+
+
+def limit_threads_to_quota() -> None:
+    """Use at most one thread for each granted core, unless the user has chosen their number.
+
+    PyTorch counts the machine's cores, and its spinning threads would use up a container's quota.
+    """
+    limit = max(1, int(granted_cores()))
+    if torch.get_num_threads() > limit and not os.environ.get("OMP_NUM_THREADS"):
+        torch.set_num_threads(limit)

@@ -33,6 +33,7 @@ from coterie.llm.generation.standard_attention import Attention
 from coterie.llm.kernels.packed_matrix import pack_matrices
 from coterie.llm.models.cache_size import cache_name
 from coterie.llm.models.description import blocks_of, text_model
+from coterie.machine.cpu_quota import limit_threads_to_quota
 from coterie.machine.host_copies import to_device
 from coterie.machine.mapped_files import file_backed, release_mapped_pages
 from coterie.machine.precision import FLOAT16_REMEDY
@@ -172,6 +173,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
     part = WholeModel(module.eval(), limits.context_tokens)
     is_tokenwise = _has_tokenwise_adapters(module)
     if part.device.type == "cpu":
+        limit_threads_to_quota()
         _check_adapters(module)
         pack_matrices([part.model])
     watch = functools.partial(part.imitate, lambda: _example(module, 2, limits))
