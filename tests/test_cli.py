@@ -124,10 +124,12 @@ DATA = (
     *("--label", "--ignore", "--objective", "--missing", "--date-order", "--encoding", "--model"),
     *("--validation", "--split-by-time", "--split-by-group", "--forecast", "--series", "--known"),
 )
+START = ("--keys", "--continue", "--device", "--dashboard", "--resume", "--resume-from")
+MAX_NEW_TOKENS = ("--max-new-tokens", "--max-tokens")
 LEARN = (
-    *("--invite", "--share-data", "--backup-on", "--no-encrypt"),
+    *("--invite", "--listen", "--share-data", "--backup-on", "--no-encrypt", *START),
     *("--epochs", "--agents", "--speeds", "--strategy", "--exact", "--name", "--seed"),
-    *("--dashboard", "--memory"),
+    "--memory",
 )
 
 
@@ -154,7 +156,7 @@ def test_commands_and_their_options_are_frozen() -> None:
                 "--seed",
                 "--task",
             ),
-            *("--reward", "--tool", "--max-new-tokens", "--loss", "--columns", "--ignore", "--out"),
+            *("--reward", "--tool", *MAX_NEW_TOKENS, "--loss", "--columns", "--ignore", "--out"),
             *("--runs", "--json"),
         ],
         "finetune": [
@@ -162,7 +164,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--teacher-bits", "--tool", "--call-timeout", "--call-threads"),
             *(
                 "--group-size",
-                "--max-new-tokens",
+                *MAX_NEW_TOKENS,
                 "--temperature",
                 "--kl-penalty",
                 "--skip-cut-off",
@@ -170,6 +172,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--steps", "--lora", "--full", "--full-modules", "--batch", "--lr"),
             *(
                 "--max-length",
+                "--tokens",
                 "--validation",
                 "--encoding",
                 "--columns",
@@ -178,10 +181,10 @@ def test_commands_and_their_options_are_frozen() -> None:
                 "--keep",
                 "--ignore",
             ),
-            *("--template-option", "--system-prompt"),
+            *("--template-option", "--system-prompt", "--system"),
             *("--stages", "--bits"),
             *("--guests", "--rounds", "--compare", "--trust-remote-code", "--dry-run", "--set"),
-            *("--resume", "--resume-from", "--runs", "--json", "--plain"),
+            *("--runs", "--json", "--plain"),
         ],
         "schema": ["file", "--json"],
         "demo": ["what", "--dashboard", "--runs", "--json", "--plain"],
@@ -193,12 +196,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             "paths",
             *DATA,
             *LEARN,
-            "--keys",
-            "--continue",
-            "--set",
-            "--engine",
-            "--resume",
-            "--resume-from",
+            *("--steps", "--batch", "--lr", "--dry-run", "--set", "--engine"),
             "--runs",
             "--json",
             "--plain",
@@ -208,7 +206,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             "files",
             *MODEL,
             *(*BATCH, "--out", "--id", "--outputs", "--probabilities", "--resume", "--max-errors"),
-            *("--max-tokens", "--temperature", "--top-p", "--seed", "--schema"),
+            *(*MAX_NEW_TOKENS, "--temperature", "--top-p", "--seed", "--schema"),
             *("--bits", "--memory", "--stages"),
             "--runs",
             "--json",
@@ -216,7 +214,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         "chat": [
             *("source", "message", "--image"),
             *(*MODEL, "--agents", "--memory", "--stages", "--bits", "--speculation", "--draft"),
-            *("--context", "--system", "--temperature", "--max-tokens", "--seed", "--document"),
+            *("--context", "--system-prompt", "--system", "--temperature", *MAX_NEW_TOKENS),
+            *("--seed", "--document"),
             *("--runs", "--json"),
         ],
         "export": ["source", "--to", *MODEL, "--out", "--runs", "--json", "--merge"],
@@ -234,6 +233,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             "--cluster",
             "--set",
             *("--model", "--agents", "--memory", "--stages", "--bits", "--full", "--batch"),
+            "--max-length",
             "--tokens",
             "--measure",
             "--serve",
@@ -244,8 +244,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         "deploy": [],
         "place": ["cluster", "--json"],
         "run": [
-            *("words", *LEARN, "--ranks", "--script-mode", "--restore-from", "--resume"),
-            *("--resume-from", "--alone", "--set", "--engine", "--runs", "--json", "--plain"),
+            *("words", *LEARN, "--ranks", "--script-mode", "--restore-from"),
+            *("--alone", "--set", "--engine", "--runs", "--json", "--plain"),
         ],
         "simulate": [
             *("path", "--cluster", "--set", "--epochs", "--kill", "--failures", "--dashboard"),
@@ -253,7 +253,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "join": [
             *("endpoint", "words", "--key", "--name", "--root", "--threads", "--allow", "--data"),
-            *("--yes", "--wait", "--edge", "--runs", "--accept-code", "--memory"),
+            *("--yes", "--wait", "--edge", "--runs", "--accept-code", "--device", "--memory"),
             *("--all-gpus", "--at", "--stay", "--yield-above", "--pause-when", "--only"),
         ],
         "pool": ["--listen", "--yield-above", "--engine", "--ray-address", "--dashboard", "--json"],
@@ -272,14 +272,14 @@ def test_commands_and_their_options_are_frozen() -> None:
         "pairings": ["--revoke", "--json"],
         "cache": ["--json"],
         "federate": [
-            *("path", "--keys", "--continue"),
-            *("--simulate", "--invite", "--dashboard", "--set", "--resume", "--resume-from"),
+            *("path", *START),
+            *("--simulate", "--invite", "--set"),
             *("--runs", "--json", "--plain"),
         ],
         "up": [
             *("path", "args", "--set", *LEARN, "--ranks", "--script-mode", "--restore-from"),
-            *("--keys", "--continue", "--wait", "--listen", "--ship", "--key-minutes"),
-            *("--resume", "--resume-from", "--runs", "--json", "--plain"),
+            *("--wait", "--ship", "--key-minutes"),
+            *("--runs", "--json", "--plain"),
         ],
         "keys": ["folder", "--job", "--json"],
         "health": ["--max-silence-s", "--json"],

@@ -52,6 +52,7 @@ def test_every_option_of_the_command_is_an_argument():
         "changed_keys",
         "resume_from",
         "no_encrypt",
+        *("continues", "device", "keys", "listen"),
     }
 
 
@@ -168,3 +169,9 @@ def test_the_example_of_the_manual_runs():
     code, names = re.search(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1], {}
     exec(re.sub(r"HuggingFaceTB/[\w-]+", "base", code), names)
     assert names["result"].summary["epochs"] == 2
+
+
+def test_continue_starts_a_run_then_leaves_it_and_then_extends_it():
+    runs = [finetune("--continue", "--no-compare", f"--steps={n}")[0] for n in (2, 2, 3)]
+    assert [each["steps"] for each in runs] == [2, 2, 3]
+    assert len([*Path("runs").glob("*/events.jsonl")]) == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Sequence
+from copy import copy
 from pathlib import PurePath
 from textwrap import dedent, indent
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 from coterie.cli.help_sections import SECTIONS, group_options
+from coterie.cli.option_groups import SYNONYMS
 
 MAX_TERM_COLUMNS = 31  # The two forms of a switch must fit on one line.
 Rows = list[tuple[str, str]]  # what users type, and its description in Markdown
@@ -38,13 +40,29 @@ class Group(TyperGroup):
 
 def parameter_sections(command: str, parameters: Sequence[Any]) -> dict[str, list[Any]]:
     """Return a command's visible arguments and options by section."""
-    shown = [each for each in parameters if not each.hidden]
+    shown = [row for each in parameters if not each.hidden for row in _as_shown(each)]
     options = {each.opts[0]: each for each in shown if not _is_argument(each)}
     sections = {"Arguments": [each for each in shown if _is_argument(each)]} | {
         title: [options[name] for name in names]
         for title, names in group_options(command, [*options]).items()
     }
     return {title: found for title, found in sections.items() if found}
+
+
+def _as_shown(parameter: Any) -> list[Any]:
+    """Return a parameter for each line that this one has in the help."""
+    first = copy(parameter)
+    first.opts = parameter.opts[:1]
+    if parameter.opts == [
+        "--set",
+        "--engine",
+    ]:  # They are one option, so that they keep their order.
+        engine = copy(parameter)
+        engine.opts = ["--engine"]
+        engine.metavar = "local|ray"
+        engine.help = "Start the agents on this machine or on a Ray cluster."
+        return [first, engine]
+    return [first if tuple(parameter.opts) in SYNONYMS else parameter]
 
 
 def parameter_term(parameter: Any) -> str:

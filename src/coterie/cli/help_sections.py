@@ -31,7 +31,7 @@ EVERYDAY = "Options"
 OTHERS = "More options"
 _TRAINING = {
     "Several agents": "agents strategy exact ranks script-mode restore-from stages memory speeds",
-    "Other machines": "invite share-data backup-on no-encrypt key-minutes keys",
+    "Other machines": "invite listen engine share-data backup-on no-encrypt key-minutes keys",
     "Resuming": "resume resume-from continue",
 }
 _DATA = (
@@ -47,12 +47,13 @@ _OUTPUT = {"Output": "dashboard runs json plain help"}
 # An option is in the first section that names it. Commands with few options have one section.
 OPTION_SECTIONS = {
     "train": {
-        EVERYDAY: "epochs agents invite resume name set seed",
+        EVERYDAY: "epochs agents device invite resume name set dry-run",
+        "Training": "steps batch lr seed",
         "Tables and images": _DATA,
         **_TRAINING,
     },
     "finetune": {
-        EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
+        EVERYDAY: "name epochs lora full bits agents device invite resume dry-run",
         "Training": "steps batch lr full-modules max-length seed compare trust-remote-code set",
         "Data": "validation encoding columns label objective keep ignore system-prompt "
         "template-option",
@@ -62,12 +63,12 @@ OPTION_SECTIONS = {
         "Calls of rewards and tools": "reward-weight call-timeout call-threads",
         **_TRAINING,
     },
-    "run": {EVERYDAY: "agents invite exact resume name epochs seed alone set", **_TRAINING},
-    "up": {EVERYDAY: "wait listen ship agents resume name epochs seed set", **_TRAINING},
-    "federate": {EVERYDAY: "simulate invite resume set", **_TRAINING},
+    "run": {EVERYDAY: "agents device invite exact resume name epochs seed alone set", **_TRAINING},
+    "up": {EVERYDAY: "wait listen ship agents device resume name epochs seed set", **_TRAINING},
+    "federate": {EVERYDAY: "simulate device invite resume set", **_TRAINING},
     "join": {
         EVERYDAY: "at key accept-code name stay wait",
-        "This machine": "all-gpus memory threads yield-above pause-when root allow only",
+        "This machine": "device all-gpus memory threads yield-above pause-when root allow only",
         "Federated learning": "data yes edge",
     },
     "submit": {
@@ -81,7 +82,7 @@ OPTION_SECTIONS = {
     },
     "predict": {
         EVERYDAY: "out id outputs probabilities resume max-errors encoding",
-        "Language models": "max-tokens temperature top-p seed schema bits memory stages",
+        "Language models": "max-new-tokens temperature top-p seed schema bits memory stages",
         **_MACHINES,
         **_LOADING,
     },
@@ -94,7 +95,7 @@ OPTION_SECTIONS = {
         **_LOADING,
     },
     "chat": {
-        EVERYDAY: "image document system temperature max-tokens seed",
+        EVERYDAY: "image document system-prompt temperature max-new-tokens seed",
         **_LOADING,
         **_LARGE,
         **_SPECULATION,
@@ -110,7 +111,7 @@ OPTION_SECTIONS = {
     },
     "plan": {
         EVERYDAY: "cluster measure serve budget epsilon set",
-        "Language models": "model agents memory stages bits full batch tokens",
+        "Language models": "model agents memory stages bits full batch max-length",
     },
     "deploy kubernetes": {
         EVERYDAY: "out agents gpu serve name namespace using set force",

@@ -10,6 +10,12 @@ from typing import Any, get_type_hints
 
 Command = Callable[..., None]
 
+# Commands accept both spellings of these options, and their help shows the first.
+SYSTEM_PROMPT_FLAGS = ("--system-prompt", "--system")
+MAX_NEW_TOKENS_FLAGS = ("--max-new-tokens", "--max-tokens")
+MAX_LENGTH_FLAGS = ("--max-length", "--tokens")
+SYNONYMS = (SYSTEM_PROMPT_FLAGS, MAX_NEW_TOKENS_FLAGS, MAX_LENGTH_FLAGS)
+
 
 def expand_options(options_class: type[Any]) -> Callable[[Command], Command]:
     """Replace a command's parameter of this dataclass type with one option per field.

@@ -93,8 +93,7 @@ EngineOverrides = Annotated[
         *("--set", "--engine"),
         metavar="KEY=VALUE",
         help="Override a key of the job, such as `batch=128`. Can be repeated, and takes "
-        "precedence over the other options. `--engine ray` is short for `--set "
-        "engine.kind=ray`, which trains on a Ray cluster.",
+        "precedence over the other options.",
     ),
 ]
 ENGINE_KINDS = ("local", "ray")

@@ -6,7 +6,7 @@ import importlib
 import re
 import textwrap
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from coterie.launch.evaluation.probes import Probe
     from coterie.launch.jobs.finetune import FinetuningJob
     from coterie.launch.jobs.task_job import TaskJob
+    from coterie.runs.folder.job_runs import JobRuns
     from coterie.training.learner import ModelLearner
 
 MAX_SHOWN_CHARS = 300
@@ -178,6 +179,7 @@ class Finetuning(ReadyJob):
         settings: FinetuneSettings,
         runs: Path,
         write_output: WriteOutput,
+        choose_run: Callable[[JobRuns, Path | None], Path | None] = lambda _, given: given,
     ) -> ReadyJob:
         """Load the job file, and show the base model's response unless `on_built` will."""
         from coterie.config.job import load_job
@@ -189,7 +191,7 @@ class Finetuning(ReadyJob):
 
         job = settings.with_invitation(load_job(path), settings.changed_keys)
         own = JobRuns(job, path, runs, is_generated=True)
-        resume_path = own.resume_path(settings.resume, settings.resume_from)
+        resume_path = choose_run(own, own.resume_path(settings.resume, settings.resume_from))
         job = own.recorded(resume_path)
         if not isinstance(prepared, FinetuningJob):
             return ReadyJob(job, resume_path, write_output)

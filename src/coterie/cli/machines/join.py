@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coterie.cli.deployment.containers import is_listening, wait_until
-from coterie.cli.machines.machine_options import YieldAbove
+from coterie.cli.machines.machine_options import Device, YieldAbove, use_device
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, Memory, RunsFolder, command_output
 from coterie.errors import JobError, JoinError
@@ -110,6 +110,7 @@ class LendOptions(GuestOptions):
             "account can do.",
         ),
     ] = False
+    device: Device = ""
     memory: Memory = None
     all_gpus: Annotated[
         bool,
@@ -216,6 +217,7 @@ def join(
         if options.stay:
             _stay(target, name, options)
             return
+        use_device(options.device)
         os.environ.update(limit_environment(options.memory))
         if not is_address:
             endpoint, key = _redeem(target, _choose_name(name), options)
@@ -242,6 +244,11 @@ def _check_options(target: str, is_address: bool, name: str | None, options: Len
     if options.has_stay_options and not options.stay:
         raise JobError("--yield-above and --pause-when need --stay. Add it, or remove them.")
     check_share(options.yield_above)
+    if options.device and options.stay:
+        raise JobError(
+            "--stay lends the same devices to all owners. Remove --device, and choose them with "
+            "COTERIE_DEVICE=cpu or CUDA_VISIBLE_DEVICES."
+        )
     if options.is_guest and (options.accept_code or name):
         raise JobError(_NOT_FOR_GUESTS)
     if options.only and (options.is_guest or options.accept_code or "*" in (options.allow or ())):

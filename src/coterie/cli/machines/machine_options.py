@@ -1,12 +1,25 @@
-"""The options that concern the other machines of a run."""
+"""The options that concern the devices and the other machines of a run."""
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from typing import Annotated
 
 import typer
 
+from coterie.errors import JobError
+from coterie.machine import devices
+from coterie.machine.resources import DEVICE_VARIABLE
+
+Device = Annotated[
+    str,
+    typer.Option(
+        metavar="DEVICE",
+        help="The device to compute on, such as `cpu`, `mps` or `cuda:0`. Defaults to a GPU if "
+        "there is one.",
+    ),
+]
 Invite = Annotated[
     bool,
     typer.Option(
@@ -29,6 +42,14 @@ class MachineOptions:
     """The options for other machines, which all commands that train with agents have."""
 
     invite: Invite = False
+    listen: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Let other machines join at this address, with a key or an invitation. For `up` "
+            "and `--invite`, it defaults to this machine's address and a free port.",
+        ),
+    ] = ""
     share_data: Annotated[
         bool | None,
         typer.Option(
@@ -51,3 +72,20 @@ class MachineOptions:
             help="Do not encrypt the traffic between agents. Use this only on a trusted network.",
         ),
     ] = False
+
+
+def use_device(name: str) -> None:
+    """Apply `--device` to this process and its children, before any of them starts a driver."""
+    if not name:
+        return
+    os.environ.pop(DEVICE_VARIABLE, None)
+    if name == "cpu":  # Scripts that choose their own device must not find a GPU either.
+        os.environ.update(dict.fromkeys((devices.CUDA_VARIABLE, devices.HIP_VARIABLE), "-1"))
+    else:
+        gpus = {f"cuda:{index}": gpu for index, gpu in enumerate(devices.visible_gpus())}
+        known = sorted({"cpu", devices.find_devices().kind, *gpus})
+        if name not in known:
+            raise JobError(f"PyTorch offers no device {name!r} here. Use {' or '.join(known)}.")
+        if name in gpus:
+            os.environ.update(devices.gpu_environment([gpus[name]]))
+    os.environ[DEVICE_VARIABLE] = name.partition(":")[0]

@@ -10,6 +10,7 @@ from typer import Option
 
 from coterie.cli.machines.machine_options import Invite
 from coterie.cli.models.model_options import Bits, ModelOptions, RayAddress
+from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS
 from coterie.cli.output import Encoding, Memory
 from coterie.launch.inference.batch_settings import BatchSettings, PredictSettings
 
@@ -52,7 +53,8 @@ class PredictOptions(BatchOptions, PredictSettings):
         int, Option(metavar="N", min=0, help="Give up to N bad rows an `error`, and continue.")
     ] = 0
     max_tokens: Annotated[
-        int | None, Option(metavar="N", min=1, help="Cut responses off after N tokens.")
+        int | None,
+        Option(*MAX_NEW_TOKENS_FLAGS, metavar="N", min=1, help="Cut responses off after N tokens."),
     ] = None
     temperature: Annotated[
         float,

@@ -16,7 +16,7 @@ import typer
 
 from coterie.cli.models.model_options import Source
 from coterie.cli.models.serve_options import SplitOptions
-from coterie.cli.option_groups import expand_options
+from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS, SYSTEM_PROMPT_FLAGS, expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.errors import JobError
 from coterie.launch.inference.chat import MAX_TOKENS, ChatSettings, open_conversation
@@ -40,7 +40,12 @@ class ChatOptions(SplitOptions, ChatSettings):
     """The options of `coterie chat`."""
 
     system: Annotated[
-        str, typer.Option(metavar="TEXT", help="The system message that starts the conversation.")
+        str,
+        typer.Option(
+            *SYSTEM_PROMPT_FLAGS,
+            metavar="TEXT",
+            help="The system message that starts the conversation.",
+        ),
     ] = ""
     temperature: Annotated[
         float,
@@ -51,7 +56,10 @@ class ChatOptions(SplitOptions, ChatSettings):
     max_tokens: Annotated[
         int | None,
         typer.Option(
-            metavar="N", min=1, help=f"The maximum length of a response. Defaults to {MAX_TOKENS}."
+            *MAX_NEW_TOKENS_FLAGS,
+            metavar="N",
+            min=1,
+            help=f"The maximum length of a response. Defaults to {MAX_TOKENS}.",
         ),
     ] = None
     seed: Annotated[
@@ -200,7 +208,7 @@ def _respond(
         thought = {"reasoning": transcript.reasoning} if transcript.reasoning else {}
         write_json({"response": transcript.text, **thought, "finish_reason": reason}, ())
     elif reason == "length":
-        remedy = "Raise --max-tokens" if num_tokens == max_tokens else "The context is full"
+        remedy = "Raise --max-new-tokens" if num_tokens == max_tokens else "The context is full"
         _warn(f"The response was cut off after {num_tokens} tokens. {remedy}.")
 
 

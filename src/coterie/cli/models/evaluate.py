@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from coterie.cli.models.batch_options import BatchOptions
-from coterie.cli.option_groups import expand_options
+from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS, expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
@@ -89,6 +89,7 @@ class EvaluateOptions(BatchOptions):
     max_new_tokens: Annotated[
         int | None,
         typer.Option(
+            *MAX_NEW_TOKENS_FLAGS,
             metavar="N",
             min=1,
             help="Cut responses off after N tokens. Defaults to the run's limit, or else to 256.",

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from coterie.cli.machines.machine_options import Device
 from coterie.cli.output import complete_run
 from coterie.launch.inference.settings import ModelSettings
 
@@ -65,14 +66,7 @@ class ModelOptions(ModelSettings):
             "if no job file names one, as for runs of a script.",
         ),
     ] = ""
-    device: Annotated[
-        str,
-        typer.Option(
-            metavar="DEVICE",
-            help="The device to compute on, such as `cpu`, `mps` or `cuda:0`. Defaults to a GPU if "
-            "there is one.",
-        ),
-    ] = ""
+    device: Device = ""
     use: Annotated[
         list[str] | None,
         typer.Option(

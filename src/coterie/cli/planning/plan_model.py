@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coterie.cli.option_groups import MAX_LENGTH_FLAGS
 from coterie.errors import JobError, format_size
 
 if TYPE_CHECKING:
@@ -24,8 +25,8 @@ def _option(text: str, *names: str, **settings: Any) -> Any:
     return typer.Option(*names, help=text, **settings)
 
 
-def _count(text: str) -> Any:
-    return _option(text, metavar="N", min=1, max=1 << 20)
+def _count(text: str, *flags: str) -> Any:
+    return _option(text, *flags, metavar="N", min=1, max=1 << 20)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,13 +49,17 @@ class ModelPlanOptions:
     batch: Annotated[int | None, _count("The examples in one step. Defaults to 8.")] = None
     tokens: Annotated[
         int | None,
-        _count("The tokens of an example or a conversation. Defaults to 256, or 1024 for serving."),
+        _count(
+            "The tokens of an example or a conversation. Defaults to 256, or 1024 for serving.",
+            *MAX_LENGTH_FLAGS,
+        ),
     ] = None
 
     def given(self, *names: str) -> str:
         """Return the first of these options that was given, or of all if none are named."""
         names = names or tuple(each.name for each in fields(ModelPlanOptions))
-        return next((f"--{name}" for name in names if getattr(self, name)), "")
+        flag = next((f"--{name}" for name in names if getattr(self, name)), "")
+        return MAX_LENGTH_FLAGS[0] if flag in MAX_LENGTH_FLAGS else flag
 
 
 def plan_model(options: ModelPlanOptions, cluster: Path | None, serves: bool) -> ModelPlan:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import gc
 import os
 import re
-from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass, fields
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, get_args
 
 import typer
 
-from coterie.cli.option_groups import expand_options
+from coterie.cli.machines.machine_options import use_device
+from coterie.cli.option_groups import MAX_LENGTH_FLAGS, SYSTEM_PROMPT_FLAGS, expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
@@ -28,8 +30,7 @@ from coterie.cli.training.objective_options import ObjectiveOptions
 from coterie.cli.training.train import (
     FederateFlags,
     LearnOptions,
-    ResumeFromOption,
-    ResumeOption,
+    Steps,
     federate_and_exit,
     launch_and_exit,
 )
@@ -64,9 +65,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             "small file gets up to 10.",
         ),
     ] = None
-    steps: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Stop after N optimizer steps.")
-    ] = None
+    steps: Steps = None
     lora: Annotated[
         int | None,
         typer.Option(
@@ -106,6 +105,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
     max_length: Annotated[
         int | None,
         typer.Option(
+            *MAX_LENGTH_FLAGS,
             metavar="N",
             min=2,
             help="Truncate conversations, and split texts, after N tokens. Defaults to 1024, or "
@@ -164,6 +164,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
     system_prompt: Annotated[
         str | None,
         typer.Option(
+            *SYSTEM_PROMPT_FLAGS,
             metavar="TEXT",
             help="The system prompt of every conversation that has none. The trained model and its "
             "exports keep it.",
@@ -216,8 +217,6 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
         ),
     ] = False
     changed_keys: Overrides = None
-    resume: ResumeOption = False
-    resume_from: ResumeFromOption = None
 
     def settings(self) -> FinetuneSettings:
         from coterie.config.overrides import with_overrides
@@ -316,26 +315,25 @@ def finetune(
         coterie finetune models/base --guests north,south --invite
     """
     data = data or []
-    with (
-        command_output(as_json) as write_output,
-        timing_command(),
-        options.early_processes(data),
-        keep_awake(),
-    ):
-        if options.dry_run and (options.resume or options.resume_from or options.dashboard):
-            raise JobError(
-                "--dry-run starts no run to resume or to show. Remove one of the options."
-            )
-        if options.dry_run and options.invite:
-            raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
+    with command_output(as_json) as write_output, timing_command(), ExitStack() as stack:
+        use_device(options.device)
+        stack.enter_context(options.early_processes(data))
+        stack.enter_context(keep_awake())
+        if options.dry_run:
+            options.check_dry_run()
         settings = options.settings()
+        # A run that is continued must keep its examples and its starting point.
+        written = replace(settings, resume=options.resume or options.continues)
         with rare_collections():
-            path, prepared = write_job(model, data, settings, runs, write_output, options.dry_run)
+            path, prepared = write_job(model, data, written, runs, write_output, options.dry_run)
             gc.freeze()  # The next collection would scan all imported modules.
         if options.dry_run:
             _show_dry_run(path, prepared, write_output)
             return
-        run = Finetuning.start(path, prepared, settings, runs, write_output)
+        choose_run = partial(options.resume_or_exit, write_output=write_output)
+        run = Finetuning.start(path, prepared, settings, runs, write_output, choose_run)
+        options.check_device(run.job)
+        run.job = options.with_keys(run.job)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         if run.job.federation:
             flags = FederateFlags(invite=options.invite)

@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from coterie.cli.option_groups import MAX_NEW_TOKENS_FLAGS
+
 
 @dataclass(frozen=True)
 class ObjectiveOptions:
@@ -71,7 +73,10 @@ class ObjectiveOptions:
     max_new_tokens: Annotated[
         int | None,
         typer.Option(
-            metavar="N", min=1, help="Cut generated responses off after N tokens. Defaults to 256."
+            *MAX_NEW_TOKENS_FLAGS,
+            metavar="N",
+            min=1,
+            help="Cut generated responses off after N tokens. Defaults to 256.",
         ),
     ] = None
     temperature: Annotated[

@@ -17,7 +17,7 @@ import typer
 
 from coterie.cli.deployment.containers import RestartOptions
 from coterie.cli.inspection.dashboard import WithDashboard
-from coterie.cli.machines.machine_options import Invite, MachineOptions
+from coterie.cli.machines.machine_options import Device, Invite, MachineOptions, use_device
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -58,17 +58,35 @@ if TYPE_CHECKING:
 RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
 UP_SETTINGS = {"ignore_unknown_options": True}  # They belong to the script.
 
-ResumeOption = Annotated[bool, typer.Option("--resume", help="Resume the newest run of this job.")]
-ResumeFromOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--resume-from", metavar="PATH", help="Resume from this run folder or checkpoint."
-    ),
+Steps = Annotated[
+    int | None, typer.Option(metavar="N", min=1, help="Stop after N optimizer steps.")
 ]
 
 
 @dataclass(frozen=True)
-class LearnOptions(MachineOptions):
+class StartOptions(RestartOptions):
+    """The options of every command that starts or resumes a run."""
+
+    device: Device = ""
+    dashboard: WithDashboard = False
+    resume: Annotated[bool, typer.Option("--resume", help="Resume the newest run of this job.")] = (
+        False
+    )
+    resume_from: Annotated[
+        Path | None,
+        typer.Option(
+            "--resume-from", metavar="PATH", help="Resume from this run folder or checkpoint."
+        ),
+    ] = None
+
+    def check_device(self, job: Job) -> None:
+        """Raise JobError if `--device` would not reach the job's agents."""
+        if self.device and job.engine.kind != "local":
+            raise JobError("A run on Ray gets its devices from the cluster. Remove --device.")
+
+
+@dataclass(frozen=True)
+class LearnOptions(StartOptions, MachineOptions):
     """Shortcuts for common job keys. An option that is given overrides the job file.
 
     >>> LearnOptions(speeds="4,2,1", seed=7).overrides()
@@ -116,7 +134,6 @@ class LearnOptions(MachineOptions):
             metavar="N", help="The random seed for the initial weights and the order of samples."
         ),
     ] = None
-    dashboard: WithDashboard = False
     memory: Memory = None
 
     def settings(self) -> RunSettings:
@@ -125,11 +142,20 @@ class LearnOptions(MachineOptions):
             "encrypt": not self.no_encrypt,
             "speeds": None if self.speeds is None else _parse_speeds(self.speeds),
         }
-        return RunSettings(**{each.name: values[each.name] for each in fields(RunSettings)})
+        return RunSettings(**{f.name: values.get(f.name, f.default) for f in fields(RunSettings)})
 
     def overrides(self) -> list[str]:
         """Return the given options as `key=value` overrides."""
         return self.settings().overrides()
+
+    def check_dry_run(self) -> None:
+        """Raise JobError for options that need a run."""
+        if self.resume or self.resume_from or self.continues or self.dashboard:
+            raise JobError(
+                "--dry-run starts no run to resume or to show. Remove one of the options."
+            )
+        if self.invite or self.listen:
+            raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
 
 
 @dataclass(frozen=True)
@@ -214,10 +240,19 @@ def demo(
 
 
 @dataclass(frozen=True)
-class TrainOptions(RestartOptions, LearnOptions, DataOptions):
+class TrainOptions(LearnOptions, DataOptions):
+    steps: Steps = None
+    batch: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, help="The samples in one step, over all agents."),
+    ] = None
+    lr: Annotated[
+        float | None, typer.Option(metavar="RATE", help="The learning rate of the job's optimizer.")
+    ] = None
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Write or check the job, but do not train.")
+    ] = False
     changed_keys: EngineOverrides = None
-    resume: ResumeOption = False
-    resume_from: ResumeFromOption = None
 
 
 @outliving_terminal()
@@ -249,13 +284,34 @@ def train(
     """
     with command_output(as_json) as write_output, timing_command(), ExitStack() as stack:
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
-        stack.enter_context(fork_server_for_file(paths[0], overrides))
+        use_device(options.device)
+        if options.dry_run:
+            options.check_dry_run()
+        else:
+            stack.enter_context(fork_server_for_file(paths[0], overrides))
         job, path = load_job_or_data(paths, options, overrides, write_output, stack)
+        if options.dry_run:
+            write_output({"job": str(path)}, [f"{path} is valid. {_try_job(job)}"])
+            return
         job = options.with_keys(job)
         job = options.settings().with_invitation(job, options.changed_keys)
         job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
+
+
+def _try_job(job: Job) -> str:
+    """Make the checks with which a run starts, and say how far they went."""
+    from coterie.config.language_model import LanguageModelSpec
+    from coterie.config.task_specs import SeparateSpec
+    from coterie.launch.start.choose_trainer import check_launch
+    from coterie.training.job_setup import setup_from_job
+
+    job, _, _ = check_launch(job, None)
+    if job.script or isinstance(job.task, LanguageModelSpec | SeparateSpec):
+        return "Its model and data have not been tried."
+    setup_from_job(job, "cpu")
+    return "Its loss can be computed on the first samples."
 
 
 def load_job_or_data(
@@ -287,16 +343,16 @@ def choose_run(
     job: Job,
     file: Path,
     runs: Path,
-    options: TrainOptions | ScriptRunOptions | OpenRunOptions | FederateFlags,
+    options: StartOptions,
     write_output: WriteOutput,
 ) -> tuple[Job, Path | None]:
     """Return the job to launch, and the path to resume from, which is None for a new run."""
     from coterie.runs.folder.job_runs import JobRuns
 
+    options.check_device(job)
     own = JobRuns(job, file, runs)
     path = own.resume_path(options.resume, options.resume_from)
-    if isinstance(options, RestartOptions):
-        path = options.resume_or_exit(own, path, write_output)
+    path = options.resume_or_exit(own, path, write_output)
     return own.recorded(path), path
 
 
@@ -362,8 +418,6 @@ def _invite_options(job: Job) -> str:
 
 @dataclass(frozen=True)
 class ScriptRunOptions(ScriptOptions):
-    resume: ResumeOption = False
-    resume_from: ResumeFromOption = None
     alone: Annotated[
         bool,
         typer.Option(
@@ -378,7 +432,9 @@ class ScriptRunOptions(ScriptOptions):
         allowed = ("alone", "agents") if self.agents == 1 else ("alone",)
         if set(changed).difference(allowed):
             flags = (f"--{name.replace('_', '-')}" for name in changed if name != "alone")
-            others = ", ".join(flags).replace("changed-keys", "set")
+            others = (
+                ", ".join(flags).replace("changed-keys", "set").replace("continues", "continue")
+            )
             raise JobError(f"--alone starts no agents, so it cannot be combined with {others}.")
 
 
@@ -404,9 +460,10 @@ def run(
 
         coterie run --agents 4 train.py --epochs 10
     """
-    has_agents = not options.alone and options.agents != 0
-    imports = fork_server("script", Path(words[0])) if has_agents else nullcontext()
-    with command_output(as_json) as write_output, imports:
+    with command_output(as_json) as write_output, ExitStack() as stack:
+        use_device(options.device)
+        if not options.alone and options.agents != 0:
+            stack.enter_context(fork_server("script", Path(words[0])))
         from coterie.launch.start.choose_trainer import script_job
 
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
@@ -414,14 +471,14 @@ def run(
         if options.alone:
             options.reject_run_options()
             raise typer.Exit(run_instead([sys.executable, *words], os.environ))
-        job = options.settings().with_invitation(job, overrides)
+        job = options.settings().with_invitation(options.with_keys(job), overrides)
         job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
 
 @dataclass(frozen=True)
-class OpenRunOptions(RestartOptions, ScriptOptions):
+class OpenRunOptions(ScriptOptions):
     wait: Annotated[
         int,
         typer.Option(
@@ -431,14 +488,6 @@ class OpenRunOptions(RestartOptions, ScriptOptions):
             "if that is larger.",
         ),
     ] = 1
-    listen: Annotated[
-        str,
-        typer.Option(
-            metavar="HOST:PORT",
-            help="The address that other machines connect to. Defaults to this machine's "
-            "address and a free port.",
-        ),
-    ] = ""
     ship: Annotated[
         bool,
         typer.Option(
@@ -451,8 +500,6 @@ class OpenRunOptions(RestartOptions, ScriptOptions):
             metavar="N", help="Let the printed key expire for new agents after N minutes."
         ),
     ] = None
-    resume: ResumeOption = False
-    resume_from: ResumeFromOption = None
 
     def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
         """Return the job's `agents` section with these options applied."""
@@ -494,14 +541,16 @@ def up(
     with command_output(as_json) as write_output:
         from coterie.launch.jobs.open_job import is_overridden
 
+        use_device(options.device)
         # A job with no local agents is invalid until its remote agents have been added.
-        common = replace(options, agents=options.agents or None)
+        common = replace(options, agents=options.agents or None, listen="")
         all_overrides = [*common.overrides(), *(overrides or ())]
         job = load_job_or_script(path, args or (), all_overrides)
         if is_overridden("listen", all_overrides) and host_of(job.listen) in LOOPBACK_HOSTS:
             options = replace(options, listen=options.listen or job.listen)
         job = _open_to_others(job, options, str(path))
-        job = options.settings().with_invitation(job, [*all_overrides, f"listen={job.listen}"])
+        if options.invite:
+            job = options.settings().with_invitation(job, [*all_overrides, f"listen={job.listen}"])
         job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         if options.continues and is_pod_command():
@@ -543,7 +592,7 @@ def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
 
 
 @dataclass(frozen=True)
-class FederateFlags(RestartOptions):
+class FederateFlags(StartOptions):
     """The options of a federated run."""
 
     simulate: Annotated[
@@ -554,10 +603,7 @@ class FederateFlags(RestartOptions):
         ),
     ] = False
     invite: Invite = False
-    dashboard: WithDashboard = False
     changed_keys: Overrides = None
-    resume: ResumeOption = False
-    resume_from: ResumeFromOption = None
 
 
 @outliving_terminal()
@@ -577,6 +623,7 @@ def federate(
         coterie federate job.yaml --invite
     """
     with command_output(as_json) as write_output:
+        use_device(options.device)
         job = options.with_keys(_load_job(path, options))
         job, resume = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)

@@ -19,12 +19,9 @@ ONLINE_RANK = 4  # Generators receive the adapter after each step.
 class FinetuneSettings(RunSettings):
     """What the user has chosen. The reference of `coterie finetune` describes each setting."""
 
-    steps: int | None = None
     lora: int | None = None
     full: bool = False
     full_modules: Sequence[str] | None = None
-    batch: int | None = None
-    lr: float | None = None
     max_length: int | None = None
     validation: float | str | Path | None = None
     encoding: str | None = None
@@ -175,10 +172,7 @@ class FinetuneSettings(RunSettings):
         """
         from coterie.config.yaml_io import write_inline
 
-        if self.lr is not None and not 0 < self.lr < float("inf"):
-            raise JobError(f"--lr is {self.lr:g}. Use a positive number, such as 0.0002.")
-        keys: dict[str, object] = {"until.steps": self.steps, "batch": self.batch}
-        keys |= {"optimizer.with.lr": self.lr, "until.rounds": self.rounds}
+        keys: dict[str, object] = {"until.rounds": self.rounds}
         if self.guests:
             names = [name.strip() for name in self.guests.split(",")]
             keys["federation.guests"] = int(self.guests) if self.guests.isdecimal() else names

@@ -37,10 +37,16 @@ def can_ship(job: Job) -> bool:
     return 0 < sum(map(len, read_sources(job).values())) <= MAX_SHIPPED_BYTES
 
 
-def inviting_job(job: Job, overrides: Sequence[str], has_local_agents: bool = True) -> Job:
-    """Return the job as `--invite` runs it. The keys named in `overrides` keep their values."""
+def inviting_job(
+    job: Job, overrides: Sequence[str], has_local_agents: bool = True, offers_files: bool = True
+) -> Job:
+    """Return the job as `--invite` runs it, or without `offers_files` as `--listen` does.
+
+    The keys named in `overrides` keep their values.
+    """
+    option = "--invite" if offers_files else "--listen"
     if job.engine.kind != "local":
-        raise JobError("A run on Ray gets its machines from the cluster. Remove --invite.")
+        raise JobError(f"A run on Ray gets its machines from the cluster. Remove {option}.")
     listen = job.listen if is_overridden("listen", overrides) else inviting_address(job.listen)
     if job.federation is not None:
         return job.model_copy(update={"listen": listen})
@@ -53,13 +59,14 @@ def inviting_job(job: Job, overrides: Sequence[str], has_local_agents: bool = Tr
     agents.setdefault("start_early", not agents["remote"])
     agents.setdefault("share_evaluation", True)
     agents["remote"] = max(1, agents["remote"], num_stages - num_local)
-    if not is_overridden("agents.ship", overrides):
+    if offers_files and not is_overridden("agents.ship", overrides):
         agents["ship"] = agents["ship"] or can_ship(job)
     # The job file of an earlier run sets every key, so a short time-out there is not a choice.
     if not is_overridden("agents.join_timeout_s", overrides):
         agents["join_timeout_s"] = max(agents["join_timeout_s"], ONE_DAY_S)
-    data |= {"listen": listen, "share_data": job.share_data is not False}
-    return parse_job(data, "The job with --invite")
+    if offers_files:
+        data["share_data"] = job.share_data is not False
+    return parse_job(data | {"listen": listen}, f"The job with {option}")
 
 
 def inviting_address(listen: str) -> str:

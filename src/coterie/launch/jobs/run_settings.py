@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from coterie.errors import JobError
+
 if TYPE_CHECKING:
     from coterie.config.job import Job
 
@@ -26,6 +28,10 @@ class RunSettings:
     exact: bool = False
     name: str | None = None
     seed: int | None = None
+    steps: int | None = None
+    batch: int | None = None
+    lr: float | None = None
+    listen: str = ""
 
     def overrides(self) -> list[str]:
         """Return the given settings as `key=value` overrides.
@@ -35,6 +41,8 @@ class RunSettings:
         """
         from coterie.config.yaml_io import write_inline
 
+        if self.lr is not None and not 0 < self.lr < float("inf"):
+            raise JobError(f"--lr is {self.lr:g}. Use a positive number, such as 0.0002.")
         speeds = None if self.speeds is None else [*map(float, self.speeds)]
         agents = len(speeds) if speeds is not None and self.agents is None else self.agents
         keys = {
@@ -44,17 +52,24 @@ class RunSettings:
             "until.epochs": self.epochs,
             "agents.speeds": speeds,
             # A job without local agents is invalid until remote agents are added.
-            "agents.local": None if self.invite and self.agents == 0 else agents,
+            "agents.local": None if (self.invite or self.listen) and self.agents == 0 else agents,
             "agents.memory": self.memory,
             "strategy": self.strategy,
             "exact": self.exact or None,
             "name": self.name,
             "seed": self.seed,
+            "until.steps": self.steps,
+            "batch": self.batch,
+            "optimizer.with.lr": self.lr,
+            "listen": self.listen or None,
         }
         return [f"{key}={write_inline(value)}" for key, value in keys.items() if value is not None]
 
     def with_invitation(self, job: Job, overrides: Sequence[str] | None) -> Job:
-        """Return the job, opened to other machines if `invite` is set."""
+        """Return the job, opened to other machines if `invite` or `listen` is set."""
         from coterie.launch.jobs.open_job import inviting_job
 
-        return inviting_job(job, overrides or (), self.agents != 0) if self.invite else job
+        if not (self.invite or self.listen):
+            return job
+        overrides = [*self.overrides(), *(overrides or ())]
+        return inviting_job(job, overrides, self.agents != 0, offers_files=self.invite)

@@ -30,7 +30,7 @@ from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tasks.building.kinds import build_task, validate_task
 
 Draft = tuple[dict[str, Any], list[str]]  # the keys of a job, and lines that describe it
-SETTINGS = {"steps", "full", "batch", "lr", "validation", "compare", "changed_keys", "resume"}
+SETTINGS = {"full", "validation", "compare", "changed_keys", "resume"}
 SETTINGS |= {"resume_from", *(each.name for each in fields(RunSettings))}
 TEXT_SETTINGS = {"label", "columns", "encoding", "max_length", "ignore"}
 OPTIONS = {  # of the settings that have another name on the command line

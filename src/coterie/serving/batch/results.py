@@ -137,7 +137,7 @@ class Results:
         if num_cut:
             yield (
                 f"{num_cut} of {total} responses were cut off at {model.max_response_tokens} "
-                "tokens or at the end of the context. Allow longer ones with --max-tokens."
+                "tokens or at the end of the context. Allow longer ones with --max-new-tokens."
             )
         if num_undecided:
             yield (
