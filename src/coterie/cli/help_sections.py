@@ -30,7 +30,8 @@ SECTIONS = {name: section for section, names in COMMANDS_BY_SECTION.items() for 
 EVERYDAY = "Options"
 OTHERS = "More options"
 _TRAINING = {
-    "Several agents": "agents strategy exact ranks script-mode restore-from stages memory speeds",
+    "Several agents": "agents device strategy exact ranks script-mode restore-from stages memory "
+    "speeds",
     "Other machines": "invite listen engine share-data backup-on no-encrypt key-minutes keys",
     "Resuming": "resume resume-from continue",
 }
@@ -53,7 +54,7 @@ OPTION_SECTIONS = {
         **_TRAINING,
     },
     "finetune": {
-        EVERYDAY: "name epochs lora full bits agents device invite resume dry-run",
+        EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
         "Training": "steps batch lr full-modules max-length seed compare trust-remote-code set",
         "Data": "validation encoding columns label objective keep ignore system-prompt "
         "template-option",
@@ -63,8 +64,8 @@ OPTION_SECTIONS = {
         "Calls of rewards and tools": "reward-weight call-timeout call-threads",
         **_TRAINING,
     },
-    "run": {EVERYDAY: "agents device invite exact resume name epochs seed alone set", **_TRAINING},
-    "up": {EVERYDAY: "wait listen ship agents device resume name epochs seed set", **_TRAINING},
+    "run": {EVERYDAY: "agents invite exact resume name epochs seed alone set", **_TRAINING},
+    "up": {EVERYDAY: "wait listen ship agents resume name epochs seed set", **_TRAINING},
     "federate": {EVERYDAY: "simulate device invite resume set", **_TRAINING},
     "join": {
         EVERYDAY: "at key accept-code name stay wait",
