@@ -39,7 +39,7 @@ def pool(
         typer.Option(
             metavar="HOST:PORT",
             help="The address to which machines connect. Runs use the 64 ports after it. With "
-            "`127.0.0.1:7391`, the pool has only this machine.",
+            "`127.0.0.1:7391`, the pool has only this machine and those of `pool add`.",
         ),
     ] = "*:7391",
     yield_above: YieldAbove = YIELD_ABOVE,
