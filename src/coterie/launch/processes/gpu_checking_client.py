@@ -6,7 +6,13 @@ from coterie.config.hidden_secrets import hide_secrets
 from coterie.machine.gpu_health import exit_if_gpu_is_broken
 from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.message_base import WireMessage
-from coterie.transport.control.messages import CodeRaised, Goodbye, JobRefused, RunFailed
+from coterie.transport.control.messages import (
+    CodeRaised,
+    Goodbye,
+    JobRefused,
+    RunFailed,
+    ScriptEndedEarly,
+)
 from coterie.transport.control.rank_messages import RankStatus
 
 
@@ -17,7 +23,7 @@ class GpuCheckingClient(ControlClient):
 
     def send(self, message: WireMessage) -> None:
         match message:
-            case CodeRaised() | JobRefused() | RunFailed():
+            case CodeRaised() | JobRefused() | RunFailed() | ScriptEndedEarly() if message.reason:
                 exit_if_gpu_is_broken(hide_secrets(message.reason), self._leave)
             case RankStatus() if message.attempt != self._tested_attempt:
                 if any(each.code and each.fault != "network" for each in message.exits.values()):
