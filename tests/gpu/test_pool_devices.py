@@ -56,6 +56,8 @@ def run_in_pool(gpu, desk, tmp_path_factory):
         task |= {"blocks": "."} if kind == "split" else {}
         job = desk.job(task=task, agents=1, until={"steps": 60}, strategy=None)
         words = ["train", job] if kind in ("task", "split") else ["run", "--agents=1", "loop.py"]
+        if kind == "command":
+            words = ["python", "loop.py"]
         submitted = desk.run("submit", *words)
         assert submitted.code == 0, submitted.err
         desk.start("pool", "--listen", "127.0.0.1:0")
@@ -68,7 +70,8 @@ def run_in_pool(gpu, desk, tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    ("kind", "num_good"), [("task", 30), ("task", 0), ("script", 30), ("ranks", 30), ("split", 30)]
+    ("kind", "num_good"),
+    [("task", 30), ("task", 0), ("script", 30), ("ranks", 30), ("split", 30), ("command", 30)],
 )
 def test_a_job_continues_on_another_gpu(run_in_pool, kind, num_good):
     job, num_broken = run_in_pool(kind, "break_one_gpu()", num_good)

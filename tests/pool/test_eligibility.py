@@ -39,6 +39,14 @@ def test_a_job_fails_when_it_has_failed_on_all_machines_that_it_may_use(pool):
     assert pool.entry("job").state == "failed"
 
 
+def test_a_failing_job_does_not_wait_for_a_broken_device(pool):
+    vars(pool.machines["cloud"]).update(held="out of use", is_broken=True)
+    pool.machines["own"].refuses.add("job")
+    pool.submit("job", 3)
+    pool.drain()
+    assert pool.entry("job").state == "failed"
+
+
 def test_no_job_starts_while_another_version_is_installed(pool, monkeypatch):
     monkeypatch.setattr(upgrade, "is_replaced", lambda: True)
     pool.submit("job", 3)

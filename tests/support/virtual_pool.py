@@ -47,6 +47,7 @@ class Lender:
     name: str
     run_id: str = ""
     held: str = ""
+    is_broken: bool = False
     is_reachable: bool = True
     refuses: set[str] = field(default_factory=set)  # the names of jobs
     last_exit: AgentExit | None = None
@@ -165,6 +166,7 @@ class VirtualPool:
         if not (self.loop and machine.is_reachable and machine.name in self.paired):
             return
         values = {key: getattr(machine, key) for key in ("name", "run_id", "held", "last_exit")}
+        values["is_broken"] = machine.is_broken
         state = DeviceState(memory_bytes=8 << 30, flops=1e10, **values)
         report = Machine(machine.name, machine.name, machine.name == "own", [state], machine.site)
         if (assignments := self.loop.assign(report)) is None:

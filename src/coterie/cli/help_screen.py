@@ -53,10 +53,7 @@ def _as_shown(parameter: Any) -> list[Any]:
     """Return a parameter for each line that this one has in the help."""
     first = copy(parameter)
     first.opts = parameter.opts[:1]
-    if parameter.opts == [
-        "--set",
-        "--engine",
-    ]:  # They are one option, so that they keep their order.
+    if parameter.opts == ["--set", "--engine"]:  # As one option, they keep their order.
         engine = copy(parameter)
         engine.opts = ["--engine"]
         engine.metavar = "local|ray"

@@ -79,7 +79,7 @@ OPTION_SECTIONS = {
     },
     "pool add": {
         EVERYDAY: "name python folder env",
-        "Limits": "memory threads pause-when",
+        "Limits": "memory threads yield-above pause-when",
         "Rented machines": "rented when-idle idle-minutes",
     },
     "init": {

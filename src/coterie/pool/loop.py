@@ -207,7 +207,8 @@ class PoolLoop:
         others = [
             each
             for each, report in self._reports.items()
-            if report.target not in servers and not self._is_excluded(entry, report)
+            if report.target not in servers
+            and not (report.state.is_broken or self._is_excluded(entry, report))
         ]
         absent = [each for each in others if not self._is_present(self._reports[each])]
         others = [each for each in others if each not in absent]

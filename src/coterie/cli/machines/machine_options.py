@@ -82,7 +82,8 @@ def use_device(name: str) -> None:
     if name == "cpu":  # Scripts that choose their own device must not find a GPU either.
         os.environ.update(dict.fromkeys((devices.CUDA_VARIABLE, devices.HIP_VARIABLE), "-1"))
     else:
-        gpus = {f"cuda:{index}": gpu for index, gpu in enumerate(devices.visible_gpus())}
+        usable = zip(devices.find_devices().indices, devices.visible_gpus(), strict=False)
+        gpus = {f"cuda:{index}": gpu for index, gpu in usable}
         known = sorted({"cpu", devices.find_devices().kind, *gpus})
         if name not in known:
             raise JobError(f"PyTorch offers no device {name!r} here. Use {' or '.join(known)}.")

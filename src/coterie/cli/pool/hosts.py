@@ -11,8 +11,10 @@ from urllib.parse import urlsplit
 import typer
 
 import coterie
+from coterie.cli.machines.machine_options import YieldAbove
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import JobError
+from coterie.machine.gpu_use import YIELD_ABOVE, check_share
 
 STILL_BILLED = "The machine is billed until you shut it down."
 
@@ -53,6 +55,7 @@ def add(
     pause_when: Annotated[
         str, typer.Option(metavar="COMMAND", help="Pause while this shell command succeeds there.")
     ] = "",
+    yield_above: YieldAbove = YIELD_ABOVE,
     rented: Annotated[
         bool, typer.Option("--rented", help="Use it only for jobs that name it with `--on`.")
     ] = False,
@@ -87,6 +90,7 @@ def add(
             raise JobError("A machine's name has up to 64 letters, digits, dots and hyphens.")
         if not all(each.find("=") > 0 for each in env or ()):
             raise JobError("--env needs a name and a value, as in --env CUDA_VISIBLE_DEVICES=0.")
+        check_share(yield_above)
         if memory:
             parse_size(memory)
         limits = {"memory": memory, "threads": threads}
@@ -99,6 +103,7 @@ def add(
             when_idle=when_idle,
             idle_s=60 * idle_minutes,
             pause_when=pause_when,
+            yield_above=yield_above,
             arguments=[f"--{option}={value}" for option, value in limits.items() if value],
             variables=dict(each.split("=", 1) for each in env or ()),
         )

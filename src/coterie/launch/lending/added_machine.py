@@ -74,6 +74,7 @@ def prepare(release: Path, settings: dict[str, Any]) -> None:
             "--all-gpus",
             *settings["arguments"],
         ],
+        yield_above=settings["yield_above"],
         pause_when=settings["pause_when"],
     )
     PairingStore(release).add(pairing)

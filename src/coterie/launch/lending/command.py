@@ -17,6 +17,7 @@ import psutil
 from coterie.config.hidden_secrets import HIDDEN, secret_values
 from coterie.errors import EXIT_TERMINATED
 from coterie.machine.child_process import shell_exit_code, start_process
+from coterie.machine.gpu_health import exit_if_gpu_is_broken
 from coterie.machine.lent_agents import follow_lender
 from coterie.machine.output_relay import write_all
 from coterie.machine.signals import receive_signals, send_signal
@@ -55,6 +56,8 @@ def main(exit_file: str, words: Sequence[str]) -> int:
         return EXIT_TERMINATED
     if not exit_file:
         return exit_code
+    if exit_code:
+        exit_if_gpu_is_broken("The command has failed")
     Path(exit_file).write_text(str(exit_code), "ascii")
     return 0
 

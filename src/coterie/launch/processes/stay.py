@@ -215,6 +215,7 @@ class StayingMachine:
                 memory_bytes=share_bytes(limit, device.idle_bytes, 1),
                 flops=device.flops or 0.0,
                 held=elsewhere if work and held in ("", UNCHECKED) else held,
+                is_broken=bool(device.problem),
                 run_id="" if work is None or is_elsewhere else work.run_id,
                 last_exit=self._exits.get((owner.id, device)),
             )

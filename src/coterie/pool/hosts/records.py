@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field
 
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
+from coterie.machine.gpu_use import YIELD_ABOVE
 from coterie.transport.pairing.exchange import Identity, Name
 from coterie.transport.pairing.store import StoredPairing
 from coterie.transport.pairing.tls import PinnedKeys
@@ -34,6 +35,7 @@ class Host(BaseModel):
     when_idle: str = ""
     idle_s: float = 0.0
     pause_when: str = ""
+    yield_above: float = YIELD_ABOVE
     arguments: list[str] = []  # of `coterie join`
     variables: dict[str, str] = Field(default={}, repr=False)
 

@@ -29,6 +29,7 @@ class DeviceState(BaseModel):
     memory_bytes: int = Field(ge=0, lt=1 << 60)  # that an agent could use if the device were idle
     flops: float = Field(default=0.0, ge=0, allow_inf_nan=False)  # 0 until it has been measured
     held: Text = ""  # why the owner keeps it, such as "paused until 18:00"
+    is_broken: bool = False  # whether it is held because it cannot compute
     run_id: Hex = ""  # of the run for which its agent works, also while that agent leaves
     last_exit: AgentExit | None = None
 

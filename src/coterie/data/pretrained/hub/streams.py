@@ -9,9 +9,7 @@ from coterie.data.pretrained.hub.failures import ShortResponse
 from coterie.data.pretrained.hub.retries import PATIENCE_S, Patience, session, timeouts_s
 
 MAX_REQUEST_BYTES = 8 << 30  # The Hub's servers refuse responses of more than 50 GB.
-MAX_REFUSALS = (
-    3  # The CDN refuses an expired link with status 403, and each attempt gets a new one.
-)
+MAX_REFUSALS = 3  # The CDN refuses an expired link, and each attempt gets a new one.
 
 
 class NoRanges(Exception):
