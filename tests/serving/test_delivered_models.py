@@ -27,7 +27,7 @@ from tests.support.delivered import (
 
 TABLE = "train rows.csv --validation held.csv --missing -999 --set optimizer.with.lr=0.02"
 GRAPHS = ("torch_export", "onnx")  # They are slow, so each architecture is traced only once.
-NO_SINGLE_LABEL = {"evaluate": "score them yourself"}
+NO_SINGLE_LABEL = {"evaluate": "Choose one with --label"}
 BY_FIFTY = "--use transform=zoo:by_fifty --use content=image"
 CODE = """
 from pathlib import Path
@@ -201,6 +201,9 @@ def test_multi_task():
         printed = best_metrics(summary, task)
         held_out = Images(f"{task}-held", output=task)
         check_row("own", printed, held_out, refused=NO_SINGLE_LABEL, without=without)
+        classes = ",".join(held_out.classes)
+        found = command(f"evaluate own {task}-held --label {task} --use classes=[{classes}]")
+        assert found["test_loss"] == pytest.approx(printed["test_loss"], rel=1e-5)
 
 
 def test_multi_task_with_a_transform_for_each_task():

@@ -22,7 +22,14 @@ from pydantic import (
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema
 
-from coterie.config.fields import NAME_RULE, SLUG, CallableRef, JobSection, Positive
+from coterie.config.fields import (
+    NAME_RULE,
+    SLUG,
+    CallableRef,
+    JobSection,
+    Positive,
+    omitted_if_none,
+)
 from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
@@ -34,6 +41,7 @@ from coterie.errors import JobError
 
 PATIENCE = "patience"  # a limit in `until`, unless the task has a metric of this name
 BUDGETS = ("epochs", "steps", "minutes")  # limits in `until` that are not metrics
+BALANCE_VERSION = 2
 TEST_LOSS = "test_loss"  # always reported, so the name is reserved
 NEGATIVE_LOSS = "negative_loss"  # the test loss with its sign changed, so that higher is better
 
@@ -245,6 +253,9 @@ class MultiSpec(JobSection):
     balance: str | dict[str, Positive] | CallableRef = "equal"
     """How the losses are combined: the name of a loss weighting or gradient conflict rule, a weight
     for each task, or a call that returns an object from `coterie.tasks.multi_task.weighing`."""
+    balance_version: Literal[1, 2] | None = None
+    """Version 2 oversamples small datasets, and GradNorm skips last layers that a head does not
+    use. Version 1 does neither. New runs get 2, and a resumed run keeps its version."""
     place: Literal["everywhere", "auto"] | dict[str, list[str]] = "everywhere"
     """Which agents train which task: `everywhere`, `auto`, or lists such as `{digit:
     [agent-0]}`."""
@@ -252,6 +263,8 @@ class MultiSpec(JobSection):
     """The weight of each task when tasks are placed on agents. The default is 1."""
     use: UseSpec | None = None
     """How the trained model reads raw input. By default this is taken from the data."""
+
+    _serialize = omitted_if_none("balance_version")
 
     @model_validator(mode="before")
     @classmethod

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections import namedtuple
 from collections.abc import Callable
+from dataclasses import make_dataclass
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
+import coterie
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.simulation import SimulationResult
 from coterie.errors import JobError
@@ -113,18 +116,18 @@ def test_a_single_task_equals_supervised_training_exactly(balance: Any) -> None:
 
 
 def plain_loss(model: MultiTaskNet, batch: list[int], weights: tuple[float, float]) -> Tensor:
-    """Σ λᵢLᵢ written out; samples from 40 on belong to the second task."""
+    """Σ λᵢLᵢ written out; samples from 40 on are two passes over the second task."""
     first = [i for i in batch if i < NUM]
-    second = [i - NUM for i in batch if i >= NUM]
+    second = [(i - NUM) % 10 for i in batch if i >= NUM]
     loss = torch.zeros((), dtype=torch.float64)
     for x, y, name, weight, of in (
         (INPUTS[first], CLASSES[first], "kind", weights[0], NUM),
-        (INPUTS[second], REALS[second], "real", weights[1], 10),
+        (INPUTS[second], REALS[second], "real", weights[1], 20),
     ):
         if len(x):
             judge = F.cross_entropy if name == "kind" else F.mse_loss
             task_loss = judge(model.heads[name](model.trunk(x)), y, reduction="sum")
-            loss = loss + weight * task_loss / of * (NUM + 10) / len(batch)
+            loss = loss + weight * task_loss / of * (NUM + 20) / len(batch)
     return loss
 
 
@@ -176,8 +179,8 @@ def test_three_unequal_agents_equal_the_plain_loop() -> None:
     model = learner.model
     assert isinstance(model, MultiTaskNet)
     for epoch in range(3):
-        order = [int(i) for i in SampleOrder(NUM + 10, 0).order(epoch)]
-        for start in range(0, NUM + 10, 8):
+        order = [int(i) for i in SampleOrder(NUM + 20, 0).order(epoch)]
+        for start in range(0, NUM + 20, 8):
             for parameter in model.parameters():
                 parameter.grad = torch.zeros_like(parameter)  # momentum goes on without samples
             plain_loss(model, order[start : start + 8], weights).backward()  # type: ignore
@@ -416,8 +419,51 @@ def test_tasks_that_share_a_table_have_the_same_owners() -> None:
 
 def test_sources_hold_their_samples_and_heads() -> None:
     two, table = MultiTask("two", trunk, OWN), MultiTask("table", trunk, SHARED)
-    assert two.source_sizes == ((("kind",), NUM), (("real",), 10))
+    assert two.source_sizes == ((("kind",), NUM), (("real",), 20))
     assert table.source_sizes == ((("kind", "real"), NUM),)
     assert [two.source_of(f"heads.{name}.weight") for name in ("kind", "real")] == [0, 1]
     assert table.source_of("heads.real.weight") == 0
     assert two.source_of("trunk.0.weight") is two.source_of("balance.log_variance_M") is None
+
+
+@pytest.mark.parametrize("tasks", [OWN, SHARED])
+@pytest.mark.parametrize(
+    "kind",
+    [dict, namedtuple("Pair", "x cache"), make_dataclass("Data", ["x", "cache"], frozen=True)],
+)
+def test_named_features_give_the_gradients_of_plain_ones(tasks: Any, kind: Any) -> None:
+    multi = MultiTask("two", trunk, tasks)
+    indices = [*range(multi.num_train)]
+    model: Any = multi.build()
+    expected = flat(gradient(multi, indices, model))
+    model.trunk.register_forward_hook(lambda _, __, x: kind(x=x, cache=None))
+    for each in model.heads.values():
+        each.register_forward_pre_hook(lambda _, args: args[0]["x"] if kind is dict else args[0].x)
+    assert torch.equal(flat(gradient(multi, indices, model)), expected)
+
+
+@pytest.mark.parametrize("balance", ["gradnorm", "pcgrad", "nash_mtl"])
+def test_heads_on_a_frozen_trunk_train_as_with_equal_weights(balance: str) -> None:
+    frozen = trunk().requires_grad_(False)
+    tasks = [MultiTask("two", frozen, OWN, each) for each in ("equal", balance)]
+    learners = [ModelLearner(LearnerSetup(task, sgd)) for task in tasks]
+    for learner in learners * 3:
+        learner.step([0, 1, 40])
+    torch.testing.assert_close(learners[0].vector(), learners[1].vector())
+
+
+def test_oversampling_keeps_the_gradient_of_an_epoch() -> None:
+    once, twice = (MultiTask("two", trunk, OWN, balance_version=each) for each in (1, 2))
+    torch.testing.assert_close(gradient(once, [*range(50)]), gradient(twice, [*range(60)]))
+
+
+@pytest.mark.parametrize(("version", "steps"), [(1, 10), (None, 12)])
+def test_a_resumed_run_keeps_its_epochs(tmp_path: Any, version: Any, steps: int) -> None:
+    def train(version: Any, epochs: int, resume: Any = None) -> Any:
+        task = MultiTask("two", trunk, OWN, balance_version=version)
+        return coterie.train(task, sgd, 10, {"epochs": epochs}, runs=tmp_path, resume=resume)
+
+    folder = train(version, 1).folder
+    assert train(None, 2, folder).summary["steps"] == steps
+    with pytest.raises(JobError, match="balance_version"):
+        train(2 if version == 1 else 1, 3, folder)

@@ -45,6 +45,7 @@ TEACHER_KEYS = {"teacher", "teacher_bits", "teacher_adapter"}
 OBJECTIVE_KEYS = {"max_new_tokens", "max_turns", "top_k", "divergence"}
 # Every other key of a task can change what the score of given weights means.
 UNSCORED_KEYS = {"use", "blocks", "stages", "place", "priority", "agents", "optimizer", "balance"}
+UNSCORED_KEYS |= {"balance_version"}
 UNSCORED_KEYS |= {"train", "jitter", "flip", "pretrained", "columns", "space_version"}
 
 

@@ -20,7 +20,7 @@ from coterie.config.overrides import with_overrides
 from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
 from coterie.config.run_names import script_run_name
 from coterie.config.support import unsupported
-from coterie.config.task_specs import SeparateSpec
+from coterie.config.task_specs import BALANCE_VERSION, MultiSpec, SeparateSpec
 from coterie.data.pretrained.base_model import pinned, with_pinned_teacher
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.cluster_probe import resolve_ray_job
@@ -120,6 +120,7 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
     job = pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
+    job = _pin_balance_version(job, checkpoint_folder)
     job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
     return job, resume_point, is_split(job, checkpoint_folder)
 
@@ -287,6 +288,22 @@ def _run_separate_tasks(
     return train_separate_tasks(job, run, local_agent_names(job), setups, resume_point)
 
 
+def _pin_balance_version(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Give a multi-task job the checkpoint's `balance_version`, or else the newest."""
+    if not isinstance(job.task, MultiSpec):
+        return job
+    version = job.task.balance_version or BALANCE_VERSION
+    if checkpoint_folder is not None:
+        meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1]
+        version = (meta.get("job", {}).get("task") or {}).get("balance_version", 1)
+    if job.task.balance_version not in (None, version):
+        raise JobError(
+            f"This run was trained with `balance_version` {version}, which decides the samples of "
+            "an epoch. Remove that key from the job, or start a new run."
+        )
+    return job.model_copy(update={"task": job.task.model_copy(update={"balance_version": version})})
+
+
 def pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
     """Give a language model's job its revisions and LoRA targets, or those of the checkpoint."""
     if not isinstance(job.task, LanguageModelSpec):
@@ -339,11 +356,13 @@ def _pinned(spec: ReinforcementSpec, stored: Mapping[str, Any] | None) -> Reinfo
 
 
 def with_space_versions(setups: Setups, job: Job) -> dict[str, LearnerSetup]:
-    """Update setups that were built before the job's space versions were pinned."""
+    """Update setups that were built before the job's versions were pinned."""
     changed = dict(setups)
     for name, setup in setups.items():
         spec = job.task.tasks[name] if isinstance(job.task, SeparateSpec) else job.task
         task = cast("Any", setup.task)
         if isinstance(spec, ReinforcementSpec) and spec.space_version != task.space_version:
             changed[name] = replace(setup, task=replace(task, space_version=spec.space_version))
+        if isinstance(spec, MultiSpec):
+            changed[name] = replace(setup, task=task.with_balance_version(spec.balance_version))
     return changed

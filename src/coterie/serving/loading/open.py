@@ -52,6 +52,7 @@ from coterie.serving.models.sentence_embeddings import MODULES_FILE, SentenceEnc
 from coterie.serving.models.torch_model import TorchModel
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.datasets.data_signature import INPUT, describe_data
+from coterie.tasks.multi_task.network import MultiTaskNet
 
 OpenedModel = TorchModel | huggingface.TextGenerator
 
@@ -182,7 +183,8 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
     found = trained.source
     module = trained.module
     signature = _find_signature(trained, use_spec)
-    preprocessing = choose_preprocessing(found, module, signature, use_spec)
+    reader = module.trunk if isinstance(module, MultiTaskNet) else module
+    preprocessing = choose_preprocessing(found, reader, signature, use_spec)
     content = "" if signature.content else preprocessing.inputs[0].content
     task = find_task(module, found, use_spec, content)
     is_watched = found.is_huggingface and not task

@@ -19,7 +19,7 @@ from coterie.config.hub_specs import DetectionSpec
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
-from coterie.config.task_specs import TEST_LOSS
+from coterie.config.task_specs import TEST_LOSS, MultiSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.features.column_cells import is_blank, lacks_label
 from coterie.data.files.sources import DataSource, files_of
@@ -60,7 +60,8 @@ REGRESSION_LOSSES = (
 BINARY_LOSSES = ("binary_cross_entropy_with_logits", "BCEWithLogitsLoss")
 
 # Takes a model, its inputs and the place of each sample, and returns a row of outputs for each.
-Predict = Callable[[Any, Arrays, Sequence[str]], NDArray[Any]]
+# A fourth argument names the output to return.
+Predict = Callable[..., NDArray[Any]]
 
 
 def evaluate_file(
@@ -103,15 +104,19 @@ def evaluate_file(
         if has_agents:
             raise JobError("A forecast is evaluated in one process. Run the command directly.")
         return _evaluate_forecast(model, path, label)
+    head = ""
+    if isinstance(trained.source.spec, MultiSpec) and len(model.outputs) > 1:
+        head = label
+        model, predict = _one_head(model, head, predict, merged_use(trained.source.spec, use))
     if len(model.outputs) != 1:
         raise _not_comparable(model.name)
     if isinstance(spec := trained.source.spec, TableSpec):
         spec = spec.model_copy(update={"label": label or spec.label})
         return _evaluate_table(model, spec, path, trained.source.root, predict)
-    loss = _loss_name(trained)
+    loss = _loss_name(trained, head)
     classes = _classes_of(model, loss)
     if DataSource.of(path).is_image_folder():
-        if label:
+        if label and not head:
             raise JobError("The labels of images are the names of their folders. Remove --label.")
         outputs_SK, labels_S = _predict_images(model, DataSource.of(path).path, classes, predict)
     else:
@@ -121,6 +126,26 @@ def evaluate_file(
     if is_binary := classes and outputs_SK.shape[1] == 1:  # the logit of the second class
         outputs_SK = np.hstack([np.zeros_like(outputs_SK), outputs_SK])
     return _score(outputs_SK, labels_S, classes, bool(is_binary or model.logits))
+
+
+def _one_head(
+    model: TorchModel, head: str, predict: Predict, use: UseSpec
+) -> tuple[TorchModel, Predict]:
+    """Reduce a multi-task model and its predictions to the output of one task."""
+    outputs = {each.name: each for each in model.outputs}
+    if head not in outputs:
+        raise JobError(
+            f"{model.name} has the tasks {', '.join(outputs)}. Choose one with --label. In a "
+            "table, its labels must be in the column of that name."
+        )
+
+    def predict_head(_: Any, inputs: Arrays, places: Sequence[str]) -> NDArray[Any]:
+        return predict(model, inputs, places, head).astype(np.float64).reshape(len(places), -1)
+
+    # A run knows the class names of only its first task.
+    names = model.class_names if use.classes or head == model.outputs[0].name else ()
+    logits = model.logits & {head}
+    return replace(model, outputs=(outputs[head],), class_names=names, logits=logits), predict_head
 
 
 def _has_plain_scores(trained: TrainedModel, model: TorchModel) -> bool:
@@ -201,11 +226,12 @@ def _evaluate_forecast(model: ForecastModel, path: Path | DataSource, label: str
     return replace(scores, metrics=metrics | {NAIVE_RMSE: rmse(naive_S, labels_S)})
 
 
-def _loss_name(trained: TrainedModel) -> str:
+def _loss_name(trained: TrainedModel, head: str = "") -> str:
     """Return the name of the torch loss that the model was trained with, or "" if unknown."""
     if getattr(getattr(trained.module, "config", None), "problem_type", None) == "regression":
         return REGRESSION_LOSSES[0]
-    module, _, name = getattr(getattr(trained.source.spec, "loss", None), "call", "").partition(":")
+    spec = getattr(trained.source.spec, "tasks", {}).get(head, trained.source.spec)
+    module, _, name = getattr(getattr(spec, "loss", None), "call", "").partition(":")
     return name if module.startswith("torch.nn") else ""
 
 

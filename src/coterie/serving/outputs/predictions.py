@@ -38,6 +38,7 @@ from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.datasets.data_signature import datasets_of, name_inputs
 from coterie.tasks.datasets.samples import MapStyle, gather
 from coterie.tasks.huggingface import LABELS
+from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.post_training import PostTrainingData
 
 BATCH_SIZE = 256
@@ -101,6 +102,8 @@ def predict_test_samples(
         task = federated_task(source.job.model_copy(update={"root": source.root}))
     else:
         task = from_spec(source.name, source.spec, source.root)
+    if isinstance(task, MultiTask):
+        task = next(iter(task.tasks.values()))
     dataset = next((each for each in datasets_of(task, "test") if isinstance(each, MapStyle)), None)
     if dataset is None:  # The task trains on a stream or in an environment.
         raise no_samples

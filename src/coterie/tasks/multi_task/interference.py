@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from coterie.errors import JobError
 from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.multi_task.network import MultiTaskNet
@@ -104,6 +105,10 @@ def interference(
         The measured effects.
     """
     assert isinstance(model, MultiTaskNet)
+    if not any(p.requires_grad for p in model.trunk.parameters()):
+        raise JobError(
+            "The trunk is frozen, so its tasks cannot interfere. Train it to compare them."
+        )
     with eval_mode(model), torch.enable_grad():
         batches = [task.sample(model, rng, size) for _ in range(num_batches)]
         for length in (reach * SHORTER**number for number in range(MAX_SHORTENINGS + 1)):

@@ -16,7 +16,27 @@ from torch import Tensor, nn
 
 from coterie.errors import NonFiniteError
 from coterie.former_names import add_former_names
+from coterie.tasks.huggingface import LABELS
 from coterie.tasks.multi_task.weighing import BalanceState
+
+
+def call_trunk(trunk: nn.Module, inputs: Any, by_keyword: bool = False) -> Any:
+    """Compute features. A Hugging Face model takes a mapping only as keyword arguments."""
+    if by_keyword or (isinstance(inputs, Mapping) and hasattr(trunk, "main_input_name")):
+        return trunk(**inputs)
+    return trunk(inputs)
+
+
+class SingleTaskNet(nn.Sequential):
+    """A trunk followed by one head."""
+
+    def forward(self, input: Any = None, **named: Any) -> Any:
+        """Return the head's predictions. The trunk does not receive a batch's labels."""
+        named.pop(LABELS, None)
+        if named and input is not None:
+            named["input"] = input
+        trunk, head = self
+        return head(call_trunk(trunk, named or input, bool(named)))
 
 
 class BalanceMemory(nn.Module):
@@ -62,9 +82,11 @@ class MultiTaskNet(nn.Module):
         # Maps each task that has ever been skipped to whether it still is.
         self.non_finite_tasks: dict[str, bool] = {}
 
-    def forward(self, inputs: Any) -> dict[str, Any]:
+    def forward(self, inputs: Any = None, **named: Any) -> dict[str, Any]:
         """Return every task's predictions for the same inputs."""
-        features = self.trunk(inputs)
+        if named and inputs is not None:
+            named["inputs"] = inputs
+        features = call_trunk(self.trunk, named or inputs, bool(named))
         return {name: head(features) for name, head in self.heads.items()}
 
     def record_step(self, finite: Collection[str], non_finite: Collection[str]) -> None:
@@ -86,7 +108,7 @@ class MultiTaskNet(nn.Module):
 
     def single_task_model(self, name: str) -> nn.Module:
         """Return the trunk followed by one head, sharing this network's parameters."""
-        return nn.Sequential(self.trunk, self.heads[name])
+        return SingleTaskNet(self.trunk, self.heads[name])
 
 
 class Experts(nn.Module):

@@ -10,22 +10,28 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
 from itertools import accumulate, compress
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
 
-from coterie.config.task_specs import TEST_LOSS, TaskOwners, check_task_owners, splits_tasks
+from coterie.config.task_specs import (
+    BALANCE_VERSION,
+    TEST_LOSS,
+    TaskOwners,
+    check_task_owners,
+    splits_tasks,
+)
 from coterie.errors import JobError
 from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.base import DatasetTask, HeadTask, NamedTask
 from coterie.tasks.datasets.passes import Streamed, Transformed
 from coterie.tasks.datasets.samples import ModelSource, accept_single_sample, built, to_device
-from coterie.tasks.huggingface import in_training_mode
+from coterie.tasks.huggingface import LABELS, in_training_mode
 from coterie.tasks.keras import keep_mask
-from coterie.tasks.multi_task.network import MultiTaskNet
+from coterie.tasks.multi_task.network import MultiTaskNet, SingleTaskNet, call_trunk
 from coterie.tasks.multi_task.tables import Table, TableColumn
 from coterie.tasks.multi_task.weighing import (
     MIN_LOSS,
@@ -52,9 +58,10 @@ class UnfitTask(NamedTuple):
 class SampleSource(NamedTuple):
     """A range of consecutively indexed samples: one task's dataset, or a shared table."""
 
-    size: int
+    size: int  # including repeats
     tasks: tuple[str, ...]
     table: Table | None
+    repeats: int = 1  # how often an epoch uses each sample
 
 
 def check_names(parent: str, names: Sequence[str]) -> None:
@@ -156,6 +163,18 @@ def collect_sources(tasks: Mapping[str, HeadTask]) -> Iterator[SampleSource]:
             yield SampleSource(len(tables[name]), sharing, tables[name])
 
 
+def oversample(sources: Sequence[SampleSource]) -> Iterator[SampleSource]:
+    """Repeat small sources, whose few samples in a batch would give large and noisy gradients.
+
+    >>> [each.size for each in oversample([SampleSource(n, (), None) for n in (1000, 400, 10)])]
+    [1000, 400, 100]
+    """
+    largest = max(source.size for source in sources)
+    for source in sources:
+        repeats = math.isqrt(largest // source.size)
+        yield source._replace(size=source.size * repeats, repeats=repeats)
+
+
 class SourceBatch(NamedTuple):
     """The inputs from one source, with the targets of each task.
 
@@ -165,6 +184,7 @@ class SourceBatch(NamedTuple):
     inputs: Any
     answers: Mapping[str, tuple[Tensor | None, Any]]
     size: int  # training samples, without the support samples of `Prototypes`
+    by_keyword: bool = False  # whether the inputs are the trunk's keyword arguments
 
 
 class TaskLoss(NamedTuple):
@@ -176,7 +196,7 @@ class TaskLoss(NamedTuple):
 
 def encode_separately(trunk: nn.Module, groups: Sequence[SourceBatch]) -> Sequence[Any]:
     """Compute the features of each group with its own forward pass of the trunk."""
-    return [trunk(group.inputs) for group in groups]
+    return [call_trunk(trunk, group.inputs, group.by_keyword) for group in groups]
 
 
 def encode_jointly(trunk: nn.Module, groups: Sequence[SourceBatch]) -> Sequence[Any]:
@@ -197,10 +217,23 @@ def encode_jointly(trunk: nn.Module, groups: Sequence[SourceBatch]) -> Sequence[
 
 
 def select_rows(encoded: Any, selection: Tensor | slice) -> Any:
-    """Select samples from features, which may be a tensor or a tuple of tensors."""
-    if isinstance(encoded, Tensor):
+    """Select samples from the tensors of nested features, and keep the containers' types."""
+    if isinstance(encoded, Tensor) and encoded.dim():
         return keep_mask(encoded, encoded[selection], lambda mask: mask[selection])
-    return type(encoded)(select_rows(part, selection) for part in encoded)
+    if isinstance(encoded, tuple | list):
+        make = getattr(encoded, "_make", type(encoded))
+        return make(select_rows(part, selection) for part in encoded)
+    if isinstance(encoded, Mapping):
+        selected: Any = copy.copy(encoded)
+        for key, part in encoded.items():
+            selected[key] = select_rows(part, selection)
+        return selected
+    if is_dataclass(encoded):
+        selected = copy.copy(encoded)
+        for name in (each.name for each in fields(encoded)):
+            object.__setattr__(selected, name, select_rows(getattr(encoded, name), selection))
+        return selected
+    return encoded
 
 
 def is_finite(group: SourceBatch) -> bool:
@@ -210,6 +243,8 @@ def is_finite(group: SourceBatch) -> bool:
     [True, False]
     """
     inputs = group.inputs
+    if group.by_keyword:
+        return all(is_finite(SourceBatch(each, {}, group.size)) for each in inputs.values())
     if not isinstance(inputs, Tensor) or not inputs.is_floating_point():
         return True
     return bool(inputs.sum().isfinite()) or bool(inputs.isfinite().all())
@@ -271,9 +306,9 @@ class MultiTask(DatasetTask):
 
     It minimises the weighted sum Σ λᵢLᵢ of the losses, or combines the tasks' gradients with a
     conflict rule. Tasks either have their own datasets or share a `Table`, in which targets may be
-    missing. Every sample is used once per epoch, however many targets it has. Each loss is scaled
-    by N/Nᵢ, so that Lᵢ is the mean over the task's own samples even if the datasets differ in size
-    and the agents' shares are unequal.
+    missing. An epoch passes once over the largest dataset, and ⌊√k⌋ times over one that is k times
+    smaller. Each loss is scaled so that Lᵢ is the mean over the task's own samples, even if the
+    datasets differ in size and the agents' shares are unequal.
 
     A task without data is left out, and the attribute `left_out` holds the reason.
 
@@ -288,6 +323,7 @@ class MultiTask(DatasetTask):
             task.
         priority: A number for each task. With `place="auto"`, higher priorities are placed first.
         use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+        balance_version: As `task.balance_version` in a job file. With 1, no dataset is repeated.
 
     Raises:
         JobError: If the arguments are invalid, or no task can be trained.
@@ -311,6 +347,7 @@ class MultiTask(DatasetTask):
     sources: tuple[SampleSource, ...]
     place: TaskOwners
     left_out: Mapping[str, str]  # reasons by task
+    balance_version: int
 
     def __init__(
         self,
@@ -321,6 +358,7 @@ class MultiTask(DatasetTask):
         place: TaskOwners = "everywhere",
         priority: Mapping[str, float] | None = None,
         use: Mapping[str, Any] | None = None,
+        balance_version: int | None = None,
     ) -> None:
         check_names(name, [task.name for task in tasks])
         check_task_owners(place, priority or {}, [task.name for task in tasks])
@@ -329,12 +367,14 @@ class MultiTask(DatasetTask):
         left_out = {each.name: each.reason for each in resolved if isinstance(each, UnfitTask)}
         usable = {each.name: each for each in resolved if not isinstance(each, UnfitTask)}
         check_any_remaining(name, usable, left_out)
+        sources = tuple(collect_sources(usable))
         self._set_fields(
             name=name,
             trunk=trunk,
             tasks=usable,
             balance=resolve_balance(drop_left_out(balance, left_out)),
-            sources=tuple(collect_sources(usable)),
+            balance_version=balance_version or BALANCE_VERSION,
+            sources=sources if balance_version == 1 else tuple(oversample(sources)),
             place=drop_left_out(place, left_out),
             left_out=left_out,
             use=use,
@@ -346,6 +386,7 @@ class MultiTask(DatasetTask):
                 "place": place if isinstance(place, str) else dict(place),
                 "priority": dict(priority or {}),
                 "use": use,
+                "balance_version": balance_version,
             },
         )
         check_owners(self.place, self.sources, self.balance)
@@ -354,7 +395,7 @@ class MultiTask(DatasetTask):
 
     @property
     def num_train(self) -> int:
-        """The number of training samples. The rows of a shared table count once."""
+        """The number of samples in an epoch. The rows of a shared table count once."""
         return sum(source.size for source in self.sources)
 
     @property
@@ -392,8 +433,13 @@ class MultiTask(DatasetTask):
 
     def without(self, reasons: Mapping[str, str]) -> MultiTask:
         """Return a copy without the given tasks, or raise JobError if none would remain."""
-        if not reasons:
-            return self
+        return self._rebuilt(reasons, self.args["balance_version"]) if reasons else self
+
+    def with_balance_version(self, version: int | None) -> MultiTask:
+        """Return the task as a run with this `balance_version` trains it."""
+        return self if version == self.balance_version else self._rebuilt({}, version)
+
+    def _rebuilt(self, reasons: Mapping[str, str], version: int | None) -> MultiTask:
         excluded = {**self.left_out, **reasons}
         tasks = [
             UnfitTask(name, excluded[name]) if name in excluded else task
@@ -401,7 +447,7 @@ class MultiTask(DatasetTask):
         ]
         options = {key: self.args[key] for key in ("balance", "place", "priority", "use")}
         other = copy.copy(self)  # keeps the user's subclass
-        MultiTask.__init__(other, self.name, self.trunk, tasks, **options)
+        MultiTask.__init__(other, self.name, self.trunk, tasks, **options, balance_version=version)
         return other
 
     def alone(self, name: str) -> NamedTask:
@@ -410,7 +456,7 @@ class MultiTask(DatasetTask):
 
         def model() -> nn.Module:
             trunk = in_training_mode(built(f"trunk of {self.name}", self.trunk))
-            return nn.Sequential(trunk, task.build())
+            return SingleTaskNet(trunk, task.build())
 
         return task.under(model)
 
@@ -424,7 +470,8 @@ class MultiTask(DatasetTask):
         wanted: dict[int, list[int]] = {}
         for index in indices:
             at = bisect_right(ends, index)
-            wanted.setdefault(at, []).append(index - ends[at] + self.sources[at].size)
+            num_distinct = self.sources[at].size // self.sources[at].repeats
+            wanted.setdefault(at, []).append((index - ends[at]) % num_distinct)
         return [(self.sources[at], wanted[at]) for at in sorted(wanted)]
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
@@ -441,7 +488,12 @@ class MultiTask(DatasetTask):
         if isinstance(self.balance, GradientConflictRule):
             return reconcile_gradients(model, self.balance, losses)
         return weigh_losses(
-            model, self.balance, groups, losses, lambda earlier: self.parts(model, earlier, 1)
+            model,
+            self.balance,
+            groups,
+            losses,
+            lambda earlier: self.parts(model, earlier, 1),
+            self.balance_version,
         )
 
     def remarks(self, model: nn.Module) -> tuple[str, ...]:
@@ -510,6 +562,7 @@ class MultiTask(DatasetTask):
         parts = {}
         device = device_of(model)
         num_train = self.num_train
+        repeats = {name: source.repeats for source in self.sources for name in source.tasks}
         for group, encoded in zip(groups, features, strict=True):
             for name, (answered, targets) in group.answers.items():
                 task, num = self.tasks[name], group.size if answered is None else len(answered)
@@ -517,7 +570,9 @@ class MultiTask(DatasetTask):
                     continue
                 inputs = encoded if answered is None else select_rows(encoded, answered)
                 loss = task.judge(model.heads[name](inputs), targets, device)
-                parts[name] = TaskLoss(loss, num_train / task.num_train * num / size)
+                parts[name] = TaskLoss(
+                    loss, num_train / (task.num_train * repeats[name]) * num / size
+                )
         return parts
 
     def _collate(self, source: SampleSource, indices: Sequence[int]) -> SourceBatch:
@@ -526,10 +581,13 @@ class MultiTask(DatasetTask):
             return SourceBatch(source.table.gather(indices), answers, len(indices))
         (name,) = source.tasks
         data = self.tasks[name].fetch(indices).data
+        if isinstance(data, Mapping) and LABELS in data:
+            inputs = {key: value for key, value in data.items() if key != LABELS}
+            return SourceBatch(inputs, {name: (None, data[LABELS])}, len(indices), by_keyword=True)
         if not isinstance(data, tuple | list) or len(data) != 2:
             raise JobError(
                 f"The batches of {name} must be (inputs, targets) pairs to share a trunk, but are "
-                f"{type(data).__name__}. Make `collate` return pairs."
+                f"{type(data).__name__}. Make `collate` return pairs, or a mapping with {LABELS!r}."
             )
         return SourceBatch(data[0], {name: (None, data[1])}, len(indices))
 
@@ -540,13 +598,14 @@ def weigh_losses(
     groups: Sequence[SourceBatch],
     losses: Losses,
     recompute: Callable[[Sequence[SourceBatch]], Losses],
+    version: int = BALANCE_VERSION,
 ) -> Tensor:
     """Compute Σ λᵢLᵢ, and update the weighting's state in training mode.
 
     `recompute` returns the losses of an earlier batch under the current parameters.
     """
     state = model.balance.read()
-    statistics = _loss_statistics(model, groups, losses, recompute)
+    statistics = _loss_statistics(model, groups, losses, recompute, version)
     weights, new_state = weighting.weigh(state, statistics)
     if _is_training(model):
         model.balance.write(new_state)
@@ -564,9 +623,9 @@ def reconcile_gradients(model: MultiTaskNet, rule: GradientConflictRule, losses:
     """Return the sum of the losses, whose gradient on the trunk is combined by `rule`."""
     scaled = {name: each.scale * each.loss for name, each in losses.items()}
     zero_loss = _zero_loss(model, losses)
-    if not scaled or not torch.is_grad_enabled():
-        return sum(scaled.values(), start=zero_loss)
     trunk = [p for p in model.trunk.parameters() if p.requires_grad]
+    if not scaled or not trunk or not torch.is_grad_enabled():
+        return sum(scaled.values(), start=zero_loss)
     rows: list[Tensor] = []
     pairs: list[tuple[nn.Parameter, Tensor]] = []
     for name, loss in scaled.items():
@@ -589,18 +648,29 @@ def _loss_statistics(
     groups: Sequence[SourceBatch],
     losses: Losses,
     recompute: Callable[[Sequence[SourceBatch]], Losses],
+    version: int,
 ) -> LossStatistics:
     def stacked(values: Mapping[str, Tensor]) -> Tensor:
         unknown = torch.tensor(torch.nan, device=device_of(model))
         return torch.stack([values.get(name, unknown).float() for name in model.heads])
 
     def gradient_norm_M() -> Tensor:
-        last = [p for p in model.trunk.parameters() if p.requires_grad and p.dim() > 1][-1]
-        gradients = {
-            name: torch.autograd.grad(each.loss, last, retain_graph=True, materialize_grads=True)[0]
-            for name, each in losses.items()
-        }
-        return stacked({name: gradient.norm() for name, gradient in gradients.items()})
+        trained = [p for p in model.trunk.parameters() if p.requires_grad]
+        for last in reversed([p for p in trained if p.dim() > 1] or trained):
+            gradients = {
+                name: torch.autograd.grad(
+                    each.loss,
+                    last,
+                    retain_graph=True,
+                    allow_unused=True,
+                    materialize_grads=version == 1,
+                )[0]
+                for name, each in losses.items()
+            }
+            # Some heads do not use the last layer, such as BERT's pooler.
+            if all(gradient is not None for gradient in gradients.values()):
+                return stacked({name: gradient.norm() for name, gradient in gradients.items()})
+        return torch.zeros_like(loss_M)
 
     def log_loss_change_M() -> Tensor:
         last = model.balance.last_batch

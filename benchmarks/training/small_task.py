@@ -1,0 +1,102 @@
+"""Compare multi-task training on 30,000 and 300 images with a plain loop that has equal batches.
+
+Fashion-MNIST and MNIST take turns as the small task. Both arms train the same CNN with Adam's
+defaults, for the same number of steps of 64 images. The plain loop takes 32 from each task and adds
+the two losses. The last weights are scored on the whole test sets.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from functools import partial
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import RandomSampler, TensorDataset
+
+import coterie
+from benchmarks.common.images import Images, clothes, full_mnist
+from benchmarks.common.report import make_parser, print_table, progress
+from coterie.tasks.multi_task.network import MultiTaskNet
+
+BATCH = 64
+SIZES = {"large": 30_000, "small": 300}
+DATA = {"mnist": (clothes, full_mnist), "fashion": (full_mnist, clothes)}  # by the small task
+head = partial(nn.Linear, 64, 10)
+
+
+def trunk() -> nn.Module:
+    return nn.Sequential(
+        *(nn.Conv2d(1, 8, 5, 2), nn.ReLU(), nn.Conv2d(8, 16, 3, 2), nn.ReLU()),
+        *(nn.Flatten(), nn.Linear(400, 64), nn.ReLU()),
+    )
+
+
+def network() -> MultiTaskNet:
+    return MultiTaskNet(trunk(), {name: head() for name in SIZES}, {})
+
+
+def first(images: Images, num: int | None = None) -> TensorDataset:
+    return TensorDataset(images.images_NHW[:num] / 255, images.labels_N[:num])
+
+
+def plain_loop(data: dict[str, TensorDataset], steps: int, seed: int) -> nn.Module:
+    torch.manual_seed(seed)
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters())
+    orders = {
+        name: torch.tensor([*RandomSampler(each, num_samples=steps * BATCH // 2)]).view(steps, -1)
+        for name, each in data.items()
+    }
+    for step in range(steps):
+        optimizer.zero_grad()
+        for name, order in orders.items():
+            images, labels = data[name][order[step]]
+            cross_entropy(model.heads[name](model.trunk(images)), labels).backward()
+        optimizer.step()
+    return model
+
+
+def with_coterie(data: dict[str, TensorDataset], steps: int, seed: int) -> nn.Module:
+    # The run's own evaluations are not used, so one sample is enough for them.
+    tasks = [coterie.Supervised(name, head, each, [each[0]]) for name, each in data.items()]
+    task = coterie.MultiTask("both", trunk, tasks)
+    with tempfile.TemporaryDirectory() as runs:
+        result = coterie.train(
+            task,
+            torch.optim.Adam,
+            BATCH,
+            {"steps": steps},
+            seed=seed,
+            runs=runs,
+            show=lambda _: None,
+        )
+        return coterie.load(result.folder, "latest", model=network, device="cpu")
+
+
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--small", nargs="+", choices=DATA, default=[*DATA])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("--steps", type=int, default=1500)
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    rows = []
+    for small in options.small:
+        splits = {name: load() for name, load in zip(SIZES, DATA[small], strict=True)}
+        data = {name: first(split.train, SIZES[name]) for name, split in splits.items()}
+        for seed in options.seeds:
+            for arm, train in {"Coterie": with_coterie, "plain loop": plain_loop}.items():
+                model = train(data, options.steps, seed).requires_grad_(False)
+                row = {"small_task": small, "arm": arm}
+                for name, split in splits.items():
+                    images, labels = first(split.test).tensors
+                    row[name] = float((model(images)[name].argmax(1) == labels).float().mean())
+                progress(f"seed {seed}: {row}")
+                rows.append(row)
+    print_table("Test accuracy", rows, "small_task arm")
+
+
+if __name__ == "__main__":
+    main()
