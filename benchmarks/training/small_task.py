@@ -1,6 +1,6 @@
 """Compare multi-task training on 30,000 and 300 images with a plain loop that has equal batches.
 
-Fashion-MNIST and MNIST take turns as the small task. Both arms train the same CNN with Adam's
+Fashion-MNIST and MNIST take turns as the small task. Both arms train the same MLP with Adam's
 defaults, for the same number of steps of 64 images. The plain loop takes 32 from each task and adds
 the two losses. The last weights are scored on the whole test sets.
 """
@@ -27,10 +27,7 @@ head = partial(nn.Linear, 64, 10)
 
 
 def trunk() -> nn.Module:
-    return nn.Sequential(
-        *(nn.Conv2d(1, 8, 5, 2), nn.ReLU(), nn.Conv2d(8, 16, 3, 2), nn.ReLU()),
-        *(nn.Flatten(), nn.Linear(400, 64), nn.ReLU()),
-    )
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU())
 
 
 def network() -> MultiTaskNet:
