@@ -453,14 +453,14 @@ def test_heads_on_a_frozen_trunk_train_as_with_equal_weights(balance: str) -> No
 
 
 def test_oversampling_keeps_the_gradient_of_an_epoch() -> None:
-    once, twice = (MultiTask("two", trunk, OWN, balance_version=each) for each in (1, 2))
+    once, twice = (MultiTask("two", trunk, OWN).with_balance_version(each) for each in (1, 2))
     torch.testing.assert_close(gradient(once, [*range(50)]), gradient(twice, [*range(60)]))
 
 
 @pytest.mark.parametrize(("version", "steps"), [(1, 10), (None, 12)])
 def test_a_resumed_run_keeps_its_epochs(tmp_path: Any, version: Any, steps: int) -> None:
     def train(version: Any, epochs: int, resume: Any = None) -> Any:
-        task = MultiTask("two", trunk, OWN, balance_version=version)
+        task = MultiTask("two", trunk, OWN).with_balance_version(version)
         return coterie.train(task, sgd, 10, {"epochs": epochs}, runs=tmp_path, resume=resume)
 
     folder = train(version, 1).folder

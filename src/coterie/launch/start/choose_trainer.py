@@ -363,6 +363,6 @@ def with_space_versions(setups: Setups, job: Job) -> dict[str, LearnerSetup]:
         task = cast("Any", setup.task)
         if isinstance(spec, ReinforcementSpec) and spec.space_version != task.space_version:
             changed[name] = replace(setup, task=replace(task, space_version=spec.space_version))
-        if isinstance(spec, MultiSpec):
+        if isinstance(spec, MultiSpec) and spec.balance_version != task.balance_version:
             changed[name] = replace(setup, task=task.with_balance_version(spec.balance_version))
     return changed

@@ -214,9 +214,8 @@ def _build_multitask(name: str, spec: MultiSpec, root: str) -> MultiTask:
     tasks = [build_head(task_name, head_spec) for task_name, head_spec in spec.tasks.items()]
     trunk = model_source(spec.trunk, root)
     balance = _build_balance(spec, root)
-    return MultiTask(
-        name, trunk, tasks, balance, spec.place, spec.priority, balance_version=spec.balance_version
-    )
+    task = MultiTask(name, trunk, tasks, balance, spec.place, spec.priority)
+    return task.with_balance_version(spec.balance_version)
 
 
 def _build_balance(spec: MultiSpec, root: str) -> str | dict[str, float] | Balance:

@@ -323,7 +323,6 @@ class MultiTask(DatasetTask):
             task.
         priority: A number for each task. With `place="auto"`, higher priorities are placed first.
         use: How the trained model reads raw input, with the keys of `task.use` in a job file.
-        balance_version: As `task.balance_version` in a job file. With 1, no dataset is repeated.
 
     Raises:
         JobError: If the arguments are invalid, or no task can be trained.
@@ -358,7 +357,6 @@ class MultiTask(DatasetTask):
         place: TaskOwners = "everywhere",
         priority: Mapping[str, float] | None = None,
         use: Mapping[str, Any] | None = None,
-        balance_version: int | None = None,
     ) -> None:
         check_names(name, [task.name for task in tasks])
         check_task_owners(place, priority or {}, [task.name for task in tasks])
@@ -367,14 +365,13 @@ class MultiTask(DatasetTask):
         left_out = {each.name: each.reason for each in resolved if isinstance(each, UnfitTask)}
         usable = {each.name: each for each in resolved if not isinstance(each, UnfitTask)}
         check_any_remaining(name, usable, left_out)
-        sources = tuple(collect_sources(usable))
         self._set_fields(
             name=name,
             trunk=trunk,
             tasks=usable,
             balance=resolve_balance(drop_left_out(balance, left_out)),
-            balance_version=balance_version or BALANCE_VERSION,
-            sources=sources if balance_version == 1 else tuple(oversample(sources)),
+            balance_version=BALANCE_VERSION,
+            sources=tuple(oversample([*collect_sources(usable)])),
             place=drop_left_out(place, left_out),
             left_out=left_out,
             use=use,
@@ -386,7 +383,7 @@ class MultiTask(DatasetTask):
                 "place": place if isinstance(place, str) else dict(place),
                 "priority": dict(priority or {}),
                 "use": use,
-                "balance_version": balance_version,
+                "balance_version": None,
             },
         )
         check_owners(self.place, self.sources, self.balance)
@@ -433,13 +430,8 @@ class MultiTask(DatasetTask):
 
     def without(self, reasons: Mapping[str, str]) -> MultiTask:
         """Return a copy without the given tasks, or raise JobError if none would remain."""
-        return self._rebuilt(reasons, self.args["balance_version"]) if reasons else self
-
-    def with_balance_version(self, version: int | None) -> MultiTask:
-        """Return the task as a run with this `balance_version` trains it."""
-        return self if version == self.balance_version else self._rebuilt({}, version)
-
-    def _rebuilt(self, reasons: Mapping[str, str], version: int | None) -> MultiTask:
+        if not reasons:
+            return self
         excluded = {**self.left_out, **reasons}
         tasks = [
             UnfitTask(name, excluded[name]) if name in excluded else task
@@ -447,7 +439,18 @@ class MultiTask(DatasetTask):
         ]
         options = {key: self.args[key] for key in ("balance", "place", "priority", "use")}
         other = copy.copy(self)  # keeps the user's subclass
-        MultiTask.__init__(other, self.name, self.trunk, tasks, **options, balance_version=version)
+        MultiTask.__init__(other, self.name, self.trunk, tasks, **options)
+        return other.with_balance_version(self.args["balance_version"])
+
+    def with_balance_version(self, version: int | None) -> MultiTask:
+        """Return a copy with this `task.balance_version`. Version 1 repeats no dataset."""
+        sources = tuple(collect_sources(self.tasks))
+        other = copy.copy(self)
+        other._set_fields(
+            balance_version=version or BALANCE_VERSION,
+            sources=sources if version == 1 else tuple(oversample(sources)),
+            args={**self.args, "balance_version": version},
+        )
         return other
 
     def alone(self, name: str) -> NamedTask:
