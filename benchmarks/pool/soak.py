@@ -44,12 +44,12 @@ def submit_round(desk: Desk, n: int) -> None:
     def submit(name: str, *words: str) -> None:
         desk.run("submit", "--name", f"{name}-{n}", "--input", ".", *words)
 
-    desk.run("submit", "--on", "laptop", "train", desk.job(f"task-{n}", 40))
     submit("script", "run", "plain.py", f"first-{n}.txt")
     copy = f"sleep 20; cat first-{n}.txt >> second-{n}.txt"
     submit("copy", "--after", f"script-{n}", "--on", "cloud", "sh", "-c", copy)
+    desk.run("submit", "--on", "laptop", "train", desk.job(f"task-{n}", 40))
     if n % 3 == 0:
-        submit("bad", "--after", f"copy-{n}", "false")
+        submit("bad", "--after", f"copy-{n}", "--after", f"task-{n}", "false")
         submit("doomed", "--after", f"bad-{n}", "true")
     elif n % 3 == 1:
         desk.run("submit", "--sweep", "batch=32,64", "train", desk.job(f"sweep-{n}", 4))
@@ -92,7 +92,7 @@ def soak(desk: Desk, hosts, duration_s: float) -> Figures:
     for n in itertools.count():
         submit_round(desk, n)
         if not injected["upgrade"] and time.monotonic() > began_s + duration_s / 3:
-            desk.await_progress(f"task-{n}")
+            desk.wait_until(lambda name=f"task-{n}": desk.queue.find(name)[0].fraction)
             desk.install("99.0.0")
             desk.run("pool", "upgrade")
             injected["upgrade"] += 1
@@ -150,7 +150,7 @@ def measure(folder: Path, duration_s: float) -> Figures:
             began_s = time.monotonic()
             desk.run("pool", "add", name, *options)
             desk.run("submit", "--on", name, "train", desk.job(name, 2))
-            desk.await_progress(name)
+            desk.wait_until(lambda name=name: desk.queue.find(name)[0].fraction)
             yield "seconds to the first step", time.monotonic() - began_s
             desk.run("wait")
         yield "MB of the pool at the start", memory_mb(desk)
