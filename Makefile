@@ -24,7 +24,7 @@ TRACKER_TESTS := tests/libraries/test_trackers.py
 RAY_TESTS := tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py \
 	tests/e2e/test_spark.py tests/faults/test_ray_pool.py
 CORE_TESTS := tests $(addprefix --ignore=,tests/libraries tests/gpu tests/clients tests/containers \
-	tests/grpc_clients tests/systems tests/unity tests/test_flower.py $(RAY_TESTS))
+	tests/grpc_clients tests/simulators tests/systems tests/unity tests/test_flower.py $(RAY_TESTS))
 LIBRARY_TESTS := tests/libraries --ignore=$(TRACKER_TESTS)
 PYTEST := -m pytest -q -rfEs
 PARALLEL = -n $(WORKERS) --dist worksteal
@@ -39,7 +39,7 @@ LONG_CORE := 1 2 3 4 5
 LONG_LIBRARIES := 1 2 3 4
 PARTS ?= check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
 	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients applications ray flower containers wine arm \
-	grpc kubernetes unity oldest newest
+	grpc kubernetes unity simulators oldest newest
 
 .PHONY: demo setup libraries environments emulated-gpu test test-quick test-core test-libraries
 .PHONY: test-gpu test-long-gpu test-smoke test-trackers test-ray test-oldest test-newest test-check
@@ -189,6 +189,18 @@ $(UNITY_VENV)/.stamp: $(READY)
 	$(call extend_venv,$(UNITY_VENV))
 	$(UNITY_VENV)/bin/python -m pip install --quiet -c constraints.txt grpcio gym pettingzoo pillow protobuf
 	$(UNITY_VENV)/bin/python -m pip install --quiet --no-deps --ignore-requires-python mlagents-envs==1.1.0
+	touch $@
+
+# Real environments for reinforcement learning, and Stable-Baselines3 for the benchmark.
+SIMULATORS_VENV ?= .venv-simulators
+.PHONY: test-simulators bench-simulators
+test-simulators: $(SIMULATORS_VENV)/.stamp
+	WARM_START=off $(SIMULATORS_VENV)/bin/python $(PYTEST) tests/simulators
+bench-simulators: $(SIMULATORS_VENV)/.stamp
+	$(SIMULATORS_VENV)/bin/python -m benchmarks.reinforcement.defaults $(ARGS)
+$(SIMULATORS_VENV)/.stamp: $(READY) tests/simulators/requirements.txt
+	$(call extend_venv,$(SIMULATORS_VENV))
+	$(SIMULATORS_VENV)/bin/python -m pip install --quiet -c constraints.txt -r tests/simulators/requirements.txt
 	touch $@
 
 environments: libraries $(addsuffix /.stamp,$(RAY_VENV) $(CLIENTS_VENV) $(TRACKERS_VENV) $(FLOWER_VENV))

@@ -151,18 +151,31 @@ def read_safetensors(path, run):
     return lambda inputs: model.action(*inputs.values()).numpy()
 
 
-def read_program(path, run):
-    def act(inputs):
-        outputs = program(*map(torch.from_numpy, inputs.values()))
-        return (outputs[-1] if isinstance(outputs, tuple) else outputs).detach().numpy()
+def with_state(run, call):
+    """Return the actions of an export, and pass a recurrent one its last state."""
+    state = np.zeros((1, 4), np.float32)
 
-    program = torch.export.load(path).module()
+    def act(inputs):
+        nonlocal state
+        if not run.is_recurrent:
+            return call(inputs)[-1]
+        *_, action, state = call({**inputs, "input": inputs["input"][:, -1], "state": state})
+        return action
+
     return act
 
 
+def read_program(path, run):
+    def call(inputs):
+        outputs = program(*map(torch.from_numpy, inputs.values()))
+        return [o.detach().numpy() for o in (outputs if isinstance(outputs, tuple) else [outputs])]
+
+    program = torch.export.load(path).module()
+    return with_state(run, call)
+
+
 def read_onnx(path, run):
-    session = import_onnxruntime().InferenceSession(str(path))
-    return lambda inputs: session.run(None, inputs)[-1]
+    return with_state(run, partial(import_onnxruntime().InferenceSession(str(path)).run, None))
 
 
 @pytest.mark.parametrize(
@@ -175,12 +188,8 @@ def read_onnx(path, run):
 )
 def test_export(run, tmp_path, kind, suffix, read):
     path = tmp_path / f"policy.{suffix}"
-    is_refused = run.is_recurrent and kind != "safetensors"
-    result = command(f"export {run.folder} --to {kind} --out {path}", exit_code=2 * is_refused)
-    if is_refused:
-        assert "one length only" in result.output
-    else:
-        assert play(run, read(path, run)) == run.printed
+    command(f"export {run.folder} --to {kind} --out {path}")
+    assert play(run, read(path, run)) == run.printed
 
 
 def test_the_huggingface_format_is_refused(run, tmp_path):

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coterie.config.job import Job
+from coterie.config.reinforcement_specs import MODULE_ID
 from coterie.config.user_code import called_names, changes_imports, module_files
 from coterie.errors import JobError, quoted
 
@@ -28,7 +29,8 @@ def check_named_code(job: Job) -> None:
         module, _, dotted = call.partition(":")
         files = list(module_files(root, module))
         if files:
-            _check_name(call, dotted.partition(".")[0], files[-1])
+            if not MODULE_ID.fullmatch(call):
+                _check_name(call, dotted.partition(".")[0], files[-1])
         elif not (
             module == THIS_PROCESS
             or _is_elsewhere(module.partition(".")[0])

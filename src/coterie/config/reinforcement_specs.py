@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
@@ -23,7 +24,8 @@ ALGORITHMS = {  # short names for module:class
     "mappo": "coterie.tasks.multi_agent:MAPPO",
     "self-play": "coterie.tasks.multi_agent:SelfPlay",
 }
-SPACE_VERSION: Final = 3  # the newest version of the rules that scale observations and actions
+SPACE_VERSION: Final = 4  # the newest version of the rules that scale observations and actions
+MODULE_ID = re.compile(r"\w+(\.\w+)*:[\w.]+[-/][\w./-]+")  # No function has such a name.
 ADAM = "coterie.tasks.reinforcement:Adam"
 _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # defaults of other job keys
     ALGORITHMS[name]: {"batch": batch, "optimizer": {"call": ADAM, "with": adam} if adam else ADAM}
@@ -81,6 +83,15 @@ def _full_name(call: str) -> str:
     return ALGORITHMS.get(name.lower(), by_class.get(name, call)) if is_ours else call
 
 
+class EnvironmentRef(CallableRef):
+    """Gymnasium's module:ID, whose module is checked and shipped like any other named code."""
+
+    @field_validator("call")
+    @classmethod
+    def _check_call(cls, call: str) -> str:
+        return call
+
+
 class ReinforcementSpec(JobSection):
     """A reinforcement learning task.
 
@@ -94,14 +105,15 @@ class ReinforcementSpec(JobSection):
     kind: Literal["reinforcement"] = "reinforcement"
     """The kind of task. A reinforcement task trains a policy in an environment."""
     environment: CallableRef | str
-    """A Gymnasium ID such as CartPole-v1, or a function that returns an environment."""
+    """A Gymnasium ID such as CartPole-v1, a module:ID whose module registers the ID, or a function
+    that returns an environment. The last two take arguments under `with`."""
     algorithm: AlgorithmRef = AlgorithmRef(call=ALGORITHMS["ppo"])
     """The algorithm: ppo, dqn, sac, q-learning or sarsa, and for multi-agent games ippo, mappo or
     self-play. To set hyperparameters, write {call: ppo, with: {gamma: 0.98}}."""
     model: CallableRef | None = None
     """A function that returns a feature extractor, which maps each observation to a row of
     features. By default, images get a CNN and other observations an MLP."""
-    space_version: Literal[1, 2, 3] | None = None
+    space_version: Literal[1, 2, 3, 4] | None = None
     """The version of the rules that scale observations and actions. A new run uses the newest, and
     a resumed run keeps its own."""
     use: UseSpec | None = None
@@ -111,6 +123,9 @@ class ReinforcementSpec(JobSection):
     @classmethod
     def _tell_functions_from_names(cls, found: object) -> object:
         is_name = isinstance(found, str) and ":" not in found
+        call = found.get("call") if isinstance(found, Mapping) else found
+        if isinstance(call, str) and MODULE_ID.fullmatch(call):
+            return EnvironmentRef.model_validate(found)
         return found if is_name else CallableRef.model_validate(found)
 
     @property

@@ -65,8 +65,14 @@ class UseSpec(JobSection):
     is 0.5."""
     language: str | None = None
     """The code of the spoken language, such as `de`. By default, Whisper detects it."""
+    flatten: bool | None = None
+    """Whether a policy reads flattened observations (`true`), or has one input for each array of
+    the environment's own (`false`). The default is `true` if Gymnasium can flatten them."""
+    state: bool | None = None
+    """Whether a recurrent policy reads one observation and its `state`, instead of the episode so
+    far. An export does so unless `shape` gives the length of the episodes."""
 
-    _serialize = omitted_if_none("threshold", "language")
+    _serialize = omitted_if_none("threshold", "language", "flatten", "state")
 
     @property
     def min_score(self) -> float:

@@ -527,7 +527,8 @@ class ModelLearner:
     def score(self) -> dict[str, float]:
         """Evaluate the model on the held-out data."""
         self.random_state.release()
-        return score_model(self.task, self.model, self.progress.until)
+        scores = score_model(self.task, self.model, self.progress.until)
+        return {**scores, **getattr(self.collector, "training_metrics", dict)()}
 
     def scratch_copy(self) -> ModelLearner:
         """Create a fresh learner for profiling, without changing this one or the random state."""
@@ -637,6 +638,6 @@ class Remarks:
         texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
         texts += collector.remarks() if collector is not None else []
         texts += [*self._learner.batch_parts.warnings, self._precision_warning]
-        new_texts = [text for text in texts if text and text not in self._reported]
+        new_texts = [text for text in dict.fromkeys(texts) if text and text not in self._reported]
         self._reported.update(new_texts)
         return new_texts

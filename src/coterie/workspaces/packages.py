@@ -27,7 +27,7 @@ TORCH_EXTENSIONS = ("torchvision", "torchaudio", "torchcodec", "xformers", "flas
 # Libraries use these if they are present. Their extras cannot tell, since those list test tools.
 COMPANIONS = {
     "datasets": "pillow soundfile zstandard",
-    "gymnasium": "ale-py box2d box2d-py moviepy mujoco pygame pygame-ce",
+    "gymnasium": "ale-py box2d box2d-py highway-env minigrid moviepy mujoco pygame pygame-ce",
     "jsonargparse": "docstring-parser omegaconf typeshed-client",
     "keras": "jax tensorboard tensorflow",
     "lightning": "jsonargparse tensorboard tensorboardx",

@@ -150,8 +150,8 @@ def test_a_mask_in_info_is_a_second_input(project):
 
 def test_a_recurrent_policy_is_traced_for_one_length(project):
     folder = train(coterie.PPO(World, memory, **SMALL))
-    with pytest.raises(JobError, match=r"--use shape=\[8,5\]"):
-        export_model(open_model(folder), "torch-export", project / "memory.pt2")
+    with pytest.raises(JobError, match="one length only"):
+        export_model(open_model(folder, use={"raw": True}), "torch-export", project / "memory.pt2")
     export_model(open_model(folder, use={"shape": [2, 5]}), "torch-export", project / "memory.pt2")
     episodes = torch.eye(5)[:4].reshape(2, 2, 5)
     _, actions = torch.export.load(project / "memory.pt2").module()(episodes)

@@ -87,7 +87,7 @@ def test_a_failed_step_is_lost_alone_and_reported(
     assert (outcome.lost, outcome.truncated.tolist()) == ((0,), [True, False])
     assert outcome.rewards.tolist() == [0.0, 0.5]
     [text] = environments.problems
-    assert text.startswith("An environment was restarted because its `step` failed: ")
+    assert text.startswith(f"A copy of {kind.__name__} was restarted because its `step` failed: ")
     assert problem in text
     environments.reset(np.array([0]))
     assert environments.step(np.array([0]), np.array([0])).observations.tolist() == [[1.0]]

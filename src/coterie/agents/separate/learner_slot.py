@@ -171,6 +171,8 @@ def _student_class(task: object) -> type[TaskStudent]:
             return TabularStudent
         case ReplayTask():
             return OffPolicyStudent
+        case PPO() if task.spaces.factors and task.spaces.action_size:
+            return ActingStudent  # Imitation has no loss for mixed actions.
         case PPO(is_recurrent=False) if not isinstance(task, IPPO):
             return NetworkStudent
         case ReinforcementTask():

@@ -43,6 +43,7 @@ DATA_KEYS = {"columns", "keep", "ignore", "max_length", "chat_template"}
 REWARD_KEYS = {"rewards", "reward_weights"}
 TEACHER_KEYS = {"teacher", "teacher_bits", "teacher_adapter"}
 OBJECTIVE_KEYS = {"max_new_tokens", "max_turns", "top_k", "divergence"}
+ACTING_KEYS = {"deterministic", "max_idle_steps"}
 # Every other key of a task can change what the score of given weights means.
 UNSCORED_KEYS = {"use", "blocks", "stages", "place", "priority", "agents", "optimizer", "balance"}
 UNSCORED_KEYS |= {"train", "jitter", "flip", "pretrained", "columns", "space_version"}
@@ -146,6 +147,7 @@ def _settings(value: Any, key: str, job: Job) -> Iterator[tuple[str, Any]]:
         arguments = value.kwargs
         if value.call in ALGORITHMS.values():  # Their other hyperparameters only affect training.
             arguments = {"": arguments.get("max_test_steps")}
+            arguments |= {k: v for k, v in value.kwargs.items() if k in ACTING_KEYS}
         yield f"the setting `{key}`", (value.call, arguments)
         yield from ((f"{FILE} {n}", d) for n, d in _code(value.call, Path(job.root)).items())
         if value.call.startswith(f"{THIS_PROCESS}:"):

@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -30,10 +31,11 @@ from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.made_up_inputs import BATCH, Axis, Case, Cases, axis_of, sizes_to_check
 from coterie.serving.inputs.preprocessing import arrange_inputs
 from coterie.serving.loading.open import OpenedModel, without_generation
-from coterie.serving.models.policy import check_traceable
+from coterie.serving.models.policy import ACTION, as_traceable, is_sampled
 from coterie.serving.models.sentence_embeddings import SentenceEncoder
 from coterie.serving.models.torch_model import TorchModel, call_module, name_outputs
 from coterie.serving.outputs.text_formats import writing
+from coterie.tasks.reinforcement.episodes import SAMPLED
 
 SUFFIXES = {"safetensors": ".safetensors", "torch-export": ".pt2", "onnx": ".onnx"}
 
@@ -74,6 +76,7 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
     description = path.with_suffix(".json")
     if path == description:
         raise JobError(f"{path} is needed for the description. End --out in {SUFFIXES[kind]}.")
+    model = model if kind == "safetensors" else as_traceable(model)
     # A trace would drop a Python number, or freeze it at the value of the traced input.
     tensors = tuple(spec for spec in model.outputs if spec.kind != "number")
     omitted = [spec.name for spec in model.outputs if tensors and spec not in tensors]
@@ -89,6 +92,8 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
             notes += (f"It omits the outputs that are not tensors: {', '.join(omitted)}.",)
         if model.preprocessing.encoding:  # Raw numbers can have the same shape as their codes.
             notes += ("It reads encoded rows, which coterie.preprocess(RUN, FILE) returns.",)
+        if is_sampled(model.module):
+            notes += ("It samples its actions, as it did when it was evaluated.",)
         text = json.dumps(described, indent=2, ensure_ascii=False)
         description.write_text(f"{text}\n", encoding="utf-8")
     return Exported(path, description, checked.largest_difference, notes)
@@ -96,13 +101,13 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
 
 def _write_and_check(module: _NamedModule, model: TorchModel, kind: str, path: Path) -> Checked:
     cases, traced = Cases.find(module, model.signature)
+    is_random = [is_sampled(model.module) and o.name.startswith(ACTION) for o in model.outputs]
     if kind == "safetensors":  # Weights do not depend on the size of an input.
-        return check_export(_write_weights(module, path), traced, ())
-    check_traceable(model.module, model.signature)
+        return check_export(_write_weights(module, path), traced, (), is_random)
     program = _trace(module, traced)
     sizes = sizes_to_check(model.signature, traced.sizes, trace_edges(program, model.signature))
     predict = _write_onnx(program, model, path) if kind == "onnx" else _write_program(program, path)
-    return check_export(predict, traced, cases.accepted(sizes))
+    return check_export(predict, traced, cases.accepted(sizes), is_random)
 
 
 def _add_sizes(described: dict[str, Any], checked: Checked) -> tuple[str, ...]:
@@ -176,7 +181,8 @@ def _write_weights(module: _NamedModule, path: Path) -> Predict:
     # A sentence-transformers model keeps the names that the weights have in its folder.
     inner = "transformer." if isinstance(module.module, SentenceEncoder) else ""
     names = {name: name.removeprefix("module.").removeprefix(inner) for name in state}
-    path.write_bytes(save({names[name]: each.contiguous().clone() for name, each in state.items()}))
+    tensors = {names[name]: each.contiguous().clone() for name, each in state.items()}
+    path.write_bytes(save(tensors, {SAMPLED: "true"} if is_sampled(module.module) else None))
     saved = load_file(path)
     weights = {name: saved[stored] for name, stored in names.items()}
     return lambda inputs: _as_list(
@@ -289,7 +295,9 @@ def trace_edges(program: ExportedProgram, signature: Signature) -> dict[Axis, li
     return edges
 
 
-def check_export(predict: Predict, traced: Case, others: Iterable[Case]) -> Checked:
+def check_export(
+    predict: Predict, traced: Case, others: Iterable[Case], is_random: Sequence[bool] = ()
+) -> Checked:
     """Compare an export with the model's outputs. Raises JobError if they differ.
 
     An export may refuse inputs that are smaller than the traced one, if it accepts larger ones.
@@ -306,7 +314,8 @@ def check_export(predict: Predict, traced: Case, others: Iterable[Case]) -> Chec
                 raise _fails(case, error) from error
             refused.append((case, error))
             continue
-        difference = max(map(_difference, case.outputs, found), default=0.0)
+        differences = zip_longest(map(_difference, case.outputs, found), is_random, fillvalue=0.0)
+        difference = max((each for each, is_skipped in differences if not is_skipped), default=0.0)
         if len(found) != len(case.outputs) or not difference <= TOLERANCE:
             raise JobError(
                 f"The export differs from the model by {difference:.3g} for {case.describe()}. "

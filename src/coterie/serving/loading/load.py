@@ -35,6 +35,7 @@ from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.errors import CheckpointError, JobError, quoted
 from coterie.machine.torch_device import best_device, device_for, fork_random_state
 from coterie.machine.torch_internals import COMPILED_PREFIX
+from coterie.runs.checkpoints.best_weights import logged_scores, read_score
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
@@ -54,7 +55,9 @@ from coterie.tasks.hub.model import build_hub_model
 from coterie.tasks.image_models import build_image_model
 from coterie.tasks.lightning.task import set_up_module
 from coterie.tasks.multi_task.network import MultiTaskNet
+from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.episodes import SAMPLED
 from coterie.training.random_state import initial_seed
 from coterie.training.serialization import find_difference
 
@@ -203,6 +206,7 @@ def load(
     environment, and one with discrete actions returns logits. Both get the method
     `action(observations, action_mask=None)`. It takes a batch of observations and optionally a
     mask of the allowed actions for each, and returns the actions that the environment takes.
+    A recurrent policy also gets `action_and_state(observations, state=None, action_mask=None)`.
 
     Args:
         run: The name or folder of a run. For a run with several separate tasks, use `RUN/TASK`. A
@@ -268,7 +272,11 @@ def load_trained(
     task = _policy_task(source, model)
     if task is not None and (model is None or isinstance(model, ReinforcementTask)):
         with seeded_as_trained(source):
-            module = load_weights(task.build(), weights)
+            module = task.build()
+            if task.spaces.factors and find_difference(module.state_dict(), weights):
+                task = replace(task, space_version=3)  # A weights file does not state its version.
+                module = task.build()
+            module = load_weights(module, weights)
     elif model is not None:
         module = load_weights(built_by_user(model, source), weights)
         remove_actions(module)  # an earlier `load` may have filled the same module
@@ -281,8 +289,25 @@ def load_trained(
         )
     else:
         module = build_from_job(source, weights, signature)
+    if isinstance(module, ActorCritic):
+        module.is_sampled = _was_sampled(source, stored, module.is_sampled)
     module = move_to_device(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
+
+
+def _was_sampled(source: Source, stored: StoredWeights, default: bool) -> bool:
+    """Return whether a policy sampled in the evaluation of these weights, or the last before."""
+    if not source.is_run:
+        with safe_open(stored.path, framework="pt") as file:
+            score = read_score(stored.path)
+            return default or SAMPLED in (score.metrics if score else file.metadata() or ())
+    metrics = stored.metrics
+    if not metrics and not source.task:
+        for event in logged_scores(source.path):
+            if event.get("steps", 0) <= int(stored.version):
+                metrics = event["metrics"]
+    metrics = metrics or source.weights(BEST).metrics
+    return SAMPLED in metrics if metrics else default
 
 
 def _load_in_bits(source: Source, step: str | int, bits: int, device: str) -> TrainedModel:
@@ -342,7 +367,7 @@ def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
         signature = signature.model_copy(update={"inputs": (observations,)})
     if not use.raw:
         metrics = trained.metrics or trained.source.weights(BEST).metrics
-        signature = serve_actions(trained.module, task, signature, metrics)
+        signature = serve_actions(trained.module, task, signature, metrics, use)
     if len(signature.inputs) > 1 and (use.transform or use.tokenizer):
         raise JobError(
             "This policy takes an `action_mask` as a second input, so `use` cannot set a transform "

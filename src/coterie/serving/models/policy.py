@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from dataclasses import replace
 from typing import Any, cast
 
 import numpy as np
@@ -15,27 +16,33 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from coterie.config.use_spec import UseSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import move_tensor
 from coterie.machine.torch_modules import device_of
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving.models.torch_model import name_outputs
+from coterie.serving.inputs.made_up_inputs import find_outputs
+from coterie.serving.models.observations import as_network_input, flatten
+from coterie.serving.models.torch_model import TorchModel, name_outputs
+from coterie.tasks.datasets.data_signature import INPUT
 from coterie.tasks.environments import Spaces, games
-from coterie.tasks.environments.layouts import Bounds, Choices
+from coterie.tasks.environments.layouts import Bounds, Choices, Factors, Leaf, leaves_of, nest
 from coterie.tasks.environments.make import Game, is_array_native
 from coterie.tasks.environments.probe import declares_masks, sample_steps
 from coterie.tasks.environments.spaces import MASK
 from coterie.tasks.multi_agent import IPPO
 from coterie.tasks.multi_agent.policies import GamePolicies, TeamPolicy
 from coterie.tasks.reinforcement import DQN, PPO, SAC, Algorithm
-from coterie.tasks.reinforcement.actor_critic import RecurrentActorCritic
+from coterie.tasks.reinforcement.actor_critic import ActorCritic, RecurrentActorCritic
 from coterie.tasks.reinforcement.base import ReinforcementTask, original_forward, patch, unpatch
 from coterie.tasks.reinforcement.episodes import MASKED
-from coterie.tasks.reinforcement.masks import best_allowed, call_policy
+from coterie.tasks.reinforcement.factors import choose
+from coterie.tasks.reinforcement.masks import call_policy
 from coterie.tasks.reinforcement.table_task import QLearning
 
 OUTPUT = "output"
 ACTION = "action"
+STATE, NEXT_STATE = "state", "next_state"
 # These policies take the argmax, or use the outputs as continuous actions.
 PLAIN_POLICIES = (PPO.policy, DQN.policy, SAC.policy, QLearning.policy, Algorithm.policy)
 
@@ -53,6 +60,9 @@ class ActionDecoder:
         self._layout = layout = spaces.actions
         if isinstance(layout, Choices):
             self._actions_A = torch.from_numpy(layout.actions_A.astype(np.int64))
+        elif isinstance(layout, Factors):
+            self._starts = torch.tensor(layout.starts)
+            self._continuous = ActionDecoder(replace(spaces, actions=layout.bounds))
         elif isinstance(layout, Bounds):
             dtype = torch.float64 if layout.low_X.dtype == np.float64 else torch.float32
             arrays = layout.offset_X, layout.scale_X, layout.low_X, layout.high_X
@@ -65,6 +75,11 @@ class ActionDecoder:
             return chosen_B
         if isinstance(self._layout, Choices):
             return self._actions_A.to(chosen_B.device)[chosen_B.long().flatten()]
+        if isinstance(self._layout, Factors):
+            num = len(self._starts)
+            discrete_B = chosen_B[:, :num] + self._starts.to(chosen_B.device)
+            continuous_B = self._continuous(chosen_B[:, num:])
+            return torch.cat([discrete_B.to(continuous_B.dtype), continuous_B], dim=1)
         offset_X, scale_X, low_X, high_X = move_tensor(self._bounds_4X, chosen_B.device).unbind()
         scaled_BX = offset_X + scale_X * chosen_B.reshape(-1, len(offset_X))
         actions_BX = torch.minimum(torch.maximum(scaled_BX, low_X), high_X)
@@ -82,36 +97,53 @@ class SinglePolicy:
         # Only an algorithm with a `policy` of its own knows what its outputs mean.
         self._own_task = None if type(task).policy in PLAIN_POLICIES else task
         self._sizes = (
-            spaces.actions.sizes if isinstance(spaces.actions, Choices) else (spaces.num_actions,)
+            spaces.actions.sizes
+            if isinstance(spaces.actions, Choices | Factors)
+            else (spaces.num_actions,)
         )
         self.mask_shape: tuple[int, ...] = (sum(self._sizes),)
-        self.outputs_are_actions = not spaces.is_discrete and self._own_task is None
-        self.scales_outputs = self.outputs_are_actions
+        self.scales_outputs = not spaces.is_discrete and self._own_task is None
+        self.outputs_are_actions = self.scales_outputs and spaces.action_tree is None
 
-    def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
+    def __call__(
+        self, module: nn.Module, observations: Tensor, mask: Any, state: Tensor | None = None
+    ) -> dict[str, Any]:
         if self._spaces.observation_dtype is not np.uint8:
             observations = _as_floats(observations, module)
         masks_BA = self._allowed(observations, mask) if self._spaces.is_discrete else None
         if self._own_task is not None:
             with original_forward(module):
                 chosen_B = call_policy(self._own_task.policy(module), observations, masks_BA)
-                return {**_own_outputs(module, observations), ACTION: self._decode(chosen_B)}
-        outputs_BA = type(module).forward(module, observations)
+                actions = self._nested(self._decode(chosen_B))
+                return {**_own_outputs(module, observations), ACTION: actions}
+        states = {}
+        if isinstance(module, RecurrentActorCritic) and state is not None:
+            features_B, states[NEXT_STATE] = module.policy.cell(module.scaled(observations), state)
+            outputs_BA = module.policy.head(features_B)
+        else:
+            outputs_BA = type(module).forward(module, observations)
         if self._spaces.is_discrete:
-            return {OUTPUT: outputs_BA, ACTION: self._decode(best_allowed(outputs_BA, masks_BA))}
-        actions_B = self._decode(outputs_BA)
-        return {OUTPUT: actions_B, ACTION: actions_B}
+            chosen_B = choose(outputs_BA, self._spaces.factors, masks_BA, is_sampled(module))
+            actions_B = self._decode(chosen_B)
+        else:
+            outputs_BA = actions_B = self._decode(outputs_BA)
+        return {OUTPUT: outputs_BA, ACTION: self._nested(actions_B), **states}
 
-    def checked(self, observations: Tensor) -> Tensor:
-        """Check a batch of the environment's own observations, and give pixels their dtype."""
-        shape = self._shape
+    def _nested(self, actions_B: Tensor) -> Any:
+        if (tree := self._spaces.action_tree) is None:
+            return actions_B
+        return nest(tree, actions_B, lambda leaf, values: values.long() if leaf.ranges else values)
+
+    def checked(self, given: Any, has_state: bool = False) -> Tensor:
+        """Check a batch of the environment's own observations, and convert it for the network."""
+        shape = self._spaces.observation_shape if has_state else self._shape
+        observations = as_network_input(given, self._spaces.observation_tree, shape)
         if shape == (1,) and observations.dim() == 1:  # a Box of scalars
             return observations[:, None]
         if observations.dim() <= len(shape):
             raise JobError(
                 f"The observations have the shape {tuple(observations.shape)}, but the policy "
-                f"reads a batch of observations of the shape {shape}. Add a batch dimension, and "
-                "flatten spaces other than `Box` with `gymnasium.spaces.flatten`."
+                f"reads a batch of observations of the shape {shape}. Add a batch dimension."
             )
         if self._spaces.observation_dtype is not np.uint8:
             return observations
@@ -131,9 +163,11 @@ class SinglePolicy:
         if mask is None:
             return None
         masks_BM = _checked_mask(mask, observations, self.mask_shape)
-        allowed_BA = torch.ones_like(masks_BM[:, :1])
-        for part in torch.split(masks_BM, list(self._sizes), dim=1):
-            allowed = part | ~part.any(1, keepdim=True)
+        parts = [p | ~p.any(1, keepdim=True) for p in torch.split(masks_BM, [*self._sizes], dim=1)]
+        if self._spaces.factors:
+            return torch.cat(parts, dim=1)
+        allowed_BA = parts[0]
+        for allowed in parts[1:]:
             allowed_BA = (allowed_BA[:, :, None] & allowed[:, None]).flatten(1)
         return allowed_BA
 
@@ -191,34 +225,78 @@ def add_actions(module: nn.Module, task: ReinforcementTask) -> None:
         patch(module, "forward", _output, policy)
     if not hasattr(module, ACTION):
         patch(module, ACTION, _action, policy)
+    if isinstance(module, RecurrentActorCritic):
+        patch(module, "action_and_state", _action_and_state, policy)
 
 
 def remove_actions(module: nn.Module) -> None:
     """Undo `add_actions` and `serve_actions`."""
-    for name in ("forward", ACTION):
+    for name in ("forward", ACTION, "action_and_state"):
         unpatch(module, name)
 
 
+def is_sampled(module: nn.Module) -> bool:
+    """Return whether a module is a policy that samples its discrete actions."""
+    return isinstance(module, ActorCritic) and module.is_sampled
+
+
 def serve_actions(
-    module: nn.Module, task: ReinforcementTask, signature: Signature, metrics: Collection[str]
+    module: nn.Module,
+    task: ReinforcementTask,
+    signature: Signature,
+    metrics: Collection[str],
+    use: UseSpec,
 ) -> Signature:
     """Make a module return actions for prediction and export, and return its signature."""
-    policy = _policy_of(task)
-    patch(module, "forward", _output if policy.outputs_are_actions else _served, policy)
-    if not _needs_mask_input(task, metrics):
-        return signature
-    mask = InputTensor(name=MASK, datatype="INT8", shape=policy.mask_shape)
-    return signature.model_copy(update={"inputs": (*signature.inputs, mask)})
-
-
-def check_traceable(module: nn.Module, signature: Signature) -> None:
-    """Refuse a policy that reads episodes of any length: unrolling a long one takes minutes."""
-    if isinstance(module, RecurrentActorCritic) and -1 in (shape := signature.inputs[0].shape):
-        example = ",".join(str(8 if size == -1 else size) for size in shape)
-        raise JobError(
-            "A traced recurrent policy reads episodes of one length only. Choose that length, as "
-            f"in --use shape=[{example}], or export the weights with --to safetensors."
+    is_flat = not task.spaces.ignored_keys if use.flatten is None else use.flatten
+    leaves = {} if is_flat else _named(INPUT, task.spaces.observation_tree)
+    steps = signature.inputs[0].shape[:-1]  # of a recurrent policy's episodes
+    inputs = [
+        InputTensor(
+            name=name, datatype="INT64" if leaf.ranges else "FP32", shape=steps + leaf.shape
         )
+        for name, leaf in leaves.items()
+    ] or [*signature.inputs]
+    policy = _policy_of(task)
+    patch(module, "forward", _served, policy, leaves)
+    if _needs_mask_input(task, metrics):
+        inputs.append(InputTensor(name=MASK, datatype="INT8", shape=policy.mask_shape))
+    signature = signature.model_copy(update={"inputs": tuple(inputs)})
+    return _with_state(module, signature) if use.state else signature
+
+
+def _named(prefix: str, tree: Any) -> dict[str, Any]:
+    leaves = leaves_of(tree)
+    named = {"_".join(map(str, (prefix, *path))): leaf for path, leaf in leaves.items()}
+    if len(named) < len(leaves):
+        raise JobError(f"Two entries of the policy's {prefix} have the same name. Rename one.")
+    return named
+
+
+def _with_state(module: nn.Module, signature: Signature) -> Signature:
+    """Replace the axis of an episode's steps by an input for the hidden state."""
+    if not isinstance(module, RecurrentActorCritic):
+        raise JobError("Only PPO with a recurrent model has a state. Remove `state` from `use`.")
+    inputs = (
+        each if each.name == MASK else each.model_copy(update={"shape": each.shape[1:]})
+        for each in signature.inputs
+    )
+    state = InputTensor(name=STATE, datatype="FP32", shape=(module.policy.cell.state_size,))
+    return signature.model_copy(update={"inputs": (*inputs, state)})
+
+
+def as_traceable(model: TorchModel) -> TorchModel:
+    """Make a recurrent policy take its state, because a trace cannot loop over an episode."""
+    module = model.module
+    if not isinstance(module, RecurrentActorCritic) or -1 not in model.signature.inputs[0].shape:
+        return model
+    if "forward" not in vars(module):
+        raise JobError(
+            "A raw recurrent network is traced for episodes of one length only. Remove `raw`, or "
+            "give the shape of an episode, as in --use shape=[8,4]."
+        )
+    signature = _with_state(module, model.signature)
+    return replace(model, signature=signature, outputs=find_outputs(module, signature))
 
 
 def _policy_of(task: ReinforcementTask) -> Policy:
@@ -244,23 +322,40 @@ def _output(
 ) -> Tensor:
     # Each network has its own name for this argument.
     (observations,) = named.values() if input is None else (input,)
-    return policy(module, observations, None)[OUTPUT]
+    return cast("Tensor", policy(module, observations, None)[OUTPUT])
 
 
 def _served(
-    module: nn.Module, policy: Policy, input: Tensor, action_mask: Tensor | None = None
-) -> dict[str, Tensor]:
-    return policy(module, input, action_mask)
+    module: nn.Module, policy: Any, leaves: dict[str, Leaf], input: Any = None, **named: Tensor
+) -> Tensor | dict[str, Tensor]:
+    if leaves:
+        tensors = input if isinstance(input, list) else [named.get(n, input) for n in leaves]
+        input = flatten([*leaves.values()], tensors)
+    state = {STATE: named[STATE]} if STATE in named else {}
+    found = policy(module, input, named.get(MASK), **state)
+    if policy.outputs_are_actions:
+        del found[ACTION]
+    outputs = {k: v for name, tree in found.items() for k, v in _named(name, tree).items()}
+    return outputs[OUTPUT] if [*outputs] == [OUTPUT] else outputs
 
 
 @torch.no_grad()
-def _action(
-    module: nn.Module, policy: Policy, observations: Any, action_mask: Any = None
-) -> Tensor:
-    observations_B = torch.as_tensor(observations, device=device_of(module))
+def _action(module: nn.Module, policy: Policy, observations: Any, action_mask: Any = None) -> Any:
     if isinstance(policy, SinglePolicy):
-        observations_B = policy.checked(observations_B)
+        observations = policy.checked(observations)
+    observations_B = torch.as_tensor(observations, device=device_of(module))
     return policy(module, observations_B, action_mask)[ACTION]
+
+
+@torch.no_grad()
+def _action_and_state(
+    module: Any, policy: SinglePolicy, observations: Any, state: Any = None, action_mask: Any = None
+) -> tuple[Any, Tensor]:
+    observations_B = policy.checked(observations, has_state=True).to(device_of(module))
+    if state is None:
+        state = torch.zeros(len(observations_B), module.policy.cell.state_size)
+    found = policy(module, observations_B, action_mask, state.to(observations_B.device))
+    return found[ACTION], found[NEXT_STATE]
 
 
 def _as_floats(observations: Tensor, module: nn.Module) -> Tensor:

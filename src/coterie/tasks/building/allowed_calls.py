@@ -17,6 +17,7 @@ from coterie.config.data_paths import HUB_PERMISSION, paths_outside_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.project_files import is_in_project
+from coterie.config.reinforcement_specs import MODULE_ID
 from coterie.config.user_code import called_names, module_files
 from coterie.errors import JobError
 from coterie.former_modules import stored_path
@@ -145,6 +146,11 @@ class _KnownModules:
         found: Any = import_module(module, self._root)
         if module != "coterie" and not self._includes(module):
             return module  # An installed module of that name was imported instead.
+        if MODULE_ID.fullmatch(call):  # The job's arguments go to the ID's entry point.
+            spec = import_module("gymnasium", self._root).registry.get(path)
+            entry = spec.entry_point if spec else "gymnasium"
+            home = entry.partition(":")[0] if isinstance(entry, str) else _home_of(entry)
+            return "" if self._includes(home or "gymnasium") else home or "gymnasium"
         for name in path.split("."):
             found = getattr(found, name, None)  # building the task will report what is missing
             home = _home_of(found)

@@ -16,7 +16,7 @@ from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.reinforcement_specs import EnvironmentRef, ReinforcementSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import (
     BUDGETS,
@@ -35,11 +35,18 @@ from coterie.config.task_specs import (
 from coterie.errors import JobError, UserCodeError, quoted
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.base import HeadTask, IndexedTask, NamedTask
-from coterie.tasks.building.references import instantiate, remedy_for, resolve, resolve_function
+from coterie.tasks.building.references import (
+    import_module,
+    instantiate,
+    remedy_for,
+    resolve,
+    resolve_function,
+)
 from coterie.tasks.building.table_task import load_table_task, table_task
 from coterie.tasks.collecting import collector_of
 from coterie.tasks.datasets.columns import temporary_ray_client
 from coterie.tasks.datasets.passes import seeded_rng
+from coterie.tasks.environments.make import make_single
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hub.detection import ObjectDetection
 from coterie.tasks.hub.seq2seq import Seq2Seq
@@ -195,6 +202,9 @@ def reinforcement_task(name: str, spec: ReinforcementSpec, root: str) -> Reinfor
 
 def _call(ref: CallableRef, root: str) -> Callable[[], Any]:
     """Resolve a reference and bind its arguments, without calling it."""
+    if isinstance(ref, EnvironmentRef):
+        import_module(ref.call.partition(":")[0], root)
+        return functools.partial(make_single, ref.call, **ref.kwargs)
     return functools.partial(resolve(ref, root), **ref.kwargs)
 
 

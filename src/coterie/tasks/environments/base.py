@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.tasks.environments.layouts import Bounds, Choices, Part
+from coterie.tasks.environments.layouts import Bounds, Choices, Factors, Part, Tree
 
 Indices = NDArray[np.intp]
 
@@ -25,17 +25,26 @@ class Spaces:
     """
 
     observation_shape: tuple[int, ...]
-    num_actions: int = 0  # 0 if the actions are continuous
+    num_actions: int = 0  # 0 if the actions are continuous, and the sum of `factors` if any
     action_size: int = 0  # dimensions of a continuous action
     is_bounded: bool = True  # whether every dimension is bounded
     observation_dtype: type[np.generic] = np.float32  # or uint8, for images and grids
     # The remaining fields are set only for Gymnasium spaces.
     parts: tuple[Part, ...] = field(default=(), compare=False, repr=False)
-    actions: Choices | Bounds | None = field(default=None, compare=False, repr=False)
+    actions: Choices | Bounds | Factors | None = field(default=None, compare=False, repr=False)
     # Where the flattened observation holds an action mask.
     mask_columns: slice | None = field(default=None, compare=False, repr=False)
     # The names of the wrappers that were removed, and whose work the policy has to do.
     normalisers: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
+    # The structure of observations that are flattened, and of actions that are nested or factored.
+    observation_tree: Tree = field(default=None, compare=False, repr=False)
+    action_tree: Tree = field(default=None, compare=False, repr=False)
+    ignored_keys: tuple[str, ...] = field(default=(), compare=False, repr=False)
+
+    @property
+    def factors(self) -> tuple[int, ...]:
+        """The sizes of the discrete dimensions if the actions are factored, and otherwise ()."""
+        return self.actions.sizes if isinstance(self.actions, Factors) else ()
 
     @property
     def is_discrete(self) -> bool:

@@ -49,6 +49,11 @@ class Seat:
         self._seen = ObservationMap.of(
             gymnasium.spaces.Dict(space) if isinstance(space, dict) else space, space_version
         )
+        if self._seen.ignored_keys:
+            raise JobError(
+                f"The observation's `{self._seen.ignored_keys[0]}` has no numeric form. Wrap the "
+                "game so that it returns arrays."
+            )
         self._actions = _action_map(as_gymnasium_space(game.action_space(player)), space_version)
         self.spaces = spaces_of(self._seen, self._actions)
 

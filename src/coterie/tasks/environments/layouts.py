@@ -5,9 +5,12 @@ Legend: A discrete actions, X action dimensions, M entries of an action mask.
 
 from __future__ import annotations
 
+import functools
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from itertools import accumulate
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -69,28 +72,26 @@ class Choices:
     actions_A: NDArray[Any]  # the environment's action for each choice
     sizes: tuple[int, ...]  # of each dimension
 
-    @property
-    def mask_size(self) -> int:
-        """The length of an action mask, which concatenates the masks of all dimensions."""
-        return sum(self.sizes)
-
     def allowed(self, mask: Any) -> NDArray[np.bool_]:
         """Return the combinations that a mask allows. An all-zero dimension forbids nothing.
 
         >>> Choices(np.zeros((6, 2)), (2, 3)).allowed(([0, 1], [1, 0, 1])).nonzero()[0].tolist()
         [3, 5]
         """
-        dimensions = mask if isinstance(mask, tuple) else [mask]
-        mask_M = np.concatenate([np.ravel(each) for each in dimensions]) != 0
-        if len(mask_M) != self.mask_size:
-            raise ValueError(f"it has {len(mask_M)} entries instead of {self.mask_size}")
-        allowed_A = np.ones(1, dtype=bool)
-        start = 0
-        for size in self.sizes:
-            part = mask_M[start : start + size]
-            allowed_A = np.logical_and.outer(allowed_A, part | ~part.any()).ravel()
-            start += size
-        return allowed_A
+        return functools.reduce(np.logical_and.outer, _split_mask(mask, self.sizes)).ravel()
+
+    def action(self, choice: NDArray[Any]) -> Any:
+        """Convert the index of a combination to the environment's action."""
+        return self.actions_A[int(choice)].copy()
+
+
+def _split_mask(mask: Any, sizes: tuple[int, ...]) -> list[NDArray[np.bool_]]:
+    dimensions = mask if isinstance(mask, tuple) else [mask]
+    mask_M = np.concatenate([np.ravel(each) for each in dimensions]) != 0
+    if len(mask_M) != sum(sizes):
+        raise ValueError(f"it has {len(mask_M)} entries instead of {sum(sizes)}")
+    parts = (mask_M[end - n : end] for n, end in zip(sizes, accumulate(sizes), strict=True))
+    return [part | ~part.any() for part in parts]
 
 
 @dataclass(frozen=True, eq=False)
@@ -133,3 +134,67 @@ class Bounds:
             scaled_X = self.offset_X + self.scale_X * outputs_X
         clipped_X: NDArray[Any] = np.minimum(np.maximum(scaled_X, self.low_X), self.high_X)
         return clipped_X.astype(self.low_X.dtype).reshape(self.shape)
+
+
+@dataclass(frozen=True, eq=False)
+class Factors:
+    """An action space with separate outputs for each dimension. The discrete ones come first."""
+
+    starts: tuple[int, ...]
+    sizes: tuple[int, ...]
+    bounds: Bounds | None
+
+    def allowed(self, mask: Any) -> NDArray[np.bool_]:
+        """Return the allowed choices of each dimension. An all-zero dimension forbids nothing."""
+        return np.concatenate(_split_mask(mask, self.sizes))
+
+    def action(self, chosen: NDArray[Any]) -> NDArray[Any]:
+        """Convert indices and continuous outputs to the environment's values, in one row."""
+        num = len(self.sizes)
+        continuous = self.bounds.action(chosen[num:]) if self.bounds else []
+        return np.concatenate([chosen[:num] + self.starts, continuous])
+
+
+@dataclass(frozen=True)
+class Leaf:
+    """One array of a space, in the form that the environment uses."""
+
+    shape: tuple[int, ...]
+    dtype: str
+    ranges: tuple[range, ...] = ()  # of each value, if they are discrete
+
+    @property
+    def size(self) -> int:
+        return math.prod(self.shape)
+
+
+Tree: TypeAlias = "Leaf | dict[Any, Tree] | tuple[Tree, ...] | None"
+
+
+def leaves_of(tree: Any, path: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], Any]:
+    """Return the leaves of nested dictionaries and tuples, by their paths.
+
+    >>> leaves_of({"a": (7, 8)})
+    {('a', 0): 7, ('a', 1): 8}
+    """
+    if not isinstance(tree, dict | tuple):
+        return {} if tree is None else {path: tree}
+    parts = tree.items() if isinstance(tree, dict) else enumerate(tree)
+    return {k: v for key, part in parts for k, v in leaves_of(part, (*path, key)).items()}
+
+
+def nest(tree: Tree, values: Any, convert: Callable[[Leaf, Any], Any]) -> Any:
+    """Distribute the last axis of `values`, whose discrete values come first, over a tree."""
+    starts = [0, sum(len(leaf.ranges) for leaf in leaves_of(tree).values())]
+
+    def build(part: Any) -> Any:
+        if isinstance(part, dict):
+            return {key: build(each) for key, each in part.items()}
+        if isinstance(part, tuple):
+            return tuple(map(build, part))
+        kind = 0 if part.ranges else 1
+        starts[kind] += part.size
+        own = values[..., starts[kind] - part.size : starts[kind]]
+        return convert(part, own.reshape((*values.shape[:-1], *part.shape)))
+
+    return build(tree)

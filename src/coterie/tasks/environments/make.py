@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from coterie.config.installed import require_package
@@ -17,7 +18,7 @@ from coterie.tasks.environments.cartpole import CartPole
 from coterie.tasks.environments.games import Players
 from coterie.tasks.environments.native import ArrayNative, Crossings, Grids, JobShop, Spread
 from coterie.tasks.environments.native.grids import GRIDS
-from coterie.tasks.environments.single import SingleEnvironments
+from coterie.tasks.environments.single import CopyOptions, SingleEnvironments
 
 EnvironmentSource = str | Callable[[], Any]
 
@@ -31,14 +32,17 @@ ARRAY_NATIVE: dict[str, Callable[[int, int], Environments]] = {
     **{name: functools.partial(Grids, name=name) for name in GRIDS},
     **OWN,
 }
+# These packages register their IDs only when they are imported. The quickest imports come first.
+REGISTERING = ("ale_py", "minigrid", "highway_env")
 
 
 @dataclass(frozen=True)
 class Versioned:
-    """An environment source that uses the scaling rules of an earlier `space_version`."""
+    """An environment source with a task's `space_version` and its options for copies."""
 
     source: EnvironmentSource
     space_version: int
+    options: CopyOptions = field(default_factory=CopyOptions, compare=False)
 
     def __call__(self, **options: Any) -> Any:
         """Create one environment with Gymnasium's interface."""
@@ -48,6 +52,12 @@ class Versioned:
 def space_version_of(source: EnvironmentSource) -> int:
     """Return the version of the scaling rules that a source uses."""
     return source.space_version if isinstance(source, Versioned) else SPACE_VERSION
+
+
+def options_of(source: EnvironmentSource) -> CopyOptions:
+    """Return how the copies of an environment are run."""
+    source = source.source if isinstance(source, Game) else source
+    return source.options if isinstance(source, Versioned) else CopyOptions(describe(source))
 
 
 @dataclass(frozen=True)
@@ -86,7 +96,7 @@ def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environ
     with _explaining_errors(source):
         if (native := _array_native(source)) is None:
             make = functools.partial(make_single, source)
-            return SingleEnvironments(make, num, seed, space_version_of(source))
+            return SingleEnvironments(make, num, seed, space_version_of(source), options_of(source))
         environments = native(num, seed)
     is_game = hasattr(environments, "players")
     name = describe(source)
@@ -126,7 +136,7 @@ def _explaining_errors(source: EnvironmentSource) -> Iterator[None]:
     except Exception as error:  # raised by the user's code or its dependencies
         raise JobError(
             f"Cannot create the environment {describe(source)}: {quoted(error)}. Check its name, "
-            "and install the packages that it needs."
+            "and install the packages that it needs. If a module registers its ID, write module:ID."
         ) from error
 
 
@@ -142,7 +152,12 @@ def make_single(source: EnvironmentSource, **options: Any) -> Any:
     if isinstance(source, str):
         import gymnasium
 
-        return gymnasium.make(source, disable_env_checker=True, **options)
+        for package in REGISTERING:
+            names = (name for spec in gymnasium.registry.values() for name in (spec.id, spec.name))
+            if ":" not in source and source not in names and importlib.util.find_spec(package):
+                with suppress(ImportError):  # With module:ID, this error is shown.
+                    importlib.import_module(package)
+        return gymnasium.make(source, **{"disable_env_checker": True, **options})
     if not options:
         return source()
     known = inspect.signature(source).parameters
@@ -160,5 +175,7 @@ def describe(source: EnvironmentSource) -> str:
         return source
     if isinstance(source, Game | Versioned):
         return describe(source.source)
+    if isinstance(source, functools.partial) and source.func is make_single:
+        return describe(source.args[0])
     function = source.func if isinstance(source, functools.partial) else source
     return str(getattr(function, "__name__", type(function).__name__))

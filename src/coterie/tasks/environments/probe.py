@@ -70,6 +70,10 @@ def random_policy(spaces: Spaces, players: games.Players | None) -> Callable[...
             return games.random_actions(players, seen, random).reshape(len(seen), -1)
         draws = random.uniform(-1, 1, (len(seen), spaces.num_actions or spaces.action_size))
         draws = draws if masks is None else np.where(masks, draws, -2)
+        if spaces.factors:
+            parts = np.split(draws, np.cumsum(spaces.factors)[:-1], axis=1)
+            continuous = random.uniform(-1, 1, (len(seen), spaces.action_size))
+            return np.column_stack([*(part.argmax(1) for part in parts), continuous])
         return draws.argmax(1) if spaces.is_discrete else draws
 
     return act

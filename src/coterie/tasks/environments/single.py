@@ -1,4 +1,4 @@
-"""Steps several Gymnasium environments one after another, and restarts those that fail or hang.
+"""Steps several Gymnasium environments, and restarts those that fail or hang.
 
 Legend: V environments, K selected environments, A discrete actions.
 """
@@ -6,22 +6,24 @@ Legend: V environments, K selected environments, A discrete actions.
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import math
+import sys
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
-from coterie.errors import CheckpointError, CoterieError, JobError, TrainingError, quoted
+from coterie.errors import CheckpointError, JobError, TrainingError, quoted
 from coterie.machine.signals import Alarm
 from coterie.tasks.environments.base import Indices, Outcome
-from coterie.tasks.environments.layouts import Choices
+from coterie.tasks.environments.layouts import Choices, Factors
 from coterie.tasks.environments.spaces import (
     MASK,
     ActionMap,
@@ -30,6 +32,7 @@ from coterie.tasks.environments.spaces import (
     spaces_of,
     with_gymnasium_calls,
 )
+from coterie.tasks.environments.subprocesses import IdleWorkers, StillRunning, SubprocessEnvironment
 
 MAX_FAILURES = 5  # consecutive failures of one environment
 MAX_PROBLEMS = 20  # limits the warnings, because every error may have a different text
@@ -43,11 +46,64 @@ UNSAVED = (
     "The statistics of this {} cannot be saved with the policy, so its returns cannot be "
     "reproduced. Remove the wrapper, and start a new run with PPO's `normalise: true`."
 )
+IGNORED = (
+    "The policy ignores the observation's `{}`, because its space has no numeric form. If the task "
+    "depends on it, encode it with a wrapper."
+)
+ONE_PER_PROCESS = {"libsumo"}  # libraries whose simulation is global
 MAX_ACTIONS = 20_000  # the longest episode that can be replayed
 
 
 class _UnfitMask(JobError):
     """An action mask has the wrong size, which a restart cannot fix."""
+
+
+@dataclass(frozen=True, eq=False)
+class CopyOptions:
+    """How a task runs the copies of its environment."""
+
+    name: str = "the environment"
+    can_factor: bool = False
+    subprocesses: bool | None = None
+    idle: IdleWorkers = field(default_factory=IdleWorkers)
+    warnings: list[str] = field(default_factory=list)  # including those of evaluations
+
+    def needs_subprocesses(self) -> bool:
+        if self.subprocesses is None:
+            return any(name in sys.modules for name in ONE_PER_PROCESS)
+        return self.subprocesses
+
+
+class _Description(NamedTuple):
+    observation_space: Any
+    action_space: Any
+    timeout_s: float
+    normalisers: frozenset[str]
+    problems: list[str]
+
+
+def _open_copy(make: Callable[[], Any], space_version: int) -> tuple[Any, _Description]:
+    from coterie.tasks.environments.wrappers import find_normalisers, without_normalisers
+
+    with Deadline(START_TIMEOUT_S):
+        made = make()
+    _check_interface(made)
+    made, removed = without_normalisers(made) if space_version > 2 else (made, frozenset[str]())
+    problems = [UNSAVED.format(name) for name in find_normalisers(made, set())][:1]
+    if problems and space_version > 2:  # Stored runs still open.
+        raise JobError(problems[0])
+    if removed:
+        problems = [REPLACED.format(" and ".join(sorted(removed)))]
+    inner_timeout_s = getattr(getattr(made, "unwrapped", None), "timeout_s", STEP_TIMEOUT_S)
+    timeout_s = float(getattr(made, "timeout_s", inner_timeout_s))
+    spaces = made.observation_space, made.action_space
+    return with_gymnasium_calls(made), _Description(*spaces, timeout_s, removed, problems)
+
+
+def _apply(function: Callable[..., Any], environment: Any, *args: Any) -> Any:
+    if isinstance(environment, SubprocessEnvironment):
+        return environment.apply(function, *args)
+    return function(environment, *args)
 
 
 class SingleEnvironments:
@@ -57,28 +113,30 @@ class SingleEnvironments:
     """
 
     def __init__(
-        self, make: Callable[[], Any], num: int, seed: int, space_version: int = SPACE_VERSION
+        self,
+        make: Callable[[], Any],
+        num: int,
+        seed: int,
+        space_version: int = SPACE_VERSION,
+        options: CopyOptions | None = None,
     ) -> None:
         self.num = num
-        self.problems: Sequence[str] = ()
         self._space_version = space_version
-        self._make = make
-        self._normalisers = frozenset[str]()
+        self._open = functools.partial(_open_copy, make, space_version)
+        self._options = options or CopyOptions()
         self._seeds = np.random.default_rng(seed)
         self._environments: list[Any] = []
         # Simulators are separate processes, so close them on garbage collection and at exit too.
         self._close = weakref.finalize(self, _close_all, self._environments, STEP_TIMEOUT_S)
         self._environments.extend(self._start() for _ in range(num))
-        first = self._environments[0]
-        inner_timeout_s = getattr(getattr(first, "unwrapped", None), "timeout_s", STEP_TIMEOUT_S)
-        self._timeout_s = float(getattr(first, "timeout_s", inner_timeout_s))
+        first = self._description
+        self._timeout_s = first.timeout_s
         self._observations = ObservationMap.of(first.observation_space, space_version)
-        self._actions = ActionMap.of(first.action_space, space_version)
+        self._actions = ActionMap.of(first.action_space, space_version, self._options.can_factor)
         mask_columns = find_mask_columns(first.observation_space, self._actions, space_version)
         spaces = spaces_of(self._observations, self._actions, mask_columns)
-        self.spaces = replace(spaces, normalisers=self._normalisers)
-        if self._normalisers:
-            self.problems = (REPLACED.format(" and ".join(sorted(self._normalisers))),)
+        self.spaces = replace(spaces, normalisers=first.normalisers)
+        self.problems: Sequence[str] = (*first.problems, *map(IGNORED.format, spaces.ignored_keys))
         self._masks_VA: NDArray[np.bool_] | None = None  # None until an environment provides a mask
         self._is_seeded = [False] * num  # seeding every reset would repeat episodes
         self._num_failures = [0] * num
@@ -87,18 +145,15 @@ class SingleEnvironments:
         self._logs = [EpisodeLog() for _ in range(num)]
 
     def _start(self) -> Any:
-        from coterie.tasks.environments.wrappers import find_normalisers, without_normalisers
-
-        with Deadline(START_TIMEOUT_S):
-            environment = self._make()
-        _check_interface(environment)
-        if self._space_version > 2:
-            environment, self._normalisers = without_normalisers(environment)
-        for name in find_normalisers(environment, set()):
-            if self._space_version > 2:
-                raise JobError(UNSAVED.format(name))
-            self.problems = self.problems or (UNSAVED.format(name),)  # Stored runs still open.
-        return with_gymnasium_calls(environment)
+        self._description: _Description
+        if not self._options.needs_subprocesses():
+            environment, self._description = self._open()
+            if not self._options.needs_subprocesses():  # It may just have loaded its simulator.
+                return environment
+            _close_all([environment], STEP_TIMEOUT_S)
+        environment = SubprocessEnvironment(self._open, self._options.idle, START_TIMEOUT_S)
+        self._description = environment.description
+        return environment
 
     def reset(self, which: Indices) -> NDArray[Any]:
         return np.stack([self._reset(index) for index in which.tolist()])
@@ -109,7 +164,7 @@ class SingleEnvironments:
             try:
                 if self._environments[index] is None:
                     self._environments[index] = self._start()
-                self._begin(index, EpisodeLog.before_reset(self._environments[index], seed))
+                self._begin(index, _apply(EpisodeLog.before_reset, self._environments[index], seed))
                 return self._last_observations[index]
             except Exception as error:  # raised by the user's code
                 self._discard(index, "reset", error)
@@ -134,7 +189,7 @@ class SingleEnvironments:
 
     def _set_mask(self, index: int, mask: Any) -> None:
         choices = self.spaces.actions
-        if (mask is None and self._masks_VA is None) or not isinstance(choices, Choices):
+        if (mask is None and self._masks_VA is None) or not isinstance(choices, Choices | Factors):
             return
         try:
             allowed_A = True if mask is None else choices.allowed(mask)
@@ -158,11 +213,18 @@ class SingleEnvironments:
         terminated_K, truncated_K = np.zeros((2, len(which)), dtype=bool)
         successes: dict[int, bool] = {}
         lost: list[int] = []
+        steps = [*zip(which.tolist(), actions, strict=True)]
+        started = {  # Subprocesses step at the same time.
+            index: self._environments[index].step_async(self._actions(action))
+            for index, action in steps
+            if isinstance(self._environments[index], SubprocessEnvironment)
+        }
         with Deadline(self._timeout_s) as deadline:
-            for at, (index, action) in enumerate(zip(which.tolist(), actions, strict=True)):
+            for at, (index, action) in enumerate(steps):
                 try:
                     deadline.renew()
-                    given = self._environments[index].step(self._actions(action))
+                    step = self._environments[index].step
+                    given = started[index]() if index in started else step(self._actions(action))
                     observation, rewards_K[at], terminated_K[at], truncated_K[at], info = given
                     self._observe(index, observation, info, rewards_K[at])
                 except Exception as error:  # raised by the user's code
@@ -191,12 +253,15 @@ class SingleEnvironments:
         self._num_failures[index] += 1
         if self._num_failures[index] >= MAX_FAILURES:
             raise TrainingError(
-                f"The environment's `{call}` failed {MAX_FAILURES} times in a row: "
+                f"In {self._options.name}, `{call}` failed {MAX_FAILURES} times in a row: "
                 f"{quoted(error)}. Fix the environment."
             ) from error
-        text = f"An environment was restarted because its `{call}` failed: {quoted(error)}"
+        name = self._options.name
+        text = f"A copy of {name} was restarted because its `{call}` failed: {quoted(error)}"
         if text not in self.problems and len(self.problems) < MAX_PROBLEMS:
             self.problems = (*self.problems, text)
+        if text not in self._options.warnings and len(self._options.warnings) < MAX_PROBLEMS:
+            self._options.warnings.append(text)
         _close_all([self._environments[index]], self._timeout_s)
         self._environments[index] = None
         self._is_seeded[index] = False
@@ -224,7 +289,7 @@ class SingleEnvironments:
 
     def _play_again(self, index: int, log: EpisodeLog) -> None:
         environment = self._environments[index]
-        log.rewind(environment)
+        _apply(log.rewind, environment)
         self._begin(index, log)
         for action in np.array(log.actions, dtype=np.float32):
             with Deadline(self._timeout_s):
@@ -262,10 +327,6 @@ def _check_interface(environment: Any) -> None:
         )
 
 
-class StillRunning(CoterieError):
-    """User code did not return in time."""
-
-
 class Deadline:
     """Raises StillRunning if a `with` block takes longer than `seconds`.
 
@@ -276,7 +337,7 @@ class Deadline:
     >>> with Deadline(0.05):
     ...     time.sleep(60)
     Traceback (most recent call last):
-    coterie.tasks.environments.single.StillRunning: The environment did not respond within 0.05 s.
+    coterie.tasks.environments.subprocesses.StillRunning: ... did not respond within 0.05 s.
     """
 
     def __init__(self, seconds: float) -> None:

@@ -5,6 +5,7 @@ It also adapts the API of `gym` before 0.26, which the Unity ML-Agents wrappers 
 
 from __future__ import annotations
 
+import functools
 import inspect
 import math
 from collections.abc import Callable, Iterator
@@ -17,9 +18,19 @@ from numpy.typing import NDArray
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
 from coterie.tasks.environments.base import Spaces
-from coterie.tasks.environments.layouts import Bounds, Choices, Part
+from coterie.tasks.environments.layouts import (
+    Bounds,
+    Choices,
+    Factors,
+    Leaf,
+    Part,
+    Tree,
+    leaves_of,
+    nest,
+)
 
 MAX_COMBINATIONS = 4096  # the network needs an output for each combination of actions
+MAX_UNFACTORED = 64  # combinations, up to which one distribution over all of them is used
 MASK = "action_mask"
 
 
@@ -93,6 +104,8 @@ class ObservationMap:
     dtype: type[np.generic]
     convert: Callable[[Any], Any]
     parts: tuple[Part, ...] = ()
+    tree: Tree = None
+    ignored_keys: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, space: Any, space_version: int = SPACE_VERSION) -> ObservationMap:
@@ -104,7 +117,7 @@ class ObservationMap:
         """
         from gymnasium import spaces
 
-        space = as_gymnasium_space(space)
+        space, ignored_keys = _without_custom_entries(as_gymnasium_space(space))
         if isinstance(space, spaces.Box):
             is_image = space.dtype == np.uint8 and len(space.shape) >= 3
             shape = tuple(space.shape) or (1,) * (space_version > 1)
@@ -121,7 +134,8 @@ class ObservationMap:
                 "`gymnasium.wrappers.FilterObservation`."
             )
         parts = _parts_of(space, space_version)
-        return cls(tuple(flat.shape), np.float32, lambda x: spaces.flatten(space, x), parts)
+        convert = functools.partial(spaces.flatten, space)
+        return cls(tuple(flat.shape), np.float32, convert, parts, _tree_of(space), ignored_keys)
 
     def __call__(self, observation: Any) -> NDArray[Any]:
         # Copied: some environments write each observation into the same array.
@@ -136,11 +150,14 @@ class ActionMap:
     size: int
     is_bounded: bool
     convert: Callable[[NDArray[Any]], Any]
-    layout: Choices | Bounds
+    layout: Choices | Bounds | Factors
+    tree: Tree = None
 
     @classmethod
-    def of(cls, space: Any, space_version: int = SPACE_VERSION) -> ActionMap:
-        """Create the map for a discrete, multi-discrete or continuous space.
+    def of(
+        cls, space: Any, space_version: int = SPACE_VERSION, can_factor: bool = False
+    ) -> ActionMap:
+        """Create the map for a space. `can_factor` says whether the algorithm takes `Factors`.
 
         >>> from gymnasium.spaces import Box, Discrete
         >>> float(ActionMap.of(Box(-2, 2, (1,)))(np.array([0.5]))[0])
@@ -151,35 +168,51 @@ class ActionMap:
         from gymnasium import spaces
 
         space = as_gymnasium_space(space)
-        if isinstance(space, spaces.MultiBinary):
-            space = spaces.MultiDiscrete(np.full(space.shape, 2), dtype=np.int8)
-        if isinstance(space, spaces.MultiDiscrete):
-            return cls._of_combinations(space)
         if isinstance(space, spaces.Discrete):
             start = int(space.start)
             choices = Choices(start + np.arange(space.n), (int(space.n),))
             return cls(int(space.n), 0, True, lambda choice: start + int(choice), choices)
-        if not isinstance(space, spaces.Box) or not np.issubdtype(space.dtype, np.floating):
+        tree = _tree_of(space, is_action=True)
+        leaves = leaves_of(tree).values()
+        if not leaves or not all(leaf.ranges or leaf.dtype.startswith("float") for leaf in leaves):
             raise JobError(
                 f"The action space {space} is not supported. Wrap the environment so that it takes "
-                "Discrete, MultiDiscrete or floating-point Box actions."
+                "Discrete, MultiDiscrete or floating-point Box actions, or a Tuple or Dict of them."
             )
-        bounds = Bounds.of(space.low, space.high, space_version)
-        return cls(0, int(space.low.size), bounds.is_bounded, bounds.action, bounds)
-
-    @classmethod
-    def _of_combinations(cls, space: Any) -> ActionMap:
-        """Flatten a multi-discrete space into one action for each combination."""
-        sizes = space.nvec.ravel().tolist()
-        if (num := math.prod(sizes)) > MAX_COMBINATIONS:
+        ranges = [each for leaf in leaves for each in leaf.ranges]
+        bounds = None
+        if boxes := [each for each in _leaves(space) if isinstance(each, spaces.Box)]:
+            box: Any = (
+                space if isinstance(tree, Leaf) else spaces.flatten_space(spaces.Tuple(boxes))
+            )
+            bounds = Bounds.of(box.low, box.high, space_version)
+        factors = Factors(tuple(each.start for each in ranges), tuple(map(len, ranges)), bounds)
+        limit = MAX_UNFACTORED if can_factor and space_version > 3 else MAX_COMBINATIONS
+        layout: Choices | Bounds | Factors
+        if bounds and not ranges:
+            layout, num = bounds, 0
+        elif not bounds and (num := math.prod(factors.sizes)) <= limit:
+            table = np.indices(factors.sizes).reshape(-1, num).T + factors.starts
+            if isinstance(tree, Leaf):
+                table = table.reshape(num, *tree.shape).astype(tree.dtype)
+            layout = Choices(table, factors.sizes)
+        elif can_factor:
+            layout, num = factors, sum(factors.sizes)
+        else:
+            found = "discrete and continuous parts" if bounds else f"{num:,} combinations"
             raise JobError(
-                f"The action space {space} has {num:,} combinations, but at most "
-                f"{MAX_COMBINATIONS:,} are supported. Wrap the environment so that it takes fewer "
-                "actions, or continuous ones."
+                f"The action space {space} has {found}, which only `ppo` supports. Use it, or wrap "
+                f"the environment so that it takes at most {MAX_COMBINATIONS:,} discrete actions, "
+                "or only continuous ones."
             )
-        table = np.indices(sizes, space.dtype).reshape(len(sizes), num).T.reshape(num, *space.shape)
-        choices = Choices(space.start + table, tuple(sizes))
-        return cls(num, 0, True, lambda choice: choices.actions_A[int(choice)].copy(), choices)
+        size, is_bounded = (len(bounds.low_X), bounds.is_bounded) if bounds else (0, True)
+        if isinstance(tree, Leaf) and layout is not factors:
+            return cls(num, size, is_bounded, layout.action, layout)
+
+        def convert(chosen: NDArray[Any]) -> Any:
+            return nest(tree, layout.action(chosen), lambda leaf, x: x.astype(leaf.dtype)[()])
+
+        return cls(num, size, is_bounded, convert, layout, tree)
 
     def __call__(self, action: NDArray[Any]) -> Any:
         return self.convert(action)
@@ -198,6 +231,9 @@ def spaces_of(
         observations.parts,
         actions.layout,
         mask_columns,
+        observation_tree=observations.tree,
+        action_tree=actions.tree,
+        ignored_keys=observations.ignored_keys,
     )
 
 
@@ -208,25 +244,65 @@ def find_mask_columns(space: Any, actions: ActionMap, space_version: int) -> sli
     """
     from gymnasium import spaces
 
-    space, choices = as_gymnasium_space(space), actions.layout
+    space, _ = _without_custom_entries(as_gymnasium_space(space))
     if not (isinstance(space, spaces.Dict) and MASK in space.spaces):
         return None
-    if not isinstance(choices, Choices):
+    if isinstance(actions.layout, Bounds):
         return None
+    mask_size = sum(actions.layout.sizes)
     names = list(space.spaces)
     start = sum(spaces.flatdim(space[name]) for name in names[: names.index(MASK)])
     size = spaces.flatdim(space[MASK])
     step = 2 if isinstance(space[MASK], spaces.MultiDiscrete) else 1  # each entry is one-hot
-    if (space[MASK].shape or ())[1:] == (choices.mask_size,):  # use the newest of stacked frames
-        start, size = start + size - step * choices.mask_size, step * choices.mask_size
-    if size != step * choices.mask_size:
+    if (space[MASK].shape or ())[1:] == (mask_size,):  # use the newest of stacked frames
+        start, size = start + size - step * mask_size, step * mask_size
+    if size != step * mask_size:
         if space_version == 1:  # existing runs with such masks must still open
             return None
         raise JobError(
             f"The observation's `{MASK}` is {space[MASK]}, which does not fit the action space. "
-            f"Declare it as MultiBinary({choices.mask_size}), with a 1 for each allowed action."
+            f"Declare it as MultiBinary({mask_size}), with a 1 for each allowed action."
         )
     return slice(start + step - 1, start + size, step)
+
+
+def _without_custom_entries(space: Any) -> tuple[Any, tuple[str, ...]]:
+    """Remove the entries of a Dict that have no numeric form, and return their keys too."""
+    from gymnasium import spaces
+
+    if not isinstance(space, spaces.Dict):
+        return space, ()
+    kept = dict(space.spaces)
+    for key, part in space.spaces.items():
+        try:
+            spaces.flatten_space(part)
+        except NotImplementedError:
+            if len(kept) > 1 and not isinstance(part, spaces.Dict | spaces.Tuple):
+                del kept[key]
+    return spaces.Dict([*kept.items()]), tuple(key for key in space.spaces if key not in kept)
+
+
+def _tree_of(space: Any, is_action: bool = False) -> Tree:
+    """Describe the arrays of a space, or return None if it holds anything else."""
+    from gymnasium import spaces
+
+    if isinstance(space, spaces.Dict | spaces.Tuple):
+        parts = space.spaces.items() if isinstance(space, spaces.Dict) else enumerate(space.spaces)
+        trees = {key: _tree_of(part, is_action) for key, part in parts}
+        if None in trees.values():
+            return None
+        return trees if isinstance(space, spaces.Dict) else tuple(trees.values())
+    if is_action and isinstance(space, spaces.MultiBinary):
+        space = spaces.MultiDiscrete(np.full(space.shape, 2), dtype=np.int8)
+    if isinstance(space, spaces.Discrete | spaces.MultiDiscrete):
+        starts = np.ravel(space.start).astype(np.int64)
+        stops = (
+            starts
+            + np.ravel(space.n if isinstance(space, spaces.Discrete) else space.nvec).tolist()
+        )
+        return Leaf(space.shape or (), str(space.dtype), tuple(map(range, starts, stops)))
+    is_array = isinstance(space, spaces.Box | spaces.MultiBinary)
+    return Leaf(space.shape, str(space.dtype)) if is_array else None
 
 
 def _parts_of(space: Any, space_version: int) -> tuple[Part, ...]:

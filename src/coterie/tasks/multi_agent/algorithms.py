@@ -94,6 +94,7 @@ class GameCollector:
         self._sums_VP = np.zeros((episodes.num, len(model.players)), dtype=np.float32)
         self._device = device_of(model)
         self.remarks = episodes.remarks
+        self.training_metrics = dict if opponents else episodes.metrics  # Rivals cancel out.
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
         """Take `num_samples` game steps, and yield the minibatches of each team in turn."""

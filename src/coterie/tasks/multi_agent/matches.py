@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,6 +30,11 @@ class Matches(Episodes):
     """The results of evaluation games, with additional metrics in `further`."""
 
     further: Mapping[str, float] = field(default_factory=dict)
+
+    def joined(self, other: Self) -> Self:
+        weights = len(self.returns), len(other.returns)
+        means = {k: fmean((v, other.further[k]), weights) for k, v in self.further.items()}
+        return replace(super().joined(other), further=means)
 
     def scores(self) -> dict[str, float]:
         return {**super().scores(), **self.further}

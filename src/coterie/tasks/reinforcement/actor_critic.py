@@ -23,7 +23,8 @@ from coterie.machine.torch_modules import device_of
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.environments import Spaces
 from coterie.tasks.reinforcement.cells import Cell
-from coterie.tasks.reinforcement.masks import best_allowed, masked
+from coterie.tasks.reinforcement.factors import choose, split_logits
+from coterie.tasks.reinforcement.masks import masked
 from coterie.tasks.reinforcement.networks import ModelSource, Scaled, feature_size, head, make_body
 
 POLICY_GAIN = 0.01  # makes the initial policy nearly uniform
@@ -50,16 +51,18 @@ class ActorCritic(nn.Module):
     ) -> None:
         super().__init__()
         self.is_discrete = spaces.is_discrete
+        self.factors = spaces.factors
+        self.is_sampled = False  # whether the trained policy samples its discrete actions
         self.scaled = Scaled(spaces, is_normalised)
         self.returns = Scaled(Spaces(()), is_normalised)  # running statistics of returns
         self.policy, self.value = self._networks(spaces, source, width)
-        if not self.is_discrete:
+        if spaces.action_size:
             self.log_deviation = nn.Parameter(torch.zeros(spaces.action_size))
 
     def _networks(
         self, spaces: Spaces, source: ModelSource | None, width: int
     ) -> tuple[nn.Module, nn.Module]:
-        num_outputs = spaces.num_actions or spaces.action_size
+        num_outputs = spaces.num_actions + spaces.action_size
         bodies = [make_body(source, spaces, width, nn.Tanh) for _ in range(2)]
         size = feature_size(bodies[0], spaces)
         policy = nn.Sequential(bodies[0], head(size, num_outputs, POLICY_GAIN))
@@ -77,12 +80,25 @@ class ActorCritic(nn.Module):
 
     def greedy(self, observations_B: Tensor, action_mask: Tensor | None = None) -> Tensor:
         """Return the most probable allowed actions."""
+        return self.decide(observations_B, action_mask, is_sampled=False)
+
+    def decide(
+        self, observations_B: Tensor, action_mask: Tensor | None, is_sampled: bool
+    ) -> Tensor:
+        """Return sampled or greedy discrete actions, and the means of continuous ones."""
         # `coterie.load` patches `forward`
         outputs_BA: Tensor = type(self).forward(self, observations_B)
-        return best_allowed(outputs_BA, action_mask) if self.is_discrete else outputs_BA
+        if not self.is_discrete:
+            return outputs_BA
+        return choose(outputs_BA, self.factors, action_mask, is_sampled)
 
     def draw(self, scaled_B: Tensor, masks_BA: Tensor | None = None) -> Tensor:
         """Sample actions for scaled observations."""
+        if self.factors:
+            actions = choose(self.policy(scaled_B), self.factors, masks_BA, is_sampled=True)
+            if (means := actions[:, len(self.factors) :]).numel():
+                means += self.log_deviation.exp() * torch.randn_like(means)
+            return actions
         outputs_BA = masked(self.policy(scaled_B), masks_BA)
         if self.is_discrete:  # the Gumbel-max trick: faster than torch.multinomial
             return (outputs_BA - torch.empty_like(outputs_BA).exponential_().log_()).argmax(1)
@@ -93,11 +109,28 @@ class ActorCritic(nn.Module):
         self, scaled_B: Tensor, actions: Tensor, masks_BA: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
         """Return the log-probabilities of the actions and the mean entropy of the policy."""
+        if self.factors:
+            return self._factored(self.policy(scaled_B), actions, masks_BA)
         outputs_BA = masked(self.policy(scaled_B), masks_BA)
         if self.is_discrete:
             logs_BA = F.log_softmax(outputs_BA, dim=1)
             entropy = -(logs_BA.exp() * logs_BA).sum(1).mean()
             return logs_BA.gather(1, actions[:, None])[:, 0], entropy
+        return self._gaussian(outputs_BA, actions)
+
+    def _factored(
+        self, outputs_BA: Tensor, actions: Tensor, masks_BA: Tensor | None
+    ) -> tuple[Tensor, Tensor]:
+        num = len(self.factors)
+        logs = split_logits(outputs_BA, self.factors, masks_BA).log_softmax(2)
+        logs_B = logs.gather(2, actions[:, :num, None].long()).sum((1, 2))
+        entropy = -(logs.exp() * logs).sum((1, 2)).mean()
+        if actions.shape[1] == num:
+            return logs_B, entropy
+        continuous = self._gaussian(outputs_BA[:, sum(self.factors) :], actions[:, num:])
+        return logs_B + continuous[0], entropy + continuous[1]
+
+    def _gaussian(self, outputs_BA: Tensor, actions: Tensor) -> tuple[Tensor, Tensor]:
         logs_BA = -0.5 * ((actions - outputs_BA) / self.log_deviation.exp()).square()
         scale = self.log_deviation + LOG_ROOT_TAU
         return (logs_BA - scale).sum(1), (scale + 0.5).sum()
@@ -161,7 +194,7 @@ class RecurrentActorCritic(ActorCritic):
         self, spaces: Spaces, source: ModelSource | None, width: int
     ) -> tuple[nn.Module, nn.Module]:
         assert source is not None
-        num_outputs = spaces.num_actions or spaces.action_size
+        num_outputs = spaces.num_actions + spaces.action_size
         policy = RecurrentNetwork(source, spaces, num_outputs, POLICY_GAIN, position=0)
         return policy, RecurrentNetwork(source, spaces, 1, gain=1.0, position=1)
 
@@ -176,7 +209,7 @@ class RecurrentActorCritic(ActorCritic):
 
 
 class RecurrentPolicy:
-    """A greedy policy that keeps a hidden state for each running episode."""
+    """A policy that keeps a hidden state for each running episode."""
 
     def __init__(self, model: RecurrentActorCritic) -> None:
         self._model = model
@@ -190,7 +223,9 @@ class RecurrentPolicy:
             self._states_KS = scaled_K.new_zeros(len(scaled_K), network.cell.state_size)
         features_K, self._states_KS = network.cell(scaled_K, self._states_KS)
         outputs: Tensor = network.head(features_K)
-        return best_allowed(outputs, action_mask) if self._model.is_discrete else outputs
+        if not self._model.is_discrete:
+            return outputs
+        return choose(outputs, self._model.factors, action_mask, self._model.is_sampled)
 
     def end_episodes(self, has_ended_K: NDArray[np.bool_], is_left_K: NDArray[np.bool_]) -> None:
         assert self._states_KS is not None

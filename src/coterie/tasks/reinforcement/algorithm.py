@@ -193,6 +193,7 @@ class AlgorithmCollector:
         self._episodes = OngoingEpisodes(algorithm.environment_source, algorithm.num_environments)
         self._memory: dict[str, Any] = {}
         self.remarks = self._episodes.remarks
+        self.training_metrics = self._episodes.metrics
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
         """Yield the algorithm's batches, and raise JobError if it leaves leased steps untaken."""

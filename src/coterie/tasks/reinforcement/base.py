@@ -25,11 +25,13 @@ from coterie.machine.torch_internals import foreach_mul_, foreach_norm
 from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.collecting import Collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
-from coterie.tasks.environments.make import Versioned, describe
+from coterie.tasks.environments.make import Versioned, describe, is_array_native
 from coterie.tasks.environments.probe import random_policy, resolve_bytes
+from coterie.tasks.environments.single import CopyOptions
 from coterie.tasks.hooks import TrainingHooks
 from coterie.tasks.reinforcement.episodes import (
     MAX_EPISODE_STEPS,
+    MAX_IDLE_STEPS,
     Episodes,
     play_episodes,
     record_episode,
@@ -39,6 +41,13 @@ from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.types import Batch
 
 NUM_CONFIRMING = 50  # minimum number of episodes that confirm a target return
+MIN_EPISODES = 4  # of an evaluation, however long they are
+STEPS_PER_EVALUATION = 4_000
+CUT_OFF = (
+    "Evaluation cut off episodes that failed, were too long, or had neither a reward nor a new "
+    "observation for {:,} steps. The metric `unfinished` is their fraction. If such pauses are "
+    "normal, raise the algorithm's `max_idle_steps`."
+)
 COMMON = ("environment", "model", "name", "space_version")  # not hyperparameters
 
 
@@ -62,7 +71,14 @@ class ReinforcementTask(abc.ABC):
         name: The name of the run. It defaults to the name of the environment.
         num_environments: The number of parallel environments of each agent.
         steps_per_epoch: The number of environment steps between two evaluations.
-        test_episodes: The number of episodes in each evaluation.
+        test_episodes: The maximum number of episodes in each evaluation.
+        steps_per_evaluation: The budget of an evaluation. After its first four episodes, it plays
+            only as many as are expected to fit. The default is 4,000 steps, with no limit if
+            `test_episodes` is above 20 or the environment is array-native.
+        max_idle_steps: The number of steps without a reward or a new observation after which an
+            evaluation episode is cut off.
+        subprocesses: Whether each copy of the environment runs in its own process. By default,
+            this is so only if libsumo is loaded.
         gamma: The discount factor.
         width: The width of the hidden layers of the default networks.
         space_version: The version of the rules that scale observations and actions. A resumed run
@@ -73,6 +89,7 @@ class ReinforcementTask(abc.ABC):
     """
 
     kind: ClassVar[str] = "reinforcement"
+    _can_factor: ClassVar[bool] = False
     environment: EnvironmentSource
     model: nn.Module | Callable[[], nn.Module] | None = None
     _: KW_ONLY
@@ -80,6 +97,9 @@ class ReinforcementTask(abc.ABC):
     num_environments: int = 8
     steps_per_epoch: int = 10_000
     test_episodes: int = 20
+    steps_per_evaluation: int | None = None
+    max_idle_steps: int = MAX_IDLE_STEPS
+    subprocesses: bool | None = None
     gamma: float = 0.99
     width: int = 64
     space_version: int = SPACE_VERSION
@@ -92,8 +112,11 @@ class ReinforcementTask(abc.ABC):
                 "Pass the class instead of an instance."
             )
         self._check_counts("num_environments", "steps_per_epoch", "test_episodes", "width")
+        self._check_counts("max_idle_steps")
+        if self.steps_per_evaluation is not None:
+            self._check_counts("steps_per_evaluation")
         self._check_fractions("gamma")
-        self._check(["space_version"], lambda value: value in (1, 2, 3), "1, 2 or 3")
+        self._check(["space_version"], lambda value: value in (1, 2, 3, 4), "1, 2, 3 or 4")
         object.__setattr__(self, "name", self.name or _default_name(self.environment))
 
     def _check_counts(self, *names: str) -> None:
@@ -128,12 +151,15 @@ class ReinforcementTask(abc.ABC):
             "space_version": None if self.space_version == SPACE_VERSION else self.space_version,
         }
 
-    @property
-    def environment_source(self) -> EnvironmentSource:
-        """The environment, tagged with its `space_version` if that is not the newest."""
-        if self.space_version == SPACE_VERSION:
-            return self.environment
-        return Versioned(self.environment, self.space_version)
+    @functools.cached_property
+    def environment_source(self) -> Versioned:
+        """The environment, with the settings that its copies need."""
+        options = CopyOptions(describe(self.environment), self._can_factor, self.subprocesses)
+        return Versioned(self.environment, self.space_version, options)
+
+    def remarks(self, model: nn.Module) -> Sequence[str]:
+        """Return warnings about restarted environments and unfinished episodes."""
+        return self.environment_source.options.warnings
 
     @functools.cached_property
     def spaces(self) -> Spaces:
@@ -179,13 +205,33 @@ class ReinforcementTask(abc.ABC):
         """Compute the scalar loss for a batch from the collector."""
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """Evaluate the greedy policy and return the statistics of its episodes."""
-        return self.play(model, self.test_episodes, _seed_of(model)).scores()
+        """Evaluate the policy within its budget, and return the statistics of its episodes."""
+        play = partial(self.play, model)
+        seed = _seed_of(model)
+        return self._scores(model, lambda: self._within_budget(play, self.test_episodes, seed))
 
     def confirm(self, model: nn.Module) -> dict[str, float]:
-        """Evaluate the greedy policy again, on at least 50 episodes that `score` did not use."""
+        """Evaluate the policy again, on at least 50 episodes that `score` did not use."""
         num_episodes = max(NUM_CONFIRMING, self.test_episodes)
-        return self.play(model, num_episodes, _seed_of(model) + 1).scores()
+        return self._scores(model, lambda: self.play(model, num_episodes, _seed_of(model) + 1))
+
+    def _scores(self, model: nn.Module, play: Callable[[], Episodes]) -> dict[str, float]:
+        episodes = play()
+        text = CUT_OFF.format(self.max_idle_steps)
+        expects_cuts = hasattr(self, "max_test_steps")
+        if episodes.num_unfinished and not expects_cuts and text not in self.remarks(model):
+            self.environment_source.options.warnings.append(text)
+        return episodes.scores()
+
+    def _within_budget(self, play: Callable[[int, int], Episodes], num: int, seed: int) -> Episodes:
+        """Play fewer episodes if they are long. Shortening them would change their returns."""
+        is_exempt = is_array_native(self.environment) or num > ReinforcementTask.test_episodes
+        if num <= MIN_EPISODES or (is_exempt and self.steps_per_evaluation is None):
+            return play(num, seed)
+        first = play(MIN_EPISODES, seed)
+        budget = self.steps_per_evaluation or STEPS_PER_EVALUATION
+        num_left = min(num, MIN_EPISODES * budget // sum(first.lengths)) - MIN_EPISODES
+        return first.joined(play(num_left, seed + 2)) if num_left > 0 else first
 
     def trivial_scores(self, model: nn.Module) -> tuple[str, dict[str, float]]:
         """Evaluate uniformly random legal actions, which are the baseline of a policy."""
@@ -197,22 +243,20 @@ class ReinforcementTask(abc.ABC):
         def act(observations: Tensor, action_mask: Tensor | None = None) -> Tensor:
             return torch.from_numpy(choose(observations, action_mask))
 
-        limits = getattr(self, "max_test_steps", MAX_EPISODE_STEPS), self.num_environments
-        return play_episodes(act, self.environment_source, num_episodes, 0, *limits).scores()
+        return self._within_budget(partial(self._play_with, act), num_episodes, 0).scores()
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
-        """Play complete episodes with the greedy policy."""
+        """Play complete episodes with the policy."""
         with eval_mode(model), original_forward(model), suitable_threads(model):
-            return play_episodes(
-                self.policy(model),
-                self.environment_source,
-                num_episodes,
-                seed,
-                max_environments=self.num_environments,
-            )
+            return self._play_with(self.policy(model), num_episodes, seed)
+
+    def _play_with(self, act: Act, num_episodes: int, seed: int) -> Episodes:
+        max_steps = getattr(self, "max_test_steps", MAX_EPISODE_STEPS)
+        limits = max_steps, self.num_environments, self.max_idle_steps
+        return play_episodes(act, self.environment_source, num_episodes, seed, *limits)
 
     def record(self, model: nn.Module, seed: int, path: Path) -> int:
-        """Write one episode of the greedy policy to a GIF, and return the number of frames."""
+        """Write one episode of the policy to a GIF, and return the number of frames."""
         with eval_mode(model), original_forward(model):
             return record_episode(self.policy(model), self.environment_source, seed, path)
 

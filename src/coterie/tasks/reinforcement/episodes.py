@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import functools
 import statistics
+import zlib
+from collections import defaultdict
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, Self, runtime_checkable
 
 import numpy as np
 import torch
@@ -20,8 +22,14 @@ from torch import Tensor
 from coterie.config.installed import require_package
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.tasks.environments import Environments, EnvironmentSource, make_environments
-from coterie.tasks.environments.base import masks_of
-from coterie.tasks.environments.make import describe, is_array_native, make_single, space_version_of
+from coterie.tasks.environments.base import Indices, Outcome, masks_of
+from coterie.tasks.environments.make import (
+    describe,
+    is_array_native,
+    make_single,
+    options_of,
+    space_version_of,
+)
 from coterie.tasks.environments.single import SingleEnvironments
 from coterie.tasks.reinforcement.masks import Act, call_policy
 
@@ -29,6 +37,9 @@ MAX_EPISODE_STEPS = 20_000  # for environments that have no limit of their own
 MAX_ENVIRONMENTS = 10  # for an evaluation, unless they are array-native
 MAX_REPEATS = 3  # retries of a failed episode, after which its partial return counts
 MASKED = "masked"  # the metric that shows that a return depends on action masks
+SAMPLED = "sampled"  # the metric that shows that a return was earned with sampled actions
+UNFINISHED = "unfinished"
+MAX_IDLE_STEPS = 1_000
 
 FRAME_MS = 40  # viewers slow down GIFs with shorter frames
 MAX_FRAMES = 1_000
@@ -53,6 +64,13 @@ class Episodes:
     lengths: list[int] = field(default_factory=list)
     successes: list[bool] = field(default_factory=list)  # only if the environment reports them
     num_masked: int = field(default=0, kw_only=True)  # steps in which a mask forbade an action
+    num_unfinished: int = field(default=0, kw_only=True)  # episodes that were cut off
+    is_sampled: bool = field(default=False, kw_only=True)
+
+    def joined(self, other: Self) -> Self:
+        """Return these episodes followed by others of the same policy."""
+        names = ("returns", "lengths", "successes", "num_masked", "num_unfinished")
+        return replace(self, **{name: getattr(self, name) + getattr(other, name) for name in names})
 
     def scores(self) -> dict[str, float]:
         """Return the mean of each statistic, and the standard deviation of returns as `spread`.
@@ -60,14 +78,41 @@ class Episodes:
         >>> Episodes(returns=[1.0, 3.0], lengths=[5, 7]).scores()
         {'return': 2.0, 'spread': 1.0, 'length': 6.0}
         """
-        success = {"success": statistics.fmean(self.successes)} if self.successes else {}
+        num_judged = len(self.successes) + self.num_unfinished
+        success = {"success": sum(self.successes) / num_judged} if self.successes else {}
         return {
             "return": statistics.fmean(self.returns),
             "spread": statistics.pstdev(self.returns),
             "length": statistics.fmean(self.lengths),
             **success,
             **({MASKED: self.num_masked / sum(self.lengths)} if self.num_masked else {}),
+            **(
+                {UNFINISHED: self.num_unfinished / len(self.returns)} if self.num_unfinished else {}
+            ),
+            **({SAMPLED: 1.0} if self.is_sampled else {}),
         }
+
+
+class IdleWatch:
+    """Finds episodes that have long brought neither a reward nor a new observation."""
+
+    def __init__(self, num: int, max_steps: int) -> None:
+        self._max_steps = max_steps
+        self._seen = defaultdict[int, set[int]](set)
+        self._idle_steps_V = np.zeros(num, dtype=np.int64)
+
+    def are_stuck(self, which: Indices, outcome: Outcome) -> NDArray[np.bool_]:
+        self._idle_steps_V[which] += 1
+        self._idle_steps_V[which[outcome.rewards != 0]] = 0
+        for at in np.flatnonzero(outcome.rewards == 0).tolist():
+            seen = self._seen[which[at]]
+            if (checksum := zlib.crc32(outcome.observations[at].tobytes())) not in seen:
+                seen.add(checksum)
+                self._idle_steps_V[which[at]] = 0
+        return self._idle_steps_V[which] >= self._max_steps
+
+    def end_episode(self, index: int) -> None:
+        self._seen.pop(index, None)
 
 
 def play_episodes(
@@ -77,6 +122,7 @@ def play_episodes(
     seed: int,
     max_steps: int = MAX_EPISODE_STEPS,
     max_environments: int = MAX_ENVIRONMENTS,
+    max_idle_steps: int = MAX_EPISODE_STEPS,
 ) -> Episodes:
     """Play `num_episodes` complete episodes.
 
@@ -89,13 +135,8 @@ def play_episodes(
         results: list[Episodes] = [Episodes() for _ in range(environments.num)]
         quotas_V = np.full(environments.num, num_episodes // environments.num)
         quotas_V[: num_episodes % environments.num] += 1
-        num_masked = _play_quotas(act, environments, quotas_V, results, max_steps)
-    return Episodes(
-        [value for each in results for value in each.returns],
-        [value for each in results for value in each.lengths],
-        [value for each in results for value in each.successes],
-        num_masked=num_masked,
-    )
+        num_masked = _play_quotas(act, environments, quotas_V, results, max_steps, max_idle_steps)
+    return functools.reduce(Episodes.joined, results, Episodes(num_masked=num_masked))
 
 
 def _play_quotas(
@@ -104,9 +145,11 @@ def _play_quotas(
     quotas_V: NDArray[Any],
     results: list[Episodes],
     max_steps: int,
+    max_idle_steps: int,
 ) -> int:
     """Fill in `results`, and return the number of steps in which an action was forbidden."""
     num_masked = 0
+    watch = IdleWatch(environments.num, max_idle_steps)
     which = np.arange(environments.num)
     observations_K = environments.reset(which)
     returns_V = np.zeros(environments.num)
@@ -121,11 +164,13 @@ def _play_quotas(
         returns_V[which] += outcome.rewards
         lengths_V[which] += 1
         observations_K = outcome.observations
-        ended_K = outcome.terminated | outcome.truncated | (lengths_V[which] >= max_steps)
+        is_over_K = outcome.terminated | outcome.truncated
+        ended_K = is_over_K | (lengths_V[which] >= max_steps) | watch.are_stuck(which, outcome)
         if not ended_K.any():
             continue
         for at in np.flatnonzero(ended_K).tolist():
             index = int(which[at])
+            watch.end_episode(index)
             if at in outcome.lost and repeats_V[index] < MAX_REPEATS:  # its return is unknown
                 repeats_V[index] += 1
                 continue
@@ -133,6 +178,7 @@ def _play_quotas(
             repeats_V[index] = 0
             results[index].returns.append(float(returns_V[index]))
             results[index].lengths.append(int(lengths_V[index]))
+            results[index].num_unfinished += int(not is_over_K[at] or at in outcome.lost)
             results[index].successes += [outcome.successes[at]] if at in outcome.successes else []
         ended = which[ended_K]
         returns_V[ended] = 0.0
@@ -172,7 +218,8 @@ def _frames(act: Act, source: EnvironmentSource, seed: int) -> list[Any]:
     make = functools.partial(make_single, source, render_mode="rgb_array")
     which = np.arange(1)
     try:
-        environments = SingleEnvironments(make, 1, seed, space_version_of(source))
+        options = replace(options_of(source), subprocesses=False)
+        environments = SingleEnvironments(make, 1, seed, space_version_of(source), options)
         observations = environments.reset(which)
         has_ended = False
         frames = [environments.image(0)]

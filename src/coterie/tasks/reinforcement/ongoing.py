@@ -5,7 +5,9 @@ Legend: V environments, K environments that act, A discrete actions.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -27,6 +29,7 @@ MASK_IGNORED = (
     "The algorithm took actions that the environment's action_mask forbids. Give the function "
     "that you pass to actor.play a parameter `action_mask`, and choose only allowed actions."
 )
+NUM_RECENT = 100  # episodes in `train_return`
 LONG_EPISODE_STEPS = 1_000  # the time limit of MuJoCo's environments
 NO_EPISODE_ENDED = (
     f"No episode has ended within {LONG_EPISODE_STEPS:,} steps. Evaluation plays each episode for "
@@ -56,6 +59,8 @@ class OngoingEpisodes:
         self._problems: list[str] = []
         self._awaits_first_end = expects_ends
         self._num_steps = 0
+        self._returns_V = np.zeros(num)  # NaN if a part of the episode is unknown
+        self._recent_returns = deque[float](maxlen=NUM_RECENT)
 
     def begin(self) -> None:
         """Create the environments if necessary, and resume any restored episodes."""
@@ -65,6 +70,7 @@ class OngoingEpisodes:
         self._environments = make_environments(self._source, self.num, seed)
         self.observations_V = self._environments.reset(np.arange(self.num))
         self.is_first_V[:] = True
+        self._returns_V[:] = 0.0
 
     def _resume(self) -> bool:
         """Try to resume the stored episodes, and return whether that worked.
@@ -86,6 +92,7 @@ class OngoingEpisodes:
         self._environments = environments
         self.observations_V = stored["observations"].numpy().copy()
         self.is_first_V[:] = stored.get("is_first", False)
+        self._returns_V[:] = stored["returns"].numpy() if "returns" in stored else np.nan
         return True
 
     @property
@@ -103,7 +110,7 @@ class OngoingEpisodes:
         """Step the first `len(actions_K)` environments, and reset those whose episode ends."""
         assert self._environments is not None
         which = np.arange(len(actions_K))
-        masks_KA = masks_of(self._environments, which)
+        masks_KA = None if self.spaces.factors else masks_of(self._environments, which)
         is_allowed = masks_KA is None or masks_KA[which, actions_K.ravel().astype(np.intp)].all()
         if not is_allowed and MASK_IGNORED not in self._problems:
             self._problems.append(MASK_IGNORED)
@@ -112,13 +119,22 @@ class OngoingEpisodes:
         self.observations_V[which] = outcome.observations
         self.is_first_V[which] = has_ended_K = outcome.terminated | outcome.truncated
         self._num_steps += 1
+        self._returns_V[: len(which)] += outcome.rewards
         if has_ended_K.any():
             self._awaits_first_end = False
             ended = np.flatnonzero(has_ended_K)
+            self._returns_V[list(outcome.lost)] = np.nan
+            returns = self._returns_V[ended]
+            self._recent_returns.extend(returns[~np.isnan(returns)].tolist())
+            self._returns_V[ended] = 0.0
             self.observations_V[ended] = self._environments.reset(ended)
         elif self._awaits_first_end and self._num_steps == LONG_EPISODE_STEPS + 1:
             self._problems.append(NO_EPISODE_ENDED)
         return outcome
+
+    def metrics(self) -> dict[str, float]:
+        """Return the mean return of the latest training episodes, if any have ended."""
+        return {"train_return": fmean(self._recent_returns)} if self._recent_returns else {}
 
     def remarks(self) -> Sequence[str]:
         """Return warnings about restarted environments, ignored masks and endless episodes."""
@@ -134,6 +150,8 @@ class OngoingEpisodes:
             "episodes": self._environments.state(),
             "observations": observations,
             "is_first": self.is_first_V.tolist(),
+            "returns": torch.from_numpy(self._returns_V.copy()),
+            "recent_returns": list(self._recent_returns),
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -143,3 +161,4 @@ class OngoingEpisodes:
             self._environments.close()
         self._environments = None
         self._stored = state
+        self._recent_returns = deque(state.get("recent_returns", ()), maxlen=NUM_RECENT)

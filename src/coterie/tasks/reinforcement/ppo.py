@@ -6,15 +6,20 @@ Legend: N samples.
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass
-from typing import cast
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from statistics import fmean, variance
+from typing import ClassVar, cast
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from coterie.errors import JobError
 from coterie.former_names import with_former_attributes
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_device import active_generators, fork_random_state
+from coterie.machine.torch_modules import device_of
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.reinforcement.actor_critic import (
@@ -22,8 +27,9 @@ from coterie.tasks.reinforcement.actor_critic import (
     RecurrentActorCritic,
     RecurrentPolicy,
 )
-from coterie.tasks.reinforcement.base import GradientClipping, ReinforcementTask
+from coterie.tasks.reinforcement.base import MIN_EPISODES, GradientClipping, ReinforcementTask
 from coterie.tasks.reinforcement.cells import is_recurrent
+from coterie.tasks.reinforcement.episodes import Episodes
 from coterie.tasks.reinforcement.masks import Act
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.segments import (
@@ -59,6 +65,9 @@ class PPO(ReinforcementTask):
             default, they are normalised if the actions are continuous, or if the environment has
             one of Gymnasium's normalising wrappers.
         sequence_length: The number of steps of backpropagation through time for a recurrent model.
+        deterministic: Whether the trained policy takes the most probable discrete actions instead
+            of sampling them. By default, each evaluation tries both, and the policy samples if
+            that is clearly better.
 
     Raises:
         JobError: If an argument is invalid.
@@ -68,6 +77,7 @@ class PPO(ReinforcementTask):
     ('CartPole-v1', torch.Size([1, 2]))
     """
 
+    _can_factor: ClassVar[bool] = True
     n_epochs: int = 10
     minibatches: int = 32
     gae_lambda: float = 0.95
@@ -77,12 +87,18 @@ class PPO(ReinforcementTask):
     max_grad_norm: float = 0.5
     normalise: bool | None = None
     sequence_length: int = 16
+    deterministic: bool | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_counts("n_epochs", "minibatches", "sequence_length")
         self._check_fractions("gae_lambda")
         self._check_positive("clip_range", "max_grad_norm")
+        if self.deterministic is False and not self.spaces.is_discrete:
+            raise JobError(
+                "Only a single agent's discrete actions can be sampled after training. Remove "
+                "`deterministic`."
+            )
 
     @functools.cached_property
     def is_recurrent(self) -> bool:
@@ -99,7 +115,9 @@ class PPO(ReinforcementTask):
         if is_normalised is None:
             is_normalised = bool(self.spaces.normalisers) or not self.spaces.is_discrete
         kind = RecurrentActorCritic if self.is_recurrent else ActorCritic
-        return kind(self.spaces, self.model, is_normalised, self.width)
+        model = kind(self.spaces, self.model, is_normalised, self.width)
+        model.is_sampled = self.deterministic is False
+        return model
 
     def collector(self, model: nn.Module) -> SegmentCollector:
         episodes = OngoingEpisodes(self.environment_source, self.num_environments)
@@ -115,7 +133,34 @@ class PPO(ReinforcementTask):
     def policy(self, model: nn.Module) -> Act:
         if isinstance(model, RecurrentActorCritic):
             return RecurrentPolicy(model)
+        if isinstance(model, ActorCritic) and model.is_sampled:
+            device = device_of(model)
+            return lambda seen, action_mask=None: model.decide(seen.to(device), action_mask, True)
         return super().policy(model)
+
+    def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
+        """Play complete episodes. Sampled actions depend only on `seed`."""
+        if not (isinstance(model, ActorCritic) and model.is_sampled):
+            return super().play(model, num_episodes, seed)
+        with fork_random_state():
+            torch.default_generator.manual_seed(seed)
+            for generator in active_generators()[1:]:
+                generator.set_state(generator.seeded_state(seed))
+            return replace(super().play(model, num_episodes, seed), is_sampled=True)
+
+    def _scores(self, model: nn.Module, play: Callable[[], Episodes]) -> dict[str, float]:
+        is_open = self.deterministic is None and self.test_episodes >= MIN_EPISODES
+        if not (is_open and isinstance(model, ActorCritic) and model.is_discrete):
+            return super()._scores(model, play)
+        before = model.is_sampled
+        try:
+            model.is_sampled = False
+            greedy = play()
+            model.is_sampled = True
+            sampled = play()
+        finally:
+            model.is_sampled = before
+        return super()._scores(model, lambda: preferred(greedy, sampled))
 
     @property
     def input_shape(self) -> tuple[int, ...]:
@@ -140,3 +185,11 @@ class PPO(ReinforcementTask):
         values_N = policy.values(data.observations_N)
         loss = self.vf_coef * F.mse_loss(values_N, data.returns_N) - gains_N.mean()
         return loss - self.ent_coef * entropy if self.ent_coef else loss
+
+
+def preferred(greedy: Episodes, sampled: Episodes) -> Episodes:
+    """Prefer sampling if it gains two standard errors, or gets stuck less often at no loss."""
+    gain = fmean(sampled.returns) - fmean(greedy.returns)
+    error = math.sqrt(sum(variance(each.returns) / len(each.returns) for each in (greedy, sampled)))
+    is_unstuck = gain >= 0 and sampled.num_unfinished < greedy.num_unfinished
+    return sampled if gain > 2 * error or is_unstuck else greedy

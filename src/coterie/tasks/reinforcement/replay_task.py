@@ -245,6 +245,7 @@ class ReplayCollector:
         self._num_steps = 0
         self._num_due = 0.0  # carries fractions of an update over
         self.remarks = self._episodes.remarks
+        self.training_metrics = self._episodes.metrics
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
         """Take `num_samples` steps, and yield a batch whenever an update is due."""

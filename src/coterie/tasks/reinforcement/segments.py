@@ -209,6 +209,7 @@ class SegmentCollector:
         self._num_minibatches = num_minibatches
         self._sums_V = np.zeros(episodes.num, dtype=np.float32)  # running discounted rewards
         self.remarks = episodes.remarks
+        self.training_metrics = episodes.metrics
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
         with suitable_threads(self._model):  # also covers the optimizer's steps

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from coterie.config.installed import require_package
 from coterie.errors import JobError
 from coterie.tasks.environments.base import Indices, Outcome, Spaces
+from coterie.tasks.environments.layouts import Leaf
 from coterie.tasks.environments.native.base import ArrayNative
 
 GRIDS = (
@@ -65,7 +66,8 @@ class Grids(ArrayNative):
             )
         self.moves = _read_moves(name, json.dumps(options))
         num_states, num_choices, _ = self.moves.next_SAO.shape
-        self.spaces = Spaces((num_states,), num_choices)
+        state = Leaf((), "int64", (range(num_states),))
+        self.spaces = Spaces((num_states,), num_choices, observation_tree=state)
         self.states_V, self.num_steps_V = np.zeros((2, num), dtype=np.intp)
 
     def reset(self, which: Indices) -> NDArray[Any]:
