@@ -47,7 +47,7 @@ def test_actions_keep_to_their_bounds(space: Any, number: float, expected: float
 
 @pytest.mark.parametrize("space", [spaces.MultiBinary(13), spaces.Box(0, 9, (1,), np.int64)])
 def test_other_actions_are_refused(space: Any) -> None:
-    with pytest.raises(JobError, match="Wrap the environment so that it takes"):
+    with pytest.raises(JobError, match=r"[Ww]rap the environment so that it takes"):
         ActionMap.of(space)
 
 
