@@ -79,9 +79,10 @@ def game_steps(game, model):
 
 
 @pytest.mark.parametrize("name", ENVIRONMENTS)
-def test_the_delivered_policy_is_the_one_that_was_scored(project, name):
+def test_the_delivered_policy_is_the_one_that_was_scored(tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
     printed = train(name)
-    folder = project / "runs" / name
+    folder = tmp_path / "runs" / name
     assert "was restarted" not in (folder / "events.jsonl").read_text("utf-8")
     agent = TrainedAgent.of(folder)
     result = command(f"evaluate {name} --episodes 2 --seed {_seed_of(agent.model)} --json")

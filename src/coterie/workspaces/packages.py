@@ -35,6 +35,7 @@ COMPANIONS = {
     "pytorch-lightning": "jsonargparse tensorboard tensorboardx",
     "sentence-transformers": "datasets",
     "stable-baselines3": "tensorboard tqdm",
+    "sumo-rl": "eclipse-sumo libsumo",
     "transformers": "accelerate peft pillow protobuf sentencepiece tensorboard tiktoken",
 }
 # A job that contains one of these words makes a library import the package.

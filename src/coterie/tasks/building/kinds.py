@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import json
+import sys
 from collections.abc import Callable, Collection
+from contextlib import redirect_stdout
 from typing import Any, TypeVar, cast
 
 from pydantic import BaseModel
@@ -203,7 +205,8 @@ def reinforcement_task(name: str, spec: ReinforcementSpec, root: str) -> Reinfor
 def _call(ref: CallableRef, root: str) -> Callable[[], Any]:
     """Resolve a reference and bind its arguments, without calling it."""
     if isinstance(ref, EnvironmentRef):
-        import_module(ref.call.partition(":")[0], root)
+        with redirect_stdout(sys.stderr):  # A simulator's banner would corrupt --json.
+            import_module(ref.call.partition(":")[0], root)
         return functools.partial(make_single, ref.call, **ref.kwargs)
     return functools.partial(resolve(ref, root), **ref.kwargs)
 

@@ -223,13 +223,18 @@ class ReinforcementTask(abc.ABC):
             self.environment_source.options.warnings.append(text)
         return episodes.scores()
 
+    @property
+    def _num_modes(self) -> int:
+        """The number of ways of acting that share the budget of an evaluation."""
+        return 1
+
     def _within_budget(self, play: Callable[[int, int], Episodes], num: int, seed: int) -> Episodes:
         """Play fewer episodes if they are long. Shortening them would change their returns."""
         is_exempt = is_array_native(self.environment) or num > ReinforcementTask.test_episodes
         if num <= MIN_EPISODES or (is_exempt and self.steps_per_evaluation is None):
             return play(num, seed)
         first = play(MIN_EPISODES, seed)
-        budget = self.steps_per_evaluation or STEPS_PER_EVALUATION
+        budget = (self.steps_per_evaluation or STEPS_PER_EVALUATION) // self._num_modes
         num_left = min(num, MIN_EPISODES * budget // sum(first.lengths)) - MIN_EPISODES
         return first.joined(play(num_left, seed + 2)) if num_left > 0 else first
 

@@ -148,9 +148,13 @@ class PPO(ReinforcementTask):
                 generator.set_state(generator.seeded_state(seed))
             return replace(super().play(model, num_episodes, seed), is_sampled=True)
 
-    def _scores(self, model: nn.Module, play: Callable[[], Episodes]) -> dict[str, float]:
+    @property
+    def _num_modes(self) -> int:
         is_open = self.deterministic is None and self.test_episodes >= MIN_EPISODES
-        if not (is_open and isinstance(model, ActorCritic) and model.is_discrete):
+        return 2 if is_open and self.spaces.is_discrete else 1
+
+    def _scores(self, model: nn.Module, play: Callable[[], Episodes]) -> dict[str, float]:
+        if self._num_modes == 1 or not isinstance(model, ActorCritic):
             return super()._scores(model, play)
         before = model.is_sampled
         try:
