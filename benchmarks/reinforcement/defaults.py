@@ -35,9 +35,9 @@ class Task(NamedTuple):
 
 
 TASKS = {
-    "door-key": Task("benchmarks.reinforcement.simulators:DoorKey-v0", 14, 30),
+    "minigrid": Task("benchmarks.reinforcement.simulators:EmptyRoom-v0", 6, 30),
     "inverted-pendulum": Task("InvertedPendulum-v5", 12, 10),
-    "connect-four": Task("benchmarks.reinforcement.simulators:ConnectFour-v0", 9, 500),
+    "connect-four": Task("benchmarks.reinforcement.simulators:ConnectFour-v0", 6, 300),
 }
 
 

@@ -8,12 +8,12 @@ import gymnasium
 import numpy as np
 
 
-def door_key() -> Any:
+def empty_room() -> Any:
     """Flatten MiniGrid's view, because Stable-Baselines3 would scale its codes like pixels."""
     from minigrid.wrappers import ImgObsWrapper
 
     return gymnasium.wrappers.FlattenObservation(
-        ImgObsWrapper(gymnasium.make("MiniGrid-DoorKey-5x5-v0"))
+        ImgObsWrapper(gymnasium.make("MiniGrid-Empty-Random-6x6-v0"))
     )
 
 
@@ -48,5 +48,5 @@ class ConnectFour(gymnasium.Env[Any, Any]):
         return self._seen["observation"].ravel()
 
 
-gymnasium.register("DoorKey-v0", door_key)
+gymnasium.register("EmptyRoom-v0", empty_room)
 gymnasium.register("ConnectFour-v0", ConnectFour)
