@@ -42,7 +42,7 @@ def test_games_share_parameters_and_report_their_crashes(tmp_path):
         show=events.append,
     )
     assert result.summary["lessons_taken"] > 0
-    assert any("a: An environment" in e["text"] for e in events if e["kind"] == "warning")
+    assert any("a: A copy of" in e["text"] for e in events if e["kind"] == "warning")
 
 
 @pytest.mark.parametrize(
