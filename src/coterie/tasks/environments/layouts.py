@@ -151,7 +151,7 @@ class Factors:
     def action(self, chosen: NDArray[Any]) -> NDArray[Any]:
         """Convert indices and continuous outputs to the environment's values, in one row."""
         num = len(self.sizes)
-        continuous = self.bounds.action(chosen[num:]) if self.bounds else []
+        continuous = self.bounds.action(chosen[num:]) if self.bounds else np.empty(0)
         return np.concatenate([chosen[:num] + self.starts, continuous])
 
 

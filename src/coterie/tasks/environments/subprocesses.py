@@ -36,7 +36,9 @@ class Worker:
         code = f"import sys; sys.path[:] = sys.argv[2:]; from {__name__} import serve; serve()"
         command = [sys.executable, "-c", code, str(os.getpid()), *map(str, sys.path)]
         pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self.process: Any = start_process(command, is_detached=True, **pipes)
+        self.process = start_process(command, is_detached=True, **pipes)
+        assert self.process.stdin is not None
+        assert self.process.stdout is not None
         key = os.urandom(KEY_BYTES)
         with self.process.stdin as stdin:
             stdin.write(key)
