@@ -27,7 +27,7 @@ TORCH_EXTENSIONS = ("torchvision", "torchaudio", "torchcodec", "xformers", "flas
 # Libraries use these if they are present. Their extras cannot tell, since those list test tools.
 COMPANIONS = {
     "datasets": "pillow soundfile zstandard",
-    "gymnasium": "ale-py box2d box2d-py moviepy mujoco pygame pygame-ce",
+    "gymnasium": "ale-py box2d box2d-py highway-env minigrid moviepy mujoco pygame pygame-ce",
     "jsonargparse": "docstring-parser omegaconf typeshed-client",
     "keras": "jax tensorboard tensorflow",
     "lightning": "jsonargparse tensorboard tensorboardx",
@@ -35,6 +35,7 @@ COMPANIONS = {
     "pytorch-lightning": "jsonargparse tensorboard tensorboardx",
     "sentence-transformers": "datasets",
     "stable-baselines3": "tensorboard tqdm",
+    "sumo-rl": "eclipse-sumo libsumo",
     "transformers": "accelerate peft pillow protobuf sentencepiece tensorboard tiktoken",
 }
 # A job that contains one of these words makes a library import the package.
