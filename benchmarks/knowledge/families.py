@@ -77,7 +77,7 @@ def census(num_train: int = 150) -> Family:
 
 def diamonds() -> Family:
     """Predict the cut of ggplot2's diamonds, with one task for each colour."""
-    names = "cut color clarity carat depth table price x y z".split()
+    names = ["cut", "color", "clarity", "carat", "depth", "table", "price", "x", "y", "z"]
     cut, colour, clarity, *numbers = zip(*read_columns("ggplot2/diamonds", *names), strict=True)
     inputs = table(numbers, [clarity])
     tasks = by_group((inputs, codes(cut)), codes(colour), 300)

@@ -70,7 +70,7 @@ def train(family: Family, side: str, seed: int) -> Row:
     for name, (own, validation, _) in tasks.items():
         datasets = TensorDataset(*pooled if side == "pooled" else own), TensorDataset(*validation)
         task = Supervised(name, family.model, *datasets, metrics={"accuracy": accuracy})
-        setups[name] = LearnerSetup(task, partial(torch.optim.Adam, lr=LEARNING_RATE))
+        setups[name] = LearnerSetup(task, partial(torch.optim.Adam, lr=LEARNING_RATE, fused=True))
     recorder = Recorder(list(tasks))
     engine = SeparateTasksEngine(parse_job(job), ["agent"], recorder, setups, recorder.cost_s)
     with patch(SCORE_INTERVAL, math.inf):

@@ -17,7 +17,8 @@ from coterie.former_names import JOB_KEYS, with_current_keys, with_former_attrib
 
 AUTO_EVERY_STEPS = 10
 # Without a `method`, these keys configure the exchange of parameters.
-PARAMETER_KEYS = {"after", "groups", "acceptance", "held_out", "share", "strength"}
+UPDATE_KEYS = {"acceptance", "held_out", "share", "strength"}
+PARAMETER_KEYS = {"after", "groups", *UPDATE_KEYS}
 CODECS = ("fp16", "bf16", "int8", "int4", "topk")
 ACTING_METHODS = {  # reinforcement learning methods, and the algorithms that support them
     "transitions": ("dqn", "sac", "q-learning", "sarsa"),
@@ -77,8 +78,10 @@ class KnowledgeSettings(JobSection):
     to test_episodes complete episodes. With auto, it is half of the steps between two updates."""
     codec: Annotated[str, Field(pattern=rf"^({'|'.join(CODECS)})$")] | None = None
     """How updates are compressed: fp16, bf16, int8, int4 or topk."""
-    share: Literal["trunk", "all"] = "trunk"
-    """Which parameters are shared: trunk (all but the last layer) or all."""
+    share: Literal["auto", "trunk", "all"] = "auto"
+    """Which parameters are shared: trunk (all but the last layer) or all. With auto, supervised
+    tasks measure what helps them. It means trunk for other tasks, and if acceptance, held_out,
+    strength or a method other than auto is set."""
     strength: Positive | Literal["learned"] | StrengthByPattern = 1.0
     """The weight of the auxiliary loss, or for parameters the step towards their mean, where 1
     goes all the way. For parameters, it can also be a step for each name pattern, where the first
@@ -140,7 +143,13 @@ class KnowledgeSettings(JobSection):
         if not isinstance(found, Mapping):
             return found
         keys = with_current_keys(found, JOB_KEYS["knowledge"])
-        return {"method": "parameters", **keys} if PARAMETER_KEYS & keys.keys() else keys
+        if keys.get("share") == "auto":  # as in a stored job, which lists all the defaults
+            is_named = any(keys[k] != cls.model_fields[k].default for k in UPDATE_KEYS & {*keys})
+            return {**keys, "share": "trunk"} if is_named else keys
+        if PARAMETER_KEYS & keys.keys():
+            keys = {"method": "parameters", **keys}
+        is_named = keys.get("method", "auto") != "auto" or bool(UPDATE_KEYS & keys.keys())
+        return {"share": "trunk", **keys} if is_named else keys
 
     @field_validator("strength")
     @classmethod

@@ -19,6 +19,7 @@ Matrix = tuple[tuple[float, ...], ...]
 XMLNS = "http://graphml.graphdrawing.org/xmlns"
 PALETTE = ("#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377", "#bbbbbb")
 MIN_GAIN_ERRORS = 3.0  # more than the usual 2, because the same samples have chosen the group
+MIN_CORRELATION = 0.3  # of the predictions of two models that may be averaged
 
 TOO_LATE = (
     "Its related tasks were found after half of its training, so it continues alone. Train for "
@@ -251,6 +252,25 @@ def gaining_members(
     if not total > MIN_GAIN_ERRORS * math.hypot(*(error for _, error in known.values())):
         return ()
     return tuple(name for name, (gain, error) in known.items() if gain > error)
+
+
+def averaging_members(
+    group: Sequence[str], gains: Mapping[str, tuple[float, float]]
+) -> tuple[str, ...]:
+    """Return the members that averaging does not clearly harm, or none unless the group gains.
+
+    One standard error suffices, because the targets played no part in choosing the group. Gains
+    count in units of their errors, because the tasks' losses may have different scales.
+
+    >>> averaging_members("abc", {"a": (0.4, 0.1), "b": (0.2, 0.1), "c": (-0.3, 0.1)})
+    ('a', 'b')
+    >>> averaging_members("abc", {"a": (0.2, 0.1), "b": (0.2, 0.1), "c": (-0.3, 0.1)})
+    ()
+    """
+    scores = {n: gains[n][0] / gains[n][1] for n in group if n in gains and gains[n][1]}
+    if not sum(scores.values()) > math.sqrt(len(scores)):
+        return ()
+    return tuple(name for name, score in scores.items() if score > -2)
 
 
 def _draw(graph: AffinityGraph, path: Path) -> None:

@@ -151,7 +151,7 @@ class TransferGraph:
         edge_texts = [_edge_text(edge) for edge in self.edges] or [
             "There are no knowledge updates yet."
         ]
-        return [*([f"Related tasks: {'; '.join(groups)}."] if groups else ()), *edge_texts]
+        return [*([f"Tasks that share: {'; '.join(groups)}."] if groups else ()), *edge_texts]
 
     def matrices(self) -> dict[str, Any]:
         """Return the teacher-by-student matrix of affinities, or else of accepted updates."""
@@ -227,8 +227,16 @@ def describe_knowledge(events: Iterable[Event]) -> Iterator[str]:
     bob accepted labels from ann at step 40: held-out utility +0.02 ± 0.01, 370 bytes.
     bob accepted 1 and rejected 0 updates from ann, with a mean gain of +0.02.
     """
+    compared: set[frozenset[str]] = set()
     for event in events:
-        if describe := _EVENT_TEXTS.get(str(event.get("kind"))):
+        if event.get("kind") == "kinship":
+            student = text_of(event, "pupil")
+            compared |= {frozenset((student, name)) for name, *_ in _measured_affinities(event)}
+            if event.get("row") or not event.get("compares_models"):
+                yield _affinity_text(event)
+        elif event.get("kind") == "groups":
+            yield from _group_texts(event, compared)
+        elif describe := _EVENT_TEXTS.get(str(event.get("kind"))):
             yield describe(event)
     for edge in TransferGraph.of(events).edges:
         yield _edge_text(edge)
@@ -270,10 +278,25 @@ def _handover_text(event: Event) -> str:
     return f"{text}{f'; {num_repeated} steps were repeated' if num_repeated else ''}."
 
 
-def _groups_text(event: Event) -> str:
-    groups = [" and ".join(map(str, g)) for g in event.get("groups") or () if len(g) > 1]
-    measure = text_of(event, "by") or "measured affinity"
-    return f"Related tasks, by {measure}: {'; '.join(groups) or 'none'}."
+def _group_texts(event: Event, compared: set[frozenset[str]]) -> Iterator[str]:
+    """Describe each group, and call it related only if pairs of its tasks were compared."""
+    groups = [group for group in event.get("groups") or () if len(group) > 1]
+    if not groups:
+        yield (
+            "No tasks were found to help each other."
+            if compared
+            else "No tasks were compared, and none share."
+        )
+    for group in groups:
+        names = " and ".join(map(str, group))
+        if event.get("by"):
+            yield f"Tasks that share as the job says, without being compared: {names}."
+        elif not any(pair.issubset(group) for pair in compared):
+            yield f"Tasks that share without being compared: {names}."
+        elif group in event.get("model_groups", ()):
+            yield f"Related tasks, which average their whole models: {names}."
+        else:
+            yield f"Related tasks, by measured affinity: {names}."
 
 
 def _affinity_text(event: Event) -> str:
@@ -284,7 +307,10 @@ def _affinity_text(event: Event) -> str:
         f"Affinity to {text_of(event, 'pupil')}, measured with other tasks' models on its samples"
     )
     values = ", ".join(affinities) or "none comparable"
-    text = f"{heading} (0 is an untrained model, 1 is as good as its own model): {values}."
+    scale = "0 is an untrained model, 1 is as good as its own model"
+    if event.get("is_of_models"):
+        scale = "the correlation with its own model's predictions"
+    text = f"{heading} ({scale}): {values}."
     if gain := event.get("gain"):
         text += f" The estimated gain over training alone is {gain[0]:+.2f} ± {gain[1]:.2f}."
     return text
@@ -295,8 +321,6 @@ _EVENT_TEXTS: Mapping[str, Callable[[Event], str]] = {
     "lesson_refused": update_text,
     "homes": lambda e: f"Because {text_of(e, 'cause')}: {text_of(e, 'text')}.",
     "rehomed": _handover_text,
-    "groups": _groups_text,
-    "kinship": _affinity_text,
     "board_failed": lambda e: (
         f"{text_of(e, 'pupil')} could not reach the store of updates at step "
         f"{format_number(number_of(e, 'num_steps'))}, and continued alone: {text_of(e, 'reason')}."

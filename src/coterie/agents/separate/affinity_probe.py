@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import ClassVar
 
 from coterie.agents.separate.task_learner import TaskStudent
 from coterie.errors import KnowledgeUpdateError, quoted
@@ -31,6 +32,7 @@ class AffinityProbe:
     still needs its model, it publishes that every `republish_s`, before the store expires it.
     """
 
+    fusion: ClassVar[ParameterFusion] = FULL_MODEL
     other_learners: frozenset[str]
     every_steps: int
     make_peer: PeerFactory | None = None  # for models of another shape
@@ -73,7 +75,7 @@ class AffinityProbe:
             return self._report(student, self._own_row(student), quoted(error))
 
     def _own_model(self, student: TaskStudent) -> KnowledgeUpdate:
-        return FULL_MODEL.teach(student)
+        return self.fusion.teach(student)
 
     def _own_row(self, student: TaskStudent) -> AffinityRow:
         """Return the affinities of a learner that has measured no other."""
@@ -97,7 +99,7 @@ class AffinityProbe:
             update = KnowledgeUpdate.from_bytes(data)
         except KnowledgeUpdateError:  # reported where knowledge updates are applied
             return
-        if update.currency == PROBE_METHOD and update.teacher in self.other_learners:
+        if update.currency == self.fusion.name and update.teacher in self.other_learners:
             self._models[update.teacher] = update
 
 

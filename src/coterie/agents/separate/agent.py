@@ -23,9 +23,10 @@ from coterie.agents.separate.affinity_probe import (
 )
 from coterie.agents.separate.classifier import Classifier, inspect_classifier
 from coterie.agents.separate.learner_slot import LearnerSlot, Messages, make_student
-from coterie.agents.separate.prototype_student import PrototypeStudent, check_saved_state
+from coterie.agents.separate.model_probe import SCOUT_HELD_OUT, ModelProbe
+from coterie.agents.separate.prototype_student import MODE_KEY, PrototypeStudent, fits_saved_state
 from coterie.agents.separate.scout_probe import SCOUT_STEPS, ScoutProbe
-from coterie.agents.separate.task_learner import TaskStudent
+from coterie.agents.separate.task_learner import SHARES_KEY, TaskStudent
 from coterie.agents.separate.transfer_settings import (
     MeteredUpdateStore,
     make_exchange_rules,
@@ -37,7 +38,7 @@ from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec, SeparateTask
 from coterie.errors import CoterieError, KnowledgeUpdateError, UserCodeError, quoted
-from coterie.knowledge.acceptance import AcceptAll
+from coterie.knowledge.acceptance import AcceptAll, AcceptanceTest
 from coterie.knowledge.affinity_graph import TOO_LATE
 from coterie.knowledge.exchange import (
     STORE_ERRORS,
@@ -52,6 +53,8 @@ from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.torch_device import device_time_s
 from coterie.runs.limits import Limits
 from coterie.tasks.datasets.data_signature import describe_data
+from coterie.tasks.datasets.passes import Streamed
+from coterie.tasks.supervised import Supervised
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_for_task
 from coterie.training.learner import LearnerSetup, ModelLearner
@@ -182,6 +185,33 @@ class SeparateAgent:
                 slot.affinity_probe.idle_learners = frozenset(duties.idle)
                 slot.affinity_probe.is_done |= name not in duties.seeking_affinity
                 slot.affinity_probe.is_needed_by_others = bool(duties.seeking_affinity)
+            self._direct_model_probe(name, slot)
+
+    def _direct_model_probe(self, name: str, slot: LearnerSlot) -> None:
+        duties = self._duties
+        if not (duties.seeking_models and name in duties.comparing_models):
+            slot.model_probe = None
+            return
+        settings = replace(slot.student.settings, held_out_fraction=SCOUT_HELD_OUT)
+        probe = slot.model_probe = slot.model_probe or ModelProbe(
+            make_scout=partial(TaskStudent, self._task_setup(settings.task), settings),
+            limits=Limits(self.job.until),
+            **self._scout_options(name),
+        )
+        probe.idle_learners = probe.other_learners.difference(duties.comparing_models)
+        probe.is_done |= name not in duties.seeking_models
+
+    def _scout_options(self, name: str) -> dict[str, Any]:
+        sharing = self.job.knowledge
+        assert sharing is not None
+        groups = sharing.groups_of(self.spec.students) or (self.spec.students,)
+        return {
+            "other_learners": frozenset(self.spec.students) - {name},
+            "every_steps": 1,
+            "start_steps": 0,
+            "republish_s": sharing.max_age_s / 2,
+            "allowed": frozenset(other for group in groups if name in group for other in group),
+        }
 
     def _start_learner(self, name: str) -> effects.EffectGenerator[None]:
         files = self._pop_files(name)
@@ -196,7 +226,7 @@ class SeparateAgent:
         duties = self._duties
         return (
             ALL_UPDATES
-            if duties.seeking_affinity
+            if duties.seeking_affinity or duties.seeking_models
             else UpdateRouting.of(duties.students, duties.groups)
         )
 
@@ -213,8 +243,12 @@ class SeparateAgent:
     def _make_slot(self, name: str, files: Mapping[str, bytes]) -> LearnerSlot:
         """Create a learner, and resume it from `files` if there are any."""
         sharing = self.job.knowledge
+        setup = self._task_setup(self.spec.students[name])
+        compares_models = self._can_compare(setup) and fits_saved_state(SHARES_KEY, name, files)
         classifier, warnings = self._inspect(name, files)
-        student = self._make_student(name, sharing, classifier)
+        if compares_models:
+            warnings.clear()
+        student = make_student(self.job, name, setup, sharing, classifier, compares_models)
         if files:
             student.resume(files)
         priority = self.spec.tasks[student.task].priority
@@ -226,17 +260,9 @@ class SeparateAgent:
             (other.weighted_time_s for other in self.slots.values()), default=0.0
         )
         if sharing is not None and sharing.chooses_method(self.spec):
-            groups = sharing.groups_of(self.spec.students) or (self.spec.students,)
-            slot.affinity_probe = ScoutProbe(
-                frozenset(self.spec.students) - {name},
-                every_steps=1,
-                start_steps=0,
-                republish_s=sharing.max_age_s / 2,
-                allowed=frozenset(other for group in groups if name in group for other in group),
-                make_scout=student.untrained_copy
-                if isinstance(student, PrototypeStudent)
-                else None,
-            )
+            slot.affinity_probe = ScoutProbe(**self._scout_options(name))
+            if isinstance(student, PrototypeStudent) and not student.shares_model:
+                slot.affinity_probe.make_scout = student.make_scout
         elif sharing is not None and sharing.groups == "auto":
             slot.affinity_probe = AffinityProbe(
                 frozenset(self.spec.students) - {name},
@@ -246,6 +272,12 @@ class SeparateAgent:
                 sharing.max_age_s / 2,
             )
         return slot
+
+    def _can_compare(self, setup: LearnerSetup) -> bool:
+        sharing = self.job.knowledge
+        if not (sharing and sharing.chooses_method(self.spec) and sharing.share == "auto"):
+            return False
+        return isinstance(setup.task, Supervised) and not isinstance(setup.task.train, Streamed)
 
     def _inspect(
         self, name: str, files: Mapping[str, bytes]
@@ -258,7 +290,8 @@ class SeparateAgent:
             return None, []
         try:
             classifier = inspect_classifier(self._task_setup(task))
-            check_saved_state(name, files)
+            if not fits_saved_state(MODE_KEY, name, files):
+                raise KnowledgeUpdateError("its checkpoint was trained with another method")
         except KnowledgeUpdateError as error:
             return None, [
                 f"It cannot train through prototypes, because {str(error).rstrip('.')}. It "
@@ -267,15 +300,9 @@ class SeparateAgent:
             ]
         return classifier, []
 
-    def _make_student(
-        self, name: str, sharing: KnowledgeSettings | None, classifier: Classifier | None = None
-    ) -> TaskStudent:
-        setup = self._task_setup(self.spec.students[name])
-        return make_student(self.job, name, setup, sharing, classifier)
-
     def _make_peer(self, study: KnowledgeExchange, name: str) -> TaskStudent | None:
         """Build an untrained copy of another learner, or return None if its updates do not fit."""
-        peer = self._make_student(name, sharing=None)
+        peer = make_student(self.job, name, self._task_setup(self.spec.students[name]), None)
         return peer if can_teach(peer, study.student, [*study.currencies.values()]) else None
 
     def _make_study(self, student: TaskStudent) -> KnowledgeExchange:
@@ -283,6 +310,11 @@ class SeparateAgent:
         if sharing is None:
             return KnowledgeExchange(student, [])
         rules = make_exchange_rules(sharing)
+        if student.shares_model:
+            gate = AcceptanceTest() if student.settings.held_out_fraction else AcceptAll()
+            return KnowledgeExchange(
+                student, [ParameterFusion(part="*")], replace(rules, gate=gate)
+            )
         if isinstance(student, PrototypeStudent):  # its teachers have been tested by the scouts
             return KnowledgeExchange(student, [ParameterFusion()], replace(rules, gate=AcceptAll()))
         if self._transfer_methods is None:
@@ -350,20 +382,17 @@ class SeparateAgent:
         study = slot.study
         if sharing is None or self._is_done(slot):
             return []  # judging an update may take steps
-        probe_messages = (
-            self._probe_affinity(slot, slot.affinity_probe, now_s)
-            if slot.affinity_probe is not None
-            else []
-        )
-        if isinstance(student, PrototypeStudent) and not student.uses_prototypes:
+        probes = filter(None, (slot.affinity_probe, slot.model_probe))
+        probe_messages = [m for probe in probes for m in self._probe_affinity(slot, probe, now_s)]
+        if slot.is_alone:
             if study.kin and not slot.is_too_late:
-                self._join_related(slot, student)
+                self._join_related(slot)
             return probe_messages
         is_due = student.num_steps >= sharing.after and not student.num_steps % sharing.every_steps
         if not (is_due and self._can_afford_sharing(slot, sharing)):
             return probe_messages
         store = MeteredUpdateStore(
-            self.update_store, student.published_bytes, ignored_method=PROBE_METHOD
+            self.update_store, student.published_bytes, (PROBE_METHOD, ModelProbe.fusion.name)
         )
         events = study.meet(store) if study.kin else study.learn(())  # forgets earlier ones
         return [
@@ -371,20 +400,23 @@ class SeparateAgent:
             *(message for event in events for message in self._event_messages(slot, event)),
         ]
 
-    def _join_related(self, slot: LearnerSlot, student: PrototypeStudent) -> None:
-        """Switch to prototypes, unless too little training is left to recover from the switch."""
+    def _join_related(self, slot: LearnerSlot) -> None:
+        """Start to share, unless too little training is left to recover from the change."""
         assert isinstance(slot.affinity_probe, ScoutProbe)
+        student = slot.student
         slot.is_too_late = self._is_too_late(slot)
         if slot.is_too_late:
             slot.warnings.append(TOO_LATE)
-        else:
+        elif student.name in self._duties.sharing_models:
+            student.shares_model = True
+            slot.study = self._make_study(student)
+            slot.study.kin = self._related_learners(student.name)
+        elif isinstance(student, PrototypeStudent):
             slot.affinity_probe.hand_over(student)
 
     def _is_too_late(self, slot: LearnerSlot) -> bool:
-        student = slot.student
         fraction = Limits(self.job.until).fraction(slot.done) or 0.0
-        is_plain = isinstance(student, PrototypeStudent) and not student.uses_prototypes
-        return is_plain and fraction > 0.5 and student.num_steps > SCOUT_STEPS
+        return slot.is_alone and fraction > 0.5 and slot.student.num_steps > SCOUT_STEPS
 
     def _can_afford_sharing(self, slot: LearnerSlot, sharing: KnowledgeSettings) -> bool:
         """Return whether `every: auto` leaves time for an update. A fixed interval always does."""
@@ -402,7 +434,12 @@ class SeparateAgent:
             )
         if result is None:
             return []
-        return [result.model_copy(update={"is_too_late": self._is_too_late(slot)})]
+        about = {
+            "is_too_late": self._is_too_late(slot),
+            "compares_models": slot.student.settings.compares_models and not slot.uses_prototypes,
+            "is_of_models": probe is slot.model_probe,
+        }
+        return [result.model_copy(update=about)]
 
     def _event_messages(self, slot: LearnerSlot, event: KnowledgeEvent) -> Messages:
         fields = event.fields()

@@ -14,6 +14,7 @@ from coterie.agents.separate.affinity_probe import AffinityProbe
 from coterie.agents.separate.classifier import Classifier
 from coterie.agents.separate.prototype_student import PrototypeStudent
 from coterie.agents.separate.scout_probe import SCOUT_STEPS
+from coterie.agents.separate.task_adapter import MAX_EXAMPLES, MAX_HELD_OUT
 from coterie.agents.separate.task_learner import StudentSettings, TaskStudent
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Job
@@ -32,6 +33,7 @@ from coterie.training.serialization import tensor_parts
 from coterie.transport.control.messages import DataWarning, LearnerProgress, StateSent, WireMessage
 
 Messages = list[WireMessage]
+SPARE_FRACTION = 0.05  # of the samples
 
 
 @dataclass
@@ -53,6 +55,7 @@ class LearnerSlot:
     scored_at_s: float = -math.inf
     score_took_s: float = 0.0
     affinity_probe: AffinityProbe | None = None  # where related tasks are to be found
+    model_probe: AffinityProbe | None = None  # while whole models are compared
     warnings: list[str] = field(default_factory=list)  # not sent yet
     is_too_late: bool = False  # whether its related tasks were found too late to join them
     updated_at_steps: int = 0  # when it last accepted an update, or started on this agent
@@ -66,6 +69,17 @@ class LearnerSlot:
     def done(self) -> dict[str, float]:
         """The learner's steps and epochs so far."""
         return {"steps": self.student.num_steps, "epochs": self.student.num_epochs}
+
+    @property
+    def uses_prototypes(self) -> bool:
+        return isinstance(self.student, PrototypeStudent) and self.student.uses_prototypes
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether scouts decide what the learner shares, and it has not joined a group yet."""
+        student = self.student
+        has_scouts = isinstance(student, PrototypeStudent) or student.settings.compares_models
+        return has_scouts and not (self.uses_prototypes or student.shares_model)
 
     def note_scores(self, metrics: Mapping[str, float], best: BestMetric) -> None:
         """Record new metrics, and copy the weights if they are the best so far."""
@@ -95,19 +109,17 @@ class LearnerSlot:
         )
 
     def warn_of_missed_sharing(self) -> None:
-        """Warn at the end of training if a classifier has shared little or nothing by accident."""
+        """Warn at the end of training if a learner has shared little or nothing by accident."""
         student = self.student
-        if not isinstance(student, PrototypeStudent):
-            return
-        probe = self.affinity_probe
+        probe = self.model_probe or self.affinity_probe
         num_alone = student.num_steps - self.updated_at_steps
-        if student.uses_prototypes and num_alone > max(SCOUT_STEPS, student.num_steps / 2):
+        if self.uses_prototypes and num_alone > max(SCOUT_STEPS, student.num_steps / 2):
             self.warnings.append(
                 f"It trained through prototypes without an update for its last {num_alone} steps, "
                 "which can be worse than plain training. Use agents of similar speed and equal "
                 "priorities, or compare with a run without `knowledge`."
             )
-        elif not student.uses_prototypes and probe is not None and not probe.is_done:
+        elif self.is_alone and probe is not None and not probe.is_done:
             self.warnings.append(
                 "It finished before its related tasks were found, so it trained alone. Train for "
                 "longer, or use agents of similar speed and equal priorities."
@@ -142,11 +154,15 @@ def make_student(
     setup: LearnerSetup,
     sharing: KnowledgeSettings | None,
     classifier: Classifier | None = None,
+    compares_models: bool = False,
 ) -> TaskStudent:
     """Build an untrained learner, with the held-out data that its acceptance tests need."""
     assert isinstance(job.task, SeparateSpec)
     task = job.task.students[name]
     held_out = sharing.held_out if sharing and sharing.acceptance == "held-out" else 0.0
+    if compares_models:  # a large task can spare samples, and its scout sees too few to be sure
+        num = setup.task.num_train
+        held_out = min(SPARE_FRACTION, MAX_HELD_OUT / num) if num > MAX_EXAMPLES else 0.0
     num_recent = sharing.every_steps * job.batch if sharing else 0
     test_steps = sharing.test_steps if sharing else 0
     settings = StudentSettings(
@@ -159,6 +175,7 @@ def make_student(
         plays_tests=bool(held_out or (sharing and "policies" in sharing.transfer_methods)),
         num_recent=num_recent,
         test_steps=num_recent // 2 if test_steps == "auto" else test_steps,
+        compares_models=compares_models,
     )
     if classifier is not None:
         return PrototypeStudent(setup, settings, classifier)

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from coterie.agents.separate.classifier import Classifier, targets_of
 from coterie.agents.separate.task_adapter import SupervisedAdapter, TaskAdapter, capture_features
 from coterie.agents.separate.task_learner import STATE_FILE, StudentSettings, TaskStudent
-from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.nearest_mean import leave_one_out_logits, linear_head
 from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
@@ -51,9 +50,11 @@ class PrototypeStudent(TaskStudent):
     def _make_adapter(self, task: IndexedTask, seed: int) -> TaskAdapter:
         return SupervisedAdapter(self._task, 0.0, seed, self._classifier.head_name)
 
-    def untrained_copy(self) -> PrototypeStudent:
-        """Return a learner of the same task with the initial weights."""
-        return PrototypeStudent(self._learner.setup, self.settings, self._classifier)
+    def make_scout(self) -> PrototypeStudent:
+        """Return a learner with the initial weights, which trains quickly through prototypes."""
+        scout = PrototypeStudent(self._learner.setup, self.settings, self._classifier)
+        scout.uses_prototypes = scout.normalizes = True
+        return scout
 
     def place(self, vector_N: Tensor) -> None:
         super().place(vector_N)
@@ -79,7 +80,7 @@ class PrototypeStudent(TaskStudent):
         features, targets = [], []
         for batch in batches:
             data = to_device(batch.data, device_of(self.model))
-            with capture_features(self._adapter, self.model) as captured:
+            with capture_features(self.adapter, self.model) as captured:
                 self._task.predict(self.model, data)
             features.append(captured[-1])
             targets.append(targets_of(data))
@@ -129,8 +130,7 @@ class PrototypeStudent(TaskStudent):
         self.uses_prototypes = state[MODE_KEY]
 
 
-def check_saved_state(name: str, files: Mapping[str, bytes]) -> None:
-    """Raise KnowledgeUpdateError if another kind of learner has saved these files."""
+def fits_saved_state(key: str, name: str, files: Mapping[str, bytes]) -> bool:
+    """Return whether a learner is new, or was saved by a kind of learner that writes this key."""
     state = files.get(f"{name}/{STATE_FILE}")
-    if state is not None and MODE_KEY not in unpack_state(state):
-        raise KnowledgeUpdateError("its checkpoint was trained with another method")
+    return state is None or key in unpack_state(state)

@@ -15,11 +15,13 @@ Shape suffixes: N parameters, S training samples, D features.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Generic, TypeVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from coterie.agents.separate.affinity_probe import PROBE_METHOD, AffinityProbe
 from coterie.agents.separate.prototype_student import PrototypeStudent
@@ -36,16 +38,17 @@ from coterie.transport.control.messages import AffinityReport
 
 SCOUT_STEPS = 20
 SCOUT_PACE = 10  # of its steps for each step of its learner, so that the agent stays responsive
-TRUNK = ParameterFusion(name=PROBE_METHOD)
+
+Scout = TypeVar("Scout", bound=TaskStudent)
 
 
 @dataclass
-class ScoutProbe(AffinityProbe):
-    """The probe of `method: auto`. A learner that cannot have a scout reports no affinities."""
+class BaseScoutProbe(AffinityProbe, Generic[Scout]):
+    """Publishes a scout in place of the learner. Without a scout, it reports no affinities."""
 
-    make_scout: Callable[[], PrototypeStudent] | None = None
+    make_scout: Callable[[], Scout] | None = None
     allowed: frozenset[str] = frozenset()  # the learners that the job lets it share with
-    _scout: PrototypeStudent | None = None
+    _scout: Scout | None = None
     _update: KnowledgeUpdate | None = None
 
     def advance(
@@ -63,23 +66,20 @@ class ScoutProbe(AffinityProbe):
             return None if self.is_done else self._report(student, row, quoted(error))
         return super().advance(student, store, now_s) if self._update else None
 
-    def hand_over(self, student: PrototypeStudent) -> None:
-        """Let a learner continue through prototypes, from the scout if that has trained longer."""
-        student.uses_prototypes = True
-        if self._update is not None and student.num_steps <= SCOUT_STEPS:
-            _place_trunk(student, self._update.arrays)
-
-    def _train_scout(self, make_scout: Callable[[], PrototypeStudent]) -> None:
+    def _train_scout(self, make_scout: Callable[[], Scout]) -> None:
         if self._update is not None:
             return
         if self._scout is None:
             self._scout = make_scout()
-            self._scout.uses_prototypes = self._scout.normalizes = True
         for _ in range(SCOUT_PACE):
             self._scout.step()
-        if self._scout.num_steps >= SCOUT_STEPS:
-            self._update = TRUNK.teach(self._scout)
-            self._scout = None
+            if self._is_trained(self._scout):
+                self._update = self.fusion.teach(self._scout)
+                self._scout = None
+                return
+
+    def _is_trained(self, scout: Scout) -> bool:
+        return scout.num_steps >= SCOUT_STEPS
 
     def _own_model(self, student: TaskStudent) -> KnowledgeUpdate:
         assert self._update is not None
@@ -87,6 +87,28 @@ class ScoutProbe(AffinityProbe):
 
     def _own_row(self, student: TaskStudent) -> AffinityRow:
         return {student.name: (1.0, 0.0)}
+
+    def _fitting(
+        self, models: Iterable[KnowledgeUpdate], scout: Scout
+    ) -> Iterator[KnowledgeUpdate]:
+        for update in models:
+            try:
+                self.fusion.check(update, scout)
+            except KnowledgeUpdateError:  # the coordinator warns of pairs that it cannot compare
+                continue
+            yield update
+
+
+class ScoutProbe(BaseScoutProbe[PrototypeStudent]):
+    """The first probe of `method: auto`, which compares trunks."""
+
+    fusion = ParameterFusion(name=PROBE_METHOD)
+
+    def hand_over(self, student: PrototypeStudent) -> None:
+        """Let a learner continue through prototypes, from the scout if that has trained longer."""
+        student.uses_prototypes = True
+        if self._update is not None and student.num_steps <= SCOUT_STEPS:
+            place_arrays(student, self._update.arrays)
 
     def _measure(self, student: TaskStudent, models: Iterable[KnowledgeUpdate]) -> AffinityRow:
         """Return how much each trunk lowers the loss of the initial one, relative to the scout.
@@ -102,11 +124,7 @@ class ScoutProbe(AffinityProbe):
         initial_S = _nearest_mean_loss(*embedded)
         row = self._own_row(student)
         helpful = []
-        for update in models:
-            try:
-                TRUNK.check(update, scout)
-            except KnowledgeUpdateError:  # the coordinator warns of pairs that it cannot compare
-                continue
+        for update in self._fitting(models, scout):
             halfway_S = _nearest_mean_loss(*_embed(scout, [update.arrays, initial]))
             if found := share_of_knowledge(initial_S, halfway_S, own_S):
                 row[update.teacher] = found
@@ -124,11 +142,18 @@ def _embed(
 ) -> tuple[Tensor, Tensor]:
     """Return the training samples' features under the mean of these trunks, and their targets."""
     mean = {name: torch.stack([each[name] for each in trunks]).mean(0) for name in trunks[0]}
-    _place_trunk(scout, mean)
-    with eval_mode(scout.model):
-        for module in scout.model.modules():  # running statistics suit only one trunk
-            module.training = getattr(module, "track_running_stats", False)
+    place_arrays(scout, mean)
+    with batch_statistics(scout.model):
         return scout.embed(scout.batches())
+
+
+@contextmanager
+def batch_statistics(model: nn.Module) -> Iterator[None]:
+    """Evaluate without running statistics, which suit only the weights that produced them."""
+    with eval_mode(model):
+        for module in model.modules():
+            module.training = getattr(module, "track_running_stats", False)
+        yield
 
 
 def _nearest_mean_loss(features_SD: Tensor, targets_S: Tensor) -> Tensor:
@@ -136,9 +161,10 @@ def _nearest_mean_loss(features_SD: Tensor, targets_S: Tensor) -> Tensor:
     return -calibrated_log_likelihood(*leave_one_out_logits(features_SD, targets_S, normalize=True))
 
 
-def _place_trunk(student: TaskStudent, trunk: Mapping[str, Tensor]) -> None:
+def place_arrays(student: TaskStudent, arrays: Mapping[str, Tensor]) -> None:
+    """Set the named parameters of a learner."""
     vector_N = student.vector()
     views = student.layout.views(vector_N)
-    for name, array in trunk.items():
+    for name, array in arrays.items():
         views[name].copy_(array)
     student.place(vector_N)

@@ -135,20 +135,25 @@ class SupervisedAdapter:
         return self.task.loss(model, Batch([inputs_B, targets_B], len(inputs_B)))
 
     def held_out_utility(self, model: nn.Module) -> Tensor:
-        """Return the calibrated log likelihood for class targets, or else the negative loss."""
         if not self._held_out_indices:
             return torch.zeros(0)
-        device = device_of(model)
-        data = to_device(self.task.fetch(self._held_out_indices[:MAX_HELD_OUT]).data, device)
         with eval_mode(model):
-            predictions, targets = self.task.predict(model, data)
-            has_logits = isinstance(predictions, Tensor) and predictions.dim() == 2
-            if has_logits and are_class_indices(targets, predictions.shape[1]):
-                return calibrated_log_likelihood(predictions, targets).float().cpu()
-            losses = [
-                self.task.judge(predictions[i : i + 1], targets[i : i + 1], device)
-                for i in range(len(targets))
-            ]
+            return self.utility(*self.predict_held_out(model), device_of(model))
+
+    def predict_held_out(self, model: nn.Module) -> tuple[Any, Any]:
+        """Return a model's predictions for the held-out samples, and their targets."""
+        data = self.task.fetch(self._held_out_indices[:MAX_HELD_OUT]).data
+        return self.task.predict(model, to_device(data, device_of(model)))
+
+    def utility(self, predictions: Any, targets: Any, device: torch.device) -> Tensor:
+        """Return the calibrated log likelihood for class targets, or else the negative loss."""
+        has_logits = isinstance(predictions, Tensor) and predictions.dim() == 2
+        if has_logits and are_class_indices(targets, predictions.shape[1]):
+            return calibrated_log_likelihood(predictions, targets).float().cpu()
+        losses = [
+            self.task.judge(predictions[i : i + 1], targets[i : i + 1], device)
+            for i in range(len(targets))
+        ]
         return -torch.stack(losses).float().cpu()
 
     def class_names(

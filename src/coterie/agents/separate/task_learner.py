@@ -44,6 +44,7 @@ from coterie.types import Batch, Layout
 
 TRUNK = "trunk"
 STATE_FILE = "state.safetensors"
+SHARES_KEY = "shares_model"  # in the saved state of learners that compare models
 
 
 @dataclass(frozen=True)
@@ -63,6 +64,7 @@ class StudentSettings:
     plays_tests: bool = False  # of a learner that acts: whether it measures returns for updates
     num_recent: int = 0  # and of how many steps of the environment its updates tell
     test_steps: int = 0  # and about how many of them one test takes
+    compares_models: bool = False  # whether scouts decide if it shares its whole model
 
 
 class TaskStudent:
@@ -71,13 +73,14 @@ class TaskStudent:
     def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
         name_seed = zlib.crc32(settings.student.encode())
         self.settings = settings
-        self._adapter = self._make_adapter(setup.task, name_seed)
-        setup = replace(setup, task=self._adapter.task, seed=settings.seed)
-        self._learner = _StudentLearner(setup, self, self._adapter)
+        self.adapter = self._make_adapter(setup.task, name_seed)
+        setup = replace(setup, task=self.adapter.task, seed=settings.seed)
+        self._learner = _StudentLearner(setup, self, self.adapter)
         self._learner.random_state.seed(settings.seed, settings.student)
-        self._train_indices = self._adapter.train_indices
+        self._train_indices = self.adapter.train_indices
         self._sample_order = SampleOrder(len(self._train_indices), name_seed)
         self._epoch_order: tuple[int, NDArray[np.int64]] | None = None
+        self.shares_model = False
         self.data_epoch = 0
         self.position = 0
         self.num_samples_seen = 0  # repeated ones included
@@ -129,7 +132,7 @@ class TaskStudent:
         return Layout(tuple(self._shared_name(name) for name in own.names), own.shapes)
 
     def _shared_name(self, name: str) -> str:
-        head_name = self._adapter.head_name(self.model)
+        head_name = self.adapter.head_name(self.model)
         if head_name and (name == head_name or name.startswith(f"{head_name}.")):
             return f"{HEAD}.{name.removeprefix(head_name).removeprefix('.')}"
         return name if name.startswith(f"{TRUNK}.") else f"{TRUNK}.{name}"
@@ -137,7 +140,7 @@ class TaskStudent:
     @cached_property
     def classes(self) -> tuple[str, ...]:
         """The class names that learners share, in the order of the logits."""
-        return self._adapter.class_names(self.model, self.task, self.settings.class_names)
+        return self.adapter.class_names(self.model, self.task, self.settings.class_names)
 
     def vector(self) -> Tensor:
         """Return a flat copy of the parameters on the CPU."""
@@ -152,12 +155,12 @@ class TaskStudent:
 
         Raises KnowledgeUpdateError where the model does not call its head.
         """
-        with self._eval_without_grad(), capture_features(self._adapter, self.model) as captured:
+        with self._eval_without_grad(), capture_features(self.adapter, self.model) as captured:
             self.model(inputs_B.to(device_of(self.model)))
         if not captured:
             raise KnowledgeUpdateError(
                 f"The model of {self.task} never calls its head, "
-                f"{self._adapter.head_name(self.model)}. Give the module that makes the "
+                f"{self.adapter.head_name(self.model)}. Give the module that makes the "
                 f"predictions the name `{HEAD}`."
             )
         return captured[-1]
@@ -165,14 +168,14 @@ class TaskStudent:
     def predictions(self, inputs_B: Tensor) -> Tensor:
         """Return the logits, of shape (B, C)."""
         with self._eval_without_grad():
-            return self._adapter.logits(self.model, inputs_B)
+            return self.adapter.logits(self.model, inputs_B)
 
     def examples(self) -> tuple[Tensor, Tensor]:
         """Return training inputs and their class indices, on the model's device.
 
         Raises KnowledgeUpdateError if they have no classes.
         """
-        inputs_B, class_indices_B = self._adapter.examples(MAX_EXAMPLES)
+        inputs_B, class_indices_B = self.adapter.examples(MAX_EXAMPLES)
         if not are_class_indices(class_indices_B, len(self.classes)):
             raise KnowledgeUpdateError(
                 f"The targets of {self.task} must be class indices below {len(self.classes)}, but "
@@ -186,11 +189,11 @@ class TaskStudent:
     def loss(self, inputs_B: Tensor, targets_B: Tensor) -> Tensor:
         """Return the mean loss on these samples."""
         with self._eval_without_grad():
-            return self._adapter.loss(self.model, inputs_B, targets_B)
+            return self.adapter.loss(self.model, inputs_B, targets_B)
 
     def held_out(self) -> Tensor:
         """Return the model's utility on each held-out sample, of shape (S,)."""
-        return self._adapter.held_out_utility(self.model)
+        return self.adapter.held_out_utility(self.model)
 
     def step(self) -> float:
         """Take one optimizer step, with all auxiliary losses, and return the task's loss."""
@@ -271,6 +274,7 @@ class TaskStudent:
             "num_learned": self.num_samples_seen,
             "published_bytes": dict(self.published_bytes),
             "heard_bytes": dict(self.received_bytes),
+            **({SHARES_KEY: self.shares_model} if self.settings.compares_models else {}),
         }
 
     def _load_state(self, state: dict[str, Any]) -> None:
@@ -281,6 +285,7 @@ class TaskStudent:
         self.num_samples_seen = state["num_learned"]
         self.published_bytes = dict(state["published_bytes"])
         self.received_bytes = dict(state["heard_bytes"])
+        self.shares_model = self.settings.compares_models and state[SHARES_KEY]
 
     def _eval_without_grad(self) -> AbstractContextManager[None]:
         """Use evaluation mode if gradients are disabled, so that buffers do not change."""
@@ -295,7 +300,7 @@ class _StudentLearner(ModelLearner):
         self.auxiliary_losses: dict[str, AuxiliaryLoss] = {}
         self.other_loss: Callable[[Batch], Tensor] | None = None  # replaces the task's loss
         self._student = student
-        self._adapter = adapter
+        self.adapter = adapter
 
     def update(self, batch: Batch) -> None:
         """Take an optimizer step that is not counted in `num_steps`."""
@@ -310,12 +315,10 @@ class _StudentLearner(ModelLearner):
         if not self.auxiliary_losses:
             return super()._compute_gradient(batch)
         self.optimizer.zero_grad()
-        with capture_features(self._adapter, self.model) as captured:
+        with capture_features(self.adapter, self.model) as captured:
             loss = self.keras_parts.total_loss(self.task.loss(self.model, batch))
         value = finite_value(loss, self.num_steps + 1)
-        inputs_B, targets_B = self._adapter.split_batch(
-            to_device(batch.data, device_of(self.model))
-        )
+        inputs_B, targets_B = self.adapter.split_batch(to_device(batch.data, device_of(self.model)))
         # Without features, no auxiliary loss needs them: see `features`.
         batch_context = StudentBatch(
             inputs_B, targets_B, captured[-1] if captured else torch.empty(0)

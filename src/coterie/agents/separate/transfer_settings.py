@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 
 import torch
 
@@ -24,7 +24,7 @@ from coterie.sync.codecs import Bf16, Codec, Fp16, Int4, Int8, TopK
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import batches, extract_inputs, resolve_dataset
 
-SHARE_PATTERNS = {"trunk": "trunk.*", "all": "*"}
+SHARE_PATTERNS = {"auto": "trunk.*", "trunk": "trunk.*", "all": "*"}
 TOP_FRACTION = 0.1  # of the values of an update that topk sends
 CODECS: Mapping[str, Callable[[], Codec]] = {
     "fp16": Fp16,
@@ -102,7 +102,7 @@ def make_exchange_rules(sharing: KnowledgeSettings) -> ExchangeSettings:
 class MeteredUpdateStore:
     """Wraps the update store for one learner, counts published bytes and skips outdated updates.
 
-    It also skips the updates of the transfer method `ignored_method`.
+    It also skips the updates of the transfer methods in `ignored_methods`.
 
     >>> from coterie.knowledge import Evidence, KnowledgeUpdate, MemoryUpdateStore
     >>> metered = MeteredUpdateStore(MemoryUpdateStore(), counts := {})
@@ -115,10 +115,13 @@ class MeteredUpdateStore:
     """
 
     def __init__(
-        self, store: UpdateStore, published_bytes: dict[str, int], ignored_method: str = ""
+        self,
+        store: UpdateStore,
+        published_bytes: dict[str, int],
+        ignored_methods: Container[str] = (),
     ) -> None:
         self._store = store
-        self._ignored_method = ignored_method
+        self._ignored_methods = ignored_methods
         self._published_bytes = published_bytes
 
     def publish(self, data: bytes) -> None:
@@ -135,6 +138,6 @@ class MeteredUpdateStore:
         wanted = (
             data
             for (_, transfer_method), data in newest.items()
-            if transfer_method != self._ignored_method
+            if transfer_method not in self._ignored_methods
         )
         return ReceivedUpdates(cursor, tuple(wanted))

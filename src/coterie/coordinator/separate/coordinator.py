@@ -185,7 +185,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             self._has_unsaved_state = False
             self._last_saved_s = now_s
             run.add_checkpoint()
-        if not run.is_grouped:
+        if not run.is_grouped or run.model_report_s is not None:
             self._update_groups()
         self._placement.check()
         self._check_progress()
@@ -465,6 +465,7 @@ def restore(run: SeparateRun, event: Mapping[str, Any]) -> None:
             run.add_affinity(event)
         case "groups":
             run.groups = tuple(tuple(group) for group in event["groups"])
+            run.model_groups = tuple(tuple(group) for group in event.get("model_groups", ()))
             run.is_grouped = True
         case "rehomed":
             run.num_handed_over += 1

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, describe_placement
-from coterie.knowledge.affinity_graph import TOO_LATE, build_affinity_graph, gaining_members
+from coterie.knowledge.affinity_graph import (
+    MIN_CORRELATION,
+    TOO_LATE,
+    averaging_members,
+    build_affinity_graph,
+    gaining_members,
+)
 from coterie.planner.placement.learners import (
     LearnerAssignment,
     assign_learners,
@@ -157,9 +164,8 @@ def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
     row = dict(message.affinities)
     if not run.affinities:
         run.first_affinity_s = run.now_s
-    event = events.Affinity(
-        pupil=student, row=row, gain=message.gain, is_too_late=message.is_too_late
-    )
+    about = message.model_dump(include={"gain", "is_too_late", "compares_models", "is_of_models"})
+    event = events.Affinity(pupil=student, row=row, **about)
     run.add_affinity(event.fields())
     run.outbox.log(event)
     unknown = [
@@ -167,6 +173,13 @@ def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
         for name, others in run.affinities.items()
         if others and not (_has_affinity(row, name) or _has_affinity(others, student))
     ]
+    if message.is_of_models:  # pairs of classifiers have had their warning
+        unknown = [
+            name
+            for name, others in run.model_affinities.items()
+            if name not in row and student not in others
+            if not (run.affinities.get(name) and run.affinities.get(student))
+        ]
     text = ""
     if message.reason:
         text = f"It is unknown which tasks are related to {student}: {message.reason}"
@@ -192,22 +205,53 @@ def update_groups(run: SeparateRun) -> bool:
     is_early = run.now_s - run.first_affinity_s < PATIENCE_S
     if run.seeking_affinity and not run.is_grouped and is_early:
         return False
+    has_new_models = _update_model_groups(run)
+    rows = {name: row for name, row in rows.items() if name not in sum(run.model_groups, ())}
     found = _split_by_job_groups(run, *build_affinity_graph("cross loss", rows).groups())
     if run.has_auto_method:
-        found = tuple(gaining_members(group, run.gains) for group in found)
-        for name in (n for group in found if len(group) > 1 for n in group if n in run.latecomers):
-            run.outbox.log_problem(DataWarning(text=f"{name}: {TOO_LATE}"))
-        # Their partners would switch to prototypes, and then receive no updates.
-        found = tuple(tuple(n for n in group if n not in run.latecomers) for group in found)
+        found = _without_latecomers(run, (gaining_members(group, run.gains) for group in found))
         # Learners without a scout test every update themselves, so they form one group.
-        found += _split_by_job_groups(run, tuple(sorted(n for n, row in rows.items() if not row)))
+        scoutless = {name for name, row in rows.items() if not row} - run.model_candidates
+        found += _split_by_job_groups(run, tuple(sorted(scoutless))) + run.model_groups
     groups = tuple(group for group in found if len(group) > 1)
-    if run.is_grouped and groups == run.groups:
+    if run.is_grouped and groups == run.groups and (groups or not has_new_models):
         return False
-    run.outbox.log(events.TaskGroups(groups=groups))
+    had_groups = bool(run.groups)
     run.groups = groups
     run.is_grouped = True
+    if groups or had_groups or not run.seeking_models:
+        run.outbox.log(events.TaskGroups(groups=groups, model_groups=run.model_groups))
     return True
+
+
+def _update_model_groups(run: SeparateRun) -> bool:
+    """Decide which learners average their whole models, and return whether that was due."""
+    if run.model_report_s is None:
+        return False
+    if run.seeking_models and run.now_s - run.model_report_s < PATIENCE_S:
+        return False
+    run.model_report_s = None
+    trunk_sharers = sum(set(run.groups) - set(run.model_groups), ())
+    rows = {
+        name: {other: (value - MIN_CORRELATION, error) for other, (value, error) in row.items()}
+        for name, row in run.model_affinities.items()
+        if name not in trunk_sharers
+    }
+    found = _split_by_job_groups(run, *build_affinity_graph("correlation", rows).groups(errors=0))
+    gaining = (averaging_members(group, run.model_gains) for group in found)
+    run.model_groups = _without_latecomers(run, gaining)
+    return True
+
+
+def _without_latecomers(
+    run: SeparateRun, groups: Iterable[tuple[str, ...]]
+) -> tuple[tuple[str, ...], ...]:
+    """Remove the learners that will not share, so that no partner relies on their updates."""
+    groups = [group for group in groups if len(group) > 1]
+    for name in (n for group in groups for n in group if n in run.latecomers):
+        run.outbox.log_problem(DataWarning(text=f"{name}: {TOO_LATE}"))
+    rest = (tuple(n for n in group if n not in run.latecomers) for group in groups)
+    return tuple(group for group in rest if len(group) > 1)
 
 
 def _split_by_job_groups(run: SeparateRun, *found: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:

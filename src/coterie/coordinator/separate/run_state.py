@@ -66,6 +66,11 @@ class SeparateRun(BaseRun):
         self.latecomers: set[str] = set()  # that reported theirs too late to join a group
         self.first_affinity_s = 0.0  # when the first of these was reported
         self.groups: tuple[tuple[str, ...], ...] = ()
+        self.model_candidates: set[str] = set()  # that can compare whole models
+        self.model_affinities: dict[str, dict[str, tuple[float, float]]] = {}
+        self.model_gains: dict[str, tuple[float, float]] = {}
+        self.model_groups: tuple[tuple[str, ...], ...] = ()  # the groups that share whole models
+        self.model_report_s: float | None = None  # of the last report, until groups follow from it
         self.is_grouped = False  # whether the groups are decided
         self._best_files = frozenset(map(best_file, self.spec.tasks))
         self.learners = {
@@ -267,16 +272,24 @@ class SeparateRun(BaseRun):
     def add_affinity(self, event: Mapping[str, Any]) -> None:
         """Record what a learner has measured, from the fields of its `Affinity` event."""
         name = event["pupil"]
-        self.affinities[name] = {teacher: tuple(pair) for teacher, pair in event["row"].items()}
+        rows, gains = self.affinities, self.gains
+        if event.get("is_of_models"):
+            rows, gains = self.model_affinities, self.model_gains
+            self.model_report_s = self.now_s
+        rows[name] = {teacher: tuple(pair) for teacher, pair in event["row"].items()}
         if event.get("gain"):
-            self.gains[name] = tuple(event["gain"])
+            gains[name] = tuple(event["gain"])
+        if event.get("compares_models"):
+            self.model_candidates.add(name)
         if event.get("is_too_late"):
             self.latecomers.add(name)
 
     @property
     def affinity_weights(self) -> Affinities:
         """The known benefit that each learner gets from each other one."""
-        return affinities_of(self.groups, self.spec.students, self.affinities)
+        return affinities_of(
+            self.groups, self.spec.students, self.affinities | self.model_affinities
+        )
 
     @property
     def idle_learners(self) -> tuple[str, ...]:
@@ -303,6 +316,20 @@ class SeparateRun(BaseRun):
         known = {*self.idle_learners, *self.affinities}
         return tuple(name for name in self.learners if name not in known)
 
+    @property
+    def comparing_models(self) -> tuple[str, ...]:
+        """The learners that compare whole models, because they have found no trunk to share."""
+        names = self.model_candidates.difference(*set(self.groups) - set(self.model_groups))
+        if not self.is_grouped or len(names) < 2:
+            return ()
+        scoutless = (name for name, row in self.model_affinities.items() if len(row) < 2)
+        return tuple(sorted(names.difference(self.idle_learners, scoutless)))
+
+    @property
+    def seeking_models(self) -> tuple[str, ...]:
+        """The learners that have yet to report on whole models."""
+        return tuple(name for name in self.comparing_models if name not in self.model_affinities)
+
     def assignment_for(self, agent: str) -> AssignLearners:
         """Return an agent's learners, and the groups that exchange updates."""
         held = {
@@ -320,6 +347,9 @@ class SeparateRun(BaseRun):
             groups=self.groups,
             idle=(*self.idle_learners, *scoutless),
             seeking_affinity=self.seeking_affinity,
+            comparing_models=self.comparing_models if self.seeking_models else (),
+            seeking_models=self.seeking_models,
+            sharing_models=sum(self.model_groups, ()),
             store_address=server.endpoint if server else "",
         )
 

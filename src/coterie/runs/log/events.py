@@ -1104,10 +1104,14 @@ class Affinity(Record, kind="kinship"):
     row: Mapping[str, Any]
     """The affinity to each other task, with its standard error."""
     gain: Sequence[float] | None = OPTIONAL
-    """With `method: auto`, the estimated gain in log-likelihood over training alone, with its
+    """With `method: auto`, the estimated gain in held-out utility over training alone, with its
     standard error."""
     is_too_late: bool = OPTIONAL
     """Whether too little of the task's training is left for it to join a group."""
+    compares_models: bool = OPTIONAL
+    """Whether the task compares whole models if it finds no trunk to share."""
+    is_of_models: bool = OPTIONAL
+    """Whether this is that comparison, whose affinities are correlations of predictions."""
 
 
 class TaskGroups(Record, kind="groups"):
@@ -1117,6 +1121,8 @@ class TaskGroups(Record, kind="groups"):
     """The tasks of each group."""
     by: str = OPTIONAL
     """It is "the job" if the job file names the groups."""
+    model_groups: Sequence[Sequence[str]] = OPTIONAL
+    """The groups for which `share: auto` chose to average whole models."""
 
 
 class UpdateAccepted(Record, kind="lesson_taken"):

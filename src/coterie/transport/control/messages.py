@@ -739,6 +739,8 @@ class AffinityReport(WireMessage):
     gain: tuple[float, float] | None = None  # of the helpful scouts' mean over training alone
     reason: str = ""  # why it could not be measured
     is_too_late: bool = False  # whether too little of its training is left to join a group
+    compares_models: bool = False  # whether it can go on to compare whole models
+    is_of_models: bool = False  # whether this is the result of that comparison
 
 
 class StateSent(WireMessage):
@@ -777,6 +779,9 @@ class AssignLearners(WireMessage):
     groups: tuple[tuple[str, ...], ...] = ()  # learners that exchange knowledge updates
     idle: tuple[str, ...] = ()  # failed, finished or not started: do not wait for them
     seeking_affinity: tuple[str, ...] = ()  # learners whose related tasks are still to be measured
+    comparing_models: tuple[str, ...] = ()  # learners whose scouts of whole models are awaited
+    seeking_models: tuple[str, ...] = ()  # those of them that have not reported yet
+    sharing_models: tuple[str, ...] = ()  # learners whose groups average whole models
     store_address: str = ""  # where knowledge updates are stored
 
 
