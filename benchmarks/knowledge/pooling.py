@@ -44,8 +44,6 @@ SIDES: dict[str, Any] = {
     "trunk-open": {"acceptance": "open"},
     "all": {"share": "all"},
     "all-open": {"share": "all", "acceptance": "open"},
-    "trunk-10": {"method": "parameters", "every": 10},
-    "trunk-open-10": {"acceptance": "open", "every": 10},
     "all-10": {"share": "all", "every": 10},
     "all-open-10": {"share": "all", "acceptance": "open", "every": 10},
 }

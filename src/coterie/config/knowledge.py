@@ -62,7 +62,7 @@ class KnowledgeSettings(JobSection):
     parameters, transitions, tables or policies."""
     every: Literal["auto"] | Annotated[int, Field(strict=True, ge=1)] = "auto"
     """The number of a learner's steps between two updates. With auto, it is 10, or more if updates
-    would otherwise take over a tenth of the learner's time."""
+    would otherwise take over a tenth of the learner's time (a third if share: auto chose all)."""
     after: Annotated[int, Field(strict=True, ge=0)] = 0
     """The number of steps before the first update."""
     groups: Literal["auto", "all", "none"] | list[list[str]] = "all"

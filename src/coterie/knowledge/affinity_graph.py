@@ -259,16 +259,16 @@ def averaging_members(
 ) -> tuple[str, ...]:
     """Return the members that averaging does not clearly harm, or none unless the group gains.
 
-    One standard error suffices, because the targets played no part in choosing the group. Gains
+    Any gain suffices, because the targets played no part in choosing the group. Gains
     count in units of their errors, because the tasks' losses may have different scales.
 
     >>> averaging_members("abc", {"a": (0.4, 0.1), "b": (0.2, 0.1), "c": (-0.3, 0.1)})
     ('a', 'b')
-    >>> averaging_members("abc", {"a": (0.2, 0.1), "b": (0.2, 0.1), "c": (-0.3, 0.1)})
+    >>> averaging_members("abc", {"a": (0.2, 0.1), "b": (0.0, 0.1), "c": (-0.3, 0.1)})
     ()
     """
     scores = {n: gains[n][0] / gains[n][1] for n in group if n in gains and gains[n][1]}
-    if not sum(scores.values()) > math.sqrt(len(scores)):
+    if not sum(scores.values()) > 0:
         return ()
     return tuple(name for name, score in scores.items() if score > -2)
 

@@ -117,7 +117,8 @@ def test_the_saved_model_is_the_users_own_and_predicts_the_nearest_mean() -> Non
 
 def test_it_resumes_through_prototypes_bit_for_bit() -> None:
     first = student()
-    second = first.untrained_copy()
+    second = student()
+    second.uses_prototypes = False
     for _ in range(4):
         first.step()
     second.resume(first.files())

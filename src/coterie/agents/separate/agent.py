@@ -79,6 +79,8 @@ SCORE_INTERVAL_S = 1.0  # between evaluations, at least
 MAX_SCORING_FRACTION = 0.03  # of the time, for evaluations
 MAX_SAVING_FRACTION = 0.02  # of the time, for sending states
 MAX_SHARING_FRACTION = 0.1  # of the time, for knowledge updates with `every: auto`
+MAX_AVERAGING_FRACTION = 1 / 3  # the same for whole models, which gain from frequent updates
+FINE_TUNING_STEPS = 25  # at the end, in which an averaged model adapts to its own task
 NUM_TIMED_STEPS = 2  # to measure the speed of a task, after a first step that loads modules
 
 T = TypeVar("T")
@@ -389,7 +391,7 @@ class SeparateAgent:
                 self._join_related(slot)
             return probe_messages
         is_due = student.num_steps >= sharing.after and not student.num_steps % sharing.every_steps
-        if not (is_due and self._can_afford_sharing(slot, sharing)):
+        if not (is_due and self._can_afford_sharing(slot, sharing)) or self._is_fine_tuning(slot):
             return probe_messages
         store = MeteredUpdateStore(
             self.update_store, student.published_bytes, (PROBE_METHOD, ModelProbe.fusion.name)
@@ -421,7 +423,14 @@ class SeparateAgent:
     def _can_afford_sharing(self, slot: LearnerSlot, sharing: KnowledgeSettings) -> bool:
         """Return whether `every: auto` leaves time for an update. A fixed interval always does."""
         spent_s = slot.training_s + slot.sharing_s
-        return sharing.every != "auto" or slot.sharing_s <= MAX_SHARING_FRACTION * spent_s
+        limit = MAX_AVERAGING_FRACTION if slot.student.shares_model else MAX_SHARING_FRACTION
+        return sharing.every != "auto" or slot.sharing_s <= limit * spent_s
+
+    def _is_fine_tuning(self, slot: LearnerSlot) -> bool:
+        fraction = Limits(self.job.until).fraction(slot.done) or 0.0
+        if not slot.student.shares_model or fraction < 0.75:
+            return False
+        return slot.student.num_steps * (1 / fraction - 1) < FINE_TUNING_STEPS
 
     def _probe_affinity(self, slot: LearnerSlot, probe: AffinityProbe, now_s: float) -> Messages:
         store = MeteredUpdateStore(self.update_store, slot.student.published_bytes)

@@ -237,7 +237,7 @@ def _update_model_groups(run: SeparateRun) -> bool:
         for name, row in run.model_affinities.items()
         if name not in trunk_sharers
     }
-    found = _split_by_job_groups(run, *build_affinity_graph("correlation", rows).groups(errors=0))
+    found = _split_by_job_groups(run, *build_affinity_graph("correlation", rows).groups(errors=1))
     gaining = (averaging_members(group, run.model_gains) for group in found)
     run.model_groups = _without_latecomers(run, gaining)
     return True

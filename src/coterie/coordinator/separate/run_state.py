@@ -320,7 +320,7 @@ class SeparateRun(BaseRun):
     def comparing_models(self) -> tuple[str, ...]:
         """The learners that compare whole models, because they have found no trunk to share."""
         names = self.model_candidates.difference(*set(self.groups) - set(self.model_groups))
-        if not self.is_grouped or len(names) < 2:
+        if not self.is_grouped or len(names - self.latecomers) < 2:
             return ()
         scoutless = (name for name, row in self.model_affinities.items() if len(row) < 2)
         return tuple(sorted(names.difference(self.idle_learners, scoutless)))
