@@ -101,3 +101,20 @@ def test_invalid_values_are_refused(changes: dict[str, Any], complaint: str) -> 
 def test_knowledge_needs_separate_tasks() -> None:
     with pytest.raises(JobError, match="do not support `knowledge`"):
         job(task=TASK, knowledge={})
+
+
+@pytest.mark.parametrize(
+    ("keys", "share"),
+    [
+        ({}, "auto"),
+        ({"every": 5}, "auto"),
+        ({"groups": "all"}, "trunk"),
+        ({"method": "auto", "share": "trunk"}, "trunk"),
+        ({"method": "auto", "held_out": 0.2}, "trunk"),
+        ({"share": "auto", "acceptance": "open"}, "trunk"),
+    ],
+)
+def test_explicit_settings_turn_off_the_choice_of_what_to_share(keys: Any, share: str) -> None:
+    first = job(knowledge=keys)
+    assert first.knowledge.share == share
+    assert parse_job(first.model_dump(by_alias=True)).knowledge == first.knowledge

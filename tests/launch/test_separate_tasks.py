@@ -490,14 +490,14 @@ def test_classifiers_with_affinity_train_alone_unless_they_beat_a_linear_classif
     with patch("coterie.agents.separate.scout_probe.linear_probe_loss") as loss:
         loss.return_value = torch.zeros(60)
         run = Run(what, few_shots(), ("one",))
-    assert [event["gain"][0] < 0 for event in run.log.of("kinship")] == [True, True]
+    assert [event["gain"][0] < 0 for event in run.log.of("kinship")[:2]] == [True, True]
     assert [event["groups"] for event in run.log.of("groups")] == [()]
 
 
 def test_only_the_scouts_of_a_listed_group_count_towards_the_gain() -> None:
     sharing = {"method": "auto", "groups": [["ann"], ["bob"]]}
     run = Run(job(("ann", "bob"), until={"steps": 6}, knowledge=sharing), few_shots(), ("one",))
-    assert [event["gain"] for event in run.log.of("kinship")] == [None, None]
+    assert [event["gain"] for event in run.log.of("kinship")] == [None] * 4
 
 
 def test_classifiers_share_again_after_a_lost_agent_and_after_a_resume() -> None:
@@ -527,11 +527,83 @@ def test_a_checkpoint_of_another_method_continues_with_tested_updates() -> None:
 
 def test_classifiers_do_not_wait_for_a_task_that_has_no_scout() -> None:
     setups = {**few_shots(), "eve": setup("eve", samples(0, 200))}
-    run = Run(job(until={"steps": 12}, knowledge={}), setups, ("one",))
+    sharing = {"method": "auto", "share": "trunk"}
+    run = Run(job(until={"steps": 12}, knowledge=sharing), setups, ("one",))
     [warning] = run.log.of("warning")
     assert warning["text"].startswith("eve: It cannot train through prototypes, because it has")
     assert "holds out 20% of its samples" in warning["text"]
     assert run.log.of("groups")[0]["groups"] == (("ann", "bob"),)
+
+
+def regression(name: str, num: int = 90, sign: int = 1, offset: float = 0.0) -> LearnerSetup:
+    """A task that by default has too few samples to determine its weights."""
+    draws = torch.Generator().manual_seed(sum(name.encode()))
+    inputs = (torch.randn(size, 80, generator=draws) for size in (num, 60))
+    train, test = (TensorDataset(x, sign * x.sum(1, keepdim=True) + offset) for x in inputs)
+    task = Supervised(name, lambda: nn.Linear(80, 1), train, test, nn.functional.mse_loss)
+    return LearnerSetup(task, functools.partial(torch.optim.SGD, lr=0.05))
+
+
+def run_regressions(steps: int, sharing: Any, after: Run | None = None, **options: Any) -> Run:
+    setups = {name: regression(name) for name in NAMES} | {"eve": regression("eve", sign=-1)}
+    setups |= options.pop("setups", {})
+    no_metrics = {name: {"metrics": {}} for name in NAMES}
+    what = job(until={"steps": steps}, batch=30, knowledge=sharing, **no_metrics)
+    resume = after and ResumeState(after.points[-1].files, after.points[-1].meta)
+    return Run(what, setups, resume=resume, **{"agents": ("one",), **options})
+
+
+def num_trained(run: Run) -> int:
+    return run.school.run.learners["ann"].to_row()["num_train"]
+
+
+def test_by_default_related_tasks_average_whole_models_and_withhold_nothing() -> None:
+    run = run_regressions(60, {})
+    alone = run_regressions(60, None)
+    assert [event["model_groups"] for event in run.log.of("groups")] == [(("ann", "bob"),)]
+    assert run.files["eve/model.safetensors"] == alone.files["eve/model.safetensors"]
+    assert run.school.run.metrics["ann/test_loss"] < alone.school.run.metrics["ann/test_loss"]
+    assert max(event["num_steps"] for event in run.log.of("lesson_taken")) == 40
+    assert num_trained(run) == 90
+    assert not run.log.of("warning")
+
+
+def test_correlated_tasks_train_alone_if_their_mean_predicts_worse() -> None:
+    setups = {"ann": regression("ann", 300), "bob": regression("bob", 300, offset=10.0)}
+    run = run_regressions(40, {}, setups=setups)
+    assert run.school.run.model_affinities["ann"]["bob"][0] > 0.5
+    assert [event["groups"] for event in run.log.of("groups")] == [()]
+
+
+def test_whole_models_are_shared_again_after_faults_and_after_a_resume() -> None:
+    faults = [Fault("one", 2.5), Fault("", 4.0, recover_after_s=0.5, kind="coordinator")]
+    first = run_regressions(60, {}, agents=("one", "two"), faults=faults)
+    assert first.log.of("rehomed")
+    for run in (first, run_regressions(115, {}, first)):
+        late = {event["pupil"] for event in run.log.of("lesson_taken") if event["num_steps"] > 20}
+        assert late == {"ann", "bob"}
+        assert not run.log.of("warning")
+
+
+def test_a_run_that_compared_no_models_resumes_as_it_began() -> None:
+    former = {"method": "auto", "share": "trunk"}
+    first = run_regressions(5, former)
+    run = run_regressions(15, {}, first)
+    assert run.files == run_regressions(15, former, first).files
+    assert num_trained(run) == 72
+
+
+def test_large_tasks_test_each_update_on_a_few_samples() -> None:
+    run = run_regressions(30, {}, setups={name: regression(name, 2200) for name in NAMES})
+    assert num_trained(run) == 2090
+    assert {event["gain"] > 0 for event in run.log.of("lesson_taken")} == {True}
+
+
+def test_tasks_whose_whole_models_cannot_be_compared_say_so() -> None:
+    run = run_regressions(12, {}, setups={"eve": setup("eve", samples(0, 200))})
+    texts = [event["text"] for event in run.log.of("warning")]
+    assert texts
+    assert all("eve" in text and "cannot be compared" in text for text in texts)
 
 
 def run_with_slow_agent(slowdown: float, **changes: Any) -> Run:

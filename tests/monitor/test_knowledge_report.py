@@ -82,8 +82,20 @@ def test_measured_affinities_are_in_the_graph_and_the_text(tmp_path: Path) -> No
 
 def test_groups_of_the_job_are_described_as_such() -> None:
     event = {"kind": "groups", "groups": [["ann", "bob"], ["eve"]], "by": "the job"}
-    assert list(describe_knowledge([event])) == ["Related tasks, by the job: ann and bob."]
+    assert list(describe_knowledge([event])) == [
+        "Tasks that share as the job says, without being compared: ann and bob."
+    ]
     assert TransferGraph.of([event]).groups == (("ann", "bob"), ("eve",))
+
+
+def test_tasks_are_called_related_only_after_a_comparison() -> None:
+    groups = {"kind": "groups", "groups": [["ann", "bob"], ["cid", "dan"]]}
+    rows = {"ann": {"bob": [0.5, 0.1]}, "cid": {}, "dan": {"cid": [None, None]}}
+    events = [{"kind": "kinship", "pupil": name, "row": row} for name, row in rows.items()]
+    lines = list(describe_knowledge([*events, groups]))
+    assert "Related tasks, by measured affinity: ann and bob." in lines
+    assert "Tasks that share without being compared: cid and dan." in lines
+    assert "Related" not in TransferGraph.of([groups]).lines()[0]
 
 
 def test_other_runs_have_no_lines() -> None:
