@@ -1,9 +1,9 @@
 """Compare `knowledge: {}` with training alone and with pooled data, on tables, text and signals.
 
-All sides run in Coterie's engine on one agent, whose clock is the CPU time of this process. On the
-side "pooled", each task trains on the samples of all six tasks, with six times the batch size.
-Validation samples choose each task's weights, and the test samples only score them. The other
-sides name a method, and change one of its settings at a time.
+The side "pooled" trains one model on the samples of all six tasks, in a plain loop with six times
+the batch size. The others run in Coterie's engine on one agent, whose clock is the CPU time of this
+process. Validation samples choose each task's weights, and the test samples only score them. The
+sides after "defaults" are ablations of `method: parameters`.
 """
 
 from __future__ import annotations
@@ -49,24 +49,45 @@ SIDES: dict[str, Any] = {
 }
 
 
+def train_pooled(family: Family, seed: int) -> Row:
+    began_s = time.process_time()
+    torch.manual_seed(seed)
+    inputs, targets = map(torch.cat, zip(*(task[0] for task in family.tasks), strict=True))
+    model = family.model()
+    optimizer = torch.optim.Adam(model.parameters(), LEARNING_RATE, fused=True)
+    orders = (torch.randperm(len(inputs)) for _ in itertools.count())
+    batches = (rows for order in orders for rows in order.split(BATCH * len(family.tasks)))
+    scores = []
+    for step, rows in enumerate(itertools.islice(batches, NUM_STEPS), 1):
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs[rows]), targets[rows]).backward()
+        optimizer.step()
+        if step % SCORE_STEPS == 0:
+            scores.append([[float(accuracy(model(x), y)) for x, y in t[1:]] for t in family.tasks])
+    best = (max(pairs, key=lambda pair: pair[0]) for pairs in zip(*scores, strict=True))
+    percent = [round(100 * test, 2) for _, test in best]
+    return {"test": percent, "groups": (), "accepted": 0, "cpu_s": time.process_time() - began_s}
+
+
 def train(family: Family, side: str, seed: int) -> Row:
     """Train one side, and return the test accuracy of each task's best weights."""
+    if side == "pooled":
+        return train_pooled(family, seed)
     tasks = {f"task-{number}": task for number, task in enumerate(family.tasks)}
-    pooled = [torch.cat(each) for each in zip(*(task[0] for task in family.tasks), strict=True)]
     stub = {"model": "m:m", "train": "m:m", "test": "m:m", "metrics": {"accuracy": "m:m"}}
     job = {
         "name": side,
         "task": {"kind": "separate", "tasks": dict.fromkeys(tasks, stub)},
         "knowledge": SIDES[side],
         "optimizer": "torch.optim:Adam",
-        "batch": BATCH * len(tasks) if side == "pooled" else BATCH,
+        "batch": BATCH,
         "seed": seed,
         "until": {"steps": NUM_STEPS},
-        "score_every": max(1, SCORE_STEPS // math.ceil(len(pooled[0]) / len(tasks) / BATCH)),
+        "score_every": max(1, SCORE_STEPS // math.ceil(len(family.tasks[0][0][0]) / BATCH)),
     }
     setups = {}
     for name, (own, validation, _) in tasks.items():
-        datasets = TensorDataset(*pooled if side == "pooled" else own), TensorDataset(*validation)
+        datasets = TensorDataset(*own), TensorDataset(*validation)
         task = Supervised(name, family.model, *datasets, metrics={"accuracy": accuracy})
         setups[name] = LearnerSetup(task, partial(torch.optim.Adam, lr=LEARNING_RATE, fused=True))
     recorder = Recorder(list(tasks))
