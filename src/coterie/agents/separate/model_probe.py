@@ -80,6 +80,6 @@ class ModelProbe(BaseScoutProbe[TaskStudent]):
 
 def _correlation(one_S: Tensor, other_S: Tensor) -> tuple[float, float]:
     """Return the correlation of two models' outputs over the samples, and its standard error."""
-    centered = ((each - each.mean(0)).flatten().float() for each in (one_S, other_S))
-    value = float(torch.cosine_similarity(*centered, dim=0).nan_to_num().clamp(-1, 1))
+    one, other = ((each - each.mean(0)).flatten().float() for each in (one_S, other_S))
+    value = float(torch.cosine_similarity(one, other, dim=0).nan_to_num().clamp(-1, 1))
     return value, (1 - value**2) / math.sqrt(len(one_S))
