@@ -256,6 +256,8 @@ def update_text(event: Event) -> str:
         return f"{text}: {text_of(event, 'reason').rstrip('.')}."
     gain, error = (number_of(event, key) or 0.0 for key in ("gain", "gain_error"))
     num_bytes = format_number(number_of(event, "num_bytes"))
+    if not (gain or error):  # as for every update that is accepted without a test
+        return f"{text}: {num_bytes} bytes."
     return f"{text}: held-out utility {gain:+.3g} ± {error:.2g}, {num_bytes} bytes."
 
 
@@ -264,7 +266,7 @@ def _edge_text(edge: TransferEdge) -> str:
     text += edge.teacher
     if edge.affinity is not None:
         text += f", affinity {edge.affinity:.2f} ± {edge.affinity_error:.2f}"
-    if edge.taken:
+    if edge.gain:
         text += f", with a mean gain of {edge.gain:+.3g}"
     refusals = sorted(edge.why.items(), key=lambda item: -item[1])[:MAX_REASONS]
     reasons = "; ".join(f"{reason} ({num}×)" for reason, num in refusals)
