@@ -273,7 +273,9 @@ def _dependencies(queue: Queue, names: Sequence[str]) -> list[Entry]:
         if entry.submission.is_server:
             raise JobError(f"{entry.name} is a server, which never finishes. Correct --after.")
         if entry.is_aborted:
-            raise JobError(f"{entry.name} has not finished. First run: coterie resume {entry.id}")
+            raise JobError(
+                f"{entry.name} has failed or was cancelled. First run: coterie resume {entry.id}"
+            )
     return entries
 
 
