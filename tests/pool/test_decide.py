@@ -174,7 +174,7 @@ def test_scripts_do_not_take_the_devices_that_an_overdue_job_collects():
         (job(1), [], "The pool has no device."),
         (job(1, min_devices=2), pool(None), "It needs 2 devices, but the pool has only 1."),
         (job(1, memory_bytes=9 * GB), pool(None), "9 GB of memory, but the largest has 8 GB."),
-        (job(1, refused_by={"a"}), pool(None), "It needs one device, but was refused by a."),
+        (job(1, refused_by={"a"}), pool(None), "It needs one device, but cannot use a."),
         (job(1), pool(None, held="paused"), "It waits for a, which is not available (paused)."),
         (job(1, 9, {"split_bytes": 9 * GB}), pool(None), "Its split model needs 9 GB"),
     ],

@@ -47,6 +47,32 @@ def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path)
         assert sorted((laptop.home / "env").rglob("*-info")) == before
 
 
+RANKS = """
+import torch
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+model(torch.ones(1, 1)).sum().backward()
+torch.optim.SGD(model.parameters(), lr=0.1).step()
+"""
+
+
+def test_a_new_machine_serves_and_does_not_stall_ranks_behind_its_tunnel(tmp_path):
+    with ssh_network(tmp_path, "lap") as (desk, _):
+        desk.start_pool()
+        desk.run("submit", "train", desk.job("model", 1))
+        desk.run("pool", "add", "lap")
+        (desk.folder / "ddp.py").write_text(RANKS)
+        ranks = ["run", "--ranks", 2, "--script-mode", "real-ranks", "ddp.py"]
+        desk.run("submit", "--min-devices", 2, "--input", ".", *ranks)
+        desk.run("wait")
+        assert "cannot connect" in desk.run("logs", "ddp")
+        desk.run("submit", "--on", "lap", "serve", "model")
+        assert "serve-model uses this model" in desk.run("runs", "rm", "model", exit_code=2)
+        log = desk.folder / "runs/serve-model/events.jsonl"
+        desk.wait_until(lambda: log.exists() and any(e.get("state") == "ready" for e in read(log)))
+
+
 def test_a_machine_that_cannot_be_added_is_explained(tmp_path):
     with ssh_network(tmp_path, "laptop") as (desk, laptop):
 

@@ -117,7 +117,8 @@ def ssh_network(folder, *names):
         _set_users(desk)
         desk.shell(f"ssh-keygen -q -t ed25519 -N '' -f {keys}/id_ed25519")
         present = _closure("torch") | {"pip"}
-        _pack(_closure("coterie") - present - {"coterie"}, folder / "wheels")
+        offered = _closure("coterie") | {"orjson", "prometheus-client"}
+        _pack(offered - present - {"coterie"}, folder / "wheels")
         for host in hosts:
             _set_up(host, present, keys, folder / "wheels")
         yield Desk(desk), *hosts

@@ -58,6 +58,9 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "uvicorn": ("uvicorn", "serve"),
     **{name: (name, "track") for name in TRACKERS},
 }
+TASK_EXTRAS = {"images": ["PIL"], "reinforcement": ["gymnasium"], "seq2seq": ["sacrebleu"]}
+REPLICA_PACKAGES = ("orjson", "prometheus_client")
+HUB_MODEL_EXTRAS = ("transformers", "av", "gguf", "jsonschema", "llguidance", "llvmlite")
 
 
 def check_installed(job: Job) -> None:
@@ -131,6 +134,15 @@ def needed_packages(job: Job) -> Iterator[tuple[str, str]]:
             yield package, "training a detector"
     if job.knowledge is not None and job.knowledge.store and job.agents.num_requested != 1:
         yield "confluent_kafka", "knowledge.store"
+
+
+def task_extras(job: Job) -> Iterator[str]:
+    """Yield the optional packages that Coterie may import in order to build a job's task."""
+    yield from (package for package, _ in needed_packages(job))
+    for spec in (job.task, *getattr(job.task, "tasks", {}).values()):
+        yield from TASK_EXTRAS.get(getattr(spec, "kind", ""), ())
+        if pretrained := getattr(spec, "pretrained", None):
+            yield "timm" if pretrained.rpartition("/")[0] in ("", "timm") else "transformers"
 
 
 def _imported_packages(job: Job) -> Iterator[tuple[str, str]]:

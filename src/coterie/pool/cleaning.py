@@ -79,6 +79,10 @@ def remove_run(queue: Queue, folder: Path, with_files: bool) -> list[Path]:
             raise JobError(
                 f"{entry.name} is still in the queue. First run: coterie cancel {entry.id}"
             )
+    if queue.path.exists():
+        for user in queue.active():
+            if Path(user.submission.model).is_relative_to(folder.resolve()):
+                raise JobError(f"{user.name} uses this model. First run: coterie cancel {user.id}")
     roots = {_root_of(folder), *map(_own_root, entries)}
     kept = delete_run(folder) if (folder / EVENTS_FILE).is_file() else []
     if (records := folder / RECORDS_FOLDER) in kept and not _prune(records, lambda *_: with_files):

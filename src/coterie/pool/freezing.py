@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,7 @@ from coterie.pool.consent import Consent, private_folder
 from coterie.pool.queue import Queue
 from coterie.runs.folder.find_run import reserve_folder
 from coterie.workspaces import outside, repository, roles
-from coterie.workspaces.packages import find_packages
+from coterie.workspaces.packages import add_extras, find_packages
 from coterie.workspaces.plan import Kind, Plan, workspaces_folder
 from coterie.workspaces.snapshot import frozen_names, write_snapshot
 from coterie.workspaces.tree import Tree, is_within, name_of, path_of, scan_project
@@ -42,6 +42,10 @@ class Frozen:
     variables: dict[str, str]
     root: str = ""  # the folder of the job's code from now on
     project: Tree = field(default_factory=dict)
+
+    def with_extras(self, modules: Sequence[str]) -> Frozen:
+        packages = add_extras(self.plan.packages, self.plan.python, modules)
+        return replace(self, plan=self.plan.model_copy(update={"packages": packages}))
 
     def plan_for_job(self) -> str:
         """Store the variables for one job, and return its plan as JSON."""

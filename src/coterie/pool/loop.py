@@ -296,6 +296,8 @@ class PoolLoop:
             if earlier.is_aborted or not earlier.ended_s:  # It may just have been resumed.
                 return f"It waits until {earlier.name} has finished."
         if awaited := [self._entries[each] for each in ids if each in self._entries]:
+            if awaited[0].is_held:
+                return f"It waits for a stopped job. Run: coterie resume {awaited[0].name}"
             return f"It waits until {awaited[0].name} has finished."
         if not os.path.isdir(folder := entry.submission.folder):
             return f"Its folder {folder} is missing. Bring it back, or cancel the job."

@@ -104,6 +104,7 @@ class Submission(BaseModel):
     is_on_one_machine: bool = False  # because its processes may read each other's files
     workspace: str = ""  # its plan as JSON, which the jobs of release 0.16 lack
     after: int = 0  # the job that trains the model that this one uses
+    model: str = ""  # the path of that model
     on: list[str] = []  # the only machines or devices that it may use
     is_batch: bool = False  # whether it predicts or evaluates rows on any number of devices
     after_jobs: list[int] = Field(default_factory=list)  # that `--after` names

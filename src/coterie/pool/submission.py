@@ -14,6 +14,7 @@ from pathlib import Path
 from coterie.agents.whole_model import least_whole_bytes
 from coterie.config.data_names import is_on_hub, split_part
 from coterie.config.data_paths import data_paths
+from coterie.config.installed import HUB_MODEL_EXTRAS, REPLICA_PACKAGES, task_extras
 from coterie.config.job import Job, dump_job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import check_named_code
@@ -62,7 +63,7 @@ class Request:
                 frozen, plan=frozen.plan.model_copy(update={"obstacle": self.obstacle})
             )
         self.on_frozen(jobs[0], frozen)
-        return frozen
+        return frozen.with_extras([*task_extras(jobs[0])])
 
     def device_range(self, least: int, most: int | None) -> dict[str, int | None]:
         """Combine the options with the numbers of devices that the job itself allows."""
@@ -89,7 +90,9 @@ def submit_training(job: Job, request: Request, resumed: Path | None = None) -> 
     return needs.model_copy(update={**values, "num_events": count_events(run_folder / EVENTS_FILE)})
 
 
-def submit_server(name: str, job: Job | None, num_devices: int, request: Request) -> Submission:
+def submit_server(
+    name: str, job: Job | None, num_devices: int, request: Request, model: Path, is_from_hub: bool
+) -> Submission:
     """Reserve the folder for the log of a server or a batch job, and copy its model's code."""
     devices = request.device_range(num_devices, None)
     run_folder, claim = reserve_run(request.runs, name)
@@ -99,7 +102,12 @@ def submit_server(name: str, job: Job | None, num_devices: int, request: Request
         if not any(SNAPSHOT_NAME.fullmatch(part) for part in Path(root).parts):
             root = freeze([job], Path(f"{run_folder}.code"), request.consent, False).root
         frozen = freeze_environment(request.consent, [], root, code_files(job))
+    extras = [*REPLICA_PACKAGES, *(task_extras(job) if job else ())]
+    if is_from_hub or "transformers" in extras:
+        extras += HUB_MODEL_EXTRAS
+    frozen = frozen.with_extras(extras)
     values = {"words": request.words, "folder": os.getcwd(), "run_folder": str(run_folder)}
+    values["model"] = str(model.resolve())
     values |= {"root": frozen.root, "claim": claim, "workspace": frozen.plan_for_job()}
     return Submission.model_validate({**values, **devices})
 

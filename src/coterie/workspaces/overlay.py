@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coterie.config.hidden_secrets import hide_secrets
+from coterie.debug_log import log_fallback
 from coterie.errors import JobError
 from coterie.machine.child_process import describe_exit, kill_group, start_process
 from coterie.machine.file_locks import lock
@@ -48,6 +49,15 @@ def provide(
     A package that this machine has keeps its version if the submitter's cannot be installed.
     """
     base = distributions(sys.path)
+    if may_install and (wanted := packages.with_extras) and wanted.required.keys() - base.keys():
+        with ExitStack() as stack:
+            try:
+                python = stack.enter_context(provide(wanted, cache, may_install, is_cancelled))
+            except JobError:
+                log_fallback("The job starts without Coterie's extras.")
+            else:
+                yield python
+                return
     fixed = {"coterie", "torch", *TORCH_EXTENSIONS, *packages.private}
     fixed.update(filter(MACHINES_OWN.fullmatch, base.keys() - {"setuptools", "wheel"}))
     missing = packages.required.keys() - base.keys()
@@ -64,7 +74,7 @@ def provide(
     python = sys.executable
     with ExitStack() as stack:
         if may_install and (missing or differing):
-            content = packages.model_dump_json(exclude={"search_path", "outside"})
+            content = packages.model_dump_json(exclude={"search_path", "outside", "with_extras"})
             key = repr((content, python, sys.version, sorted(d.folder for d in base.values())))
             entry = cache.absolute() / hashlib.sha256(key.encode()).hexdigest()[:16]
             build = _Build(packages, base, fixed, is_cancelled, time.monotonic() + BUILD_TIMEOUT_S)

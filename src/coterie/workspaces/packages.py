@@ -66,6 +66,8 @@ class Packages(BaseModel):
     indirect: dict[Name, Version] = {}  # their dependencies, which may differ between systems
     private: list[Name] = []  # An index may have somebody else's package under these names.
     imports: list[Annotated[str, Field(pattern=r"^\w+$")]] = []  # to test an environment
+    # The same with the extras that Coterie may use, for machines that can install them.
+    with_extras: Packages | None = None
 
 
 class _Mentions:
@@ -143,6 +145,19 @@ def find_packages(
         private=sorted(private),
         imports=sorted({*provided, "torch"} & modules & {*mentions.imports, *words}),
     )
+
+
+def add_extras(packages: Packages, python: str, modules: Sequence[str]) -> Packages:
+    """Let machines also install those of these modules that the interpreter `python` has."""
+    if not modules:
+        return packages
+    extras = find_packages(python, Path.cwd(), [], modules)
+    values = {
+        "required": extras.required | packages.required,
+        "indirect": extras.indirect | packages.indirect,
+        "private": sorted({*extras.private, *packages.private}),
+    }
+    return packages.model_copy(update={"with_extras": packages.model_copy(update=values)})
 
 
 def _find_local_code(

@@ -489,7 +489,12 @@ def _server(given: Mapping[str, Any], request: Request) -> Submission:
     num_devices = max(options.replicas, options.agents or 1, options.num_stages or 1)
     job = source.job and source.job.model_copy(update={"root": source.root})
     submission = submit_server(
-        FOLDER_PREFIX + (options.name or source.name), job, num_devices, request
+        FOLDER_PREFIX + (options.name or source.name),
+        job,
+        num_devices,
+        request,
+        source.path,
+        source.is_huggingface,
     )
     is_language_model = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
     ports = {"http_port": options.port, "grpc_port": options.grpc_port, "after": after}
@@ -521,13 +526,16 @@ def _model_job(
         options = _options(EvaluateOptions, given)
         options = None if needs_one_machine(source, files, options, request.runs) else options
     if options is None:
-        return submit_at_home(name, request, queue).model_copy(update={"after": after})
+        needs = {"after": after, "model": str(source.path.resolve())}
+        return submit_at_home(name, request, queue).model_copy(update=needs)
     replace(options, listen="pool").check()
     if not request.awaits_jobs:
         check_files(source, files or (), options.out)
     check_sendable(source := options.sent_source(source))
     num_devices = max(options.agents or 1, options.placement.num_stages or 1)
-    submission = submit_server(name, source.job, num_devices, request)
+    submission = submit_server(
+        name, source.job, num_devices, request, source.path, source.is_huggingface
+    )
     is_language_model = source.is_huggingface or hasattr(source.spec, "chat_options")
     values = {"after": after, "is_batch": True, "is_language_model": is_language_model}
     outputs = [os.path.abspath(options.out)] if options.out else []

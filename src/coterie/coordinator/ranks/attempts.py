@@ -64,7 +64,8 @@ def start_attempt(run: RanksRun, cause: str) -> None:
 
 def rank_hosts(run: RanksRun) -> list[RankHost]:
     """Describe the agents that are ready, beginning with the one that should run rank 0."""
-    names = sorted(run.statuses, key=lambda n: (run.is_remote(n), n != run.home, len(n), n))
+    names = sorted(run.statuses, key=lambda n: (run.is_on_loopback(n), len(n), n))
+    names.sort(key=lambda n: (run.is_remote(n), n != run.home))
     names = [n for n in names if not run.membership.is_set_aside(n, run.now_s)] or names[:1]
     hellos = {name: run.membership.members[name].hello for name in names}
     # Containers on one kernel have the same machine ID, but neither its files nor its loopback.

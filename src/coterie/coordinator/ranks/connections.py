@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from coterie.coordinator.ranks.attempts import rank_hosts
 from coterie.coordinator.ranks.run_state import Dials, RanksRun
 from coterie.machine.addresses import host_of
 from coterie.transport.control import messages
@@ -14,15 +15,20 @@ RESPONSE_S = 10.0  # Agents give up on a connection much sooner, so this only co
 def settle_connections(run: RanksRun) -> bool:
     """Test the connections if that is due, and return whether the ranks may start."""
     dials = run.dials
-    if dials.is_due and dials.until_s is None:
+    machines = {run.membership.members[name].hello.machine_id for name in run.statuses}
+    has_tunnel = len(machines) > 1 and any(map(run.is_on_loopback, run.statuses))
+    occasion = (run.num_attempts, {*run.statuses})
+    if (dials.is_due or (has_tunnel and run.dialled_for != occasion)) and dials.until_s is None:
+        run.dialled_for = occasion
         _request_dials(run)
     if dials.awaited & run.statuses.keys() and run.now_s < (dials.until_s or 0.0):
         return False
     # One direction is enough for a link, but all ranks must reach the address store of rank 0.
-    broken = ((a, b) for a, b in dials.failed if b == run.home or (b, a) in dials.failed)
+    home = rank_hosts(run)[0].name if has_tunnel else run.home
+    broken = ((a, b) for a, b in dials.failed if b == home or (b, a) in dials.failed)
     pairs = {frozenset(pair) for pair in broken if {*pair} <= run.statuses.keys()}
     while counts := Counter(name for pair in pairs for name in pair):
-        name = max(counts, key=lambda n: (counts[n], run.is_remote(n), n != run.home, n))
+        name = max(counts, key=lambda n: (counts[n], run.is_remote(n), n != home, n))
         peers = sorted(peer for pair in pairs if name in pair for peer in pair - {name})
         reason = f"It cannot connect to {' and '.join(peers)}."
         run.membership.back_offs[name].add_failure(run.now_s, reason, is_lasting=True)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from coterie.config.job import Job
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import AgentRegistry
+from coterie.machine.addresses import host_of, is_loopback
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.folder.written_files import timestamp_ns
@@ -70,6 +71,7 @@ class RanksRun(BaseRun):
         self.attempt: Attempt | None = None  # None while no rank runs
         self.num_attempts = self.num_failures = 0
         self.dials = Dials()
+        self.dialled_for: object = None  # the attempt and the agents of the last test
         # Given an attempt and its remote agents, it returns whether they have the script's files.
         self.exchange_files: Callable[[int, Collection[str]], bool] = lambda attempt, names: True
         self.outdated_files: Callable[[], list[str]] = list  # see FolderHub
@@ -178,6 +180,10 @@ class RanksRun(BaseRun):
             kills_survived=self.num_failures,
             notes=[*dict.fromkeys(self.notes)],
         )
+
+    def is_on_loopback(self, name: str) -> bool:
+        """Return whether other machines cannot connect to an agent, as behind a tunnel."""
+        return is_loopback(host_of(self.membership.members[name].hello.endpoint))
 
     # -- snapshots --------------------------------------------------------------------------------
 

@@ -100,7 +100,8 @@ def lend(release: Path, settings: dict[str, Any]) -> None:
         if not current.exists():
             return False
         if settings["when_idle"]:
-            timer.update(machine.is_working and _has_tunnel(release), time.monotonic())
+            is_busy = machine.is_working or machine.is_preparing
+            timer.update(is_busy and _has_tunnel(release), time.monotonic())
             if not timer.has_succeeded:
                 return True
         return machine.unneeded_s < POOL_GONE_S

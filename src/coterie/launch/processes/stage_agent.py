@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.agents.runtime.preemption import was_terminated
-from coterie.config.installed import require_package
+from coterie.config.installed import REPLICA_PACKAGES, require_package
 from coterie.errors import EXIT_FAILED, EXIT_TERMINATED
 from coterie.machine.event_loop import run_with_sockets
 from coterie.machine.keep_awake import has_requests, keep_awake
@@ -55,7 +55,7 @@ def run_stage_agent(name: str, start: AgentStart, services: Services | None = No
         ServerLost: If the pool's process is gone and does not come back.
     """
     if is_replica := start.offer["service"] == REPLICA:
-        for package in ("orjson", "prometheus_client"):
+        for package in REPLICA_PACKAGES:
             require_package(package, "a server's replica")
     import_torch("coterie.stages.measure")
     from coterie.machine.torch_device import best_device

@@ -140,6 +140,11 @@ class StayingMachine:
         return bool(self._works) or any(each.is_sending for each in self._visits)
 
     @property
+    def is_preparing(self) -> bool:
+        """Whether a device is still being measured, and so cannot take the work on offer."""
+        return any(each.measuring for each in self._devices)
+
+    @property
     def unneeded_s(self) -> float:
         """The time for which the machine has had neither work nor a response."""
         return time.monotonic() - self._heard_s

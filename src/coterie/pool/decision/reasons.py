@@ -96,7 +96,7 @@ def _find_obstacle(job: Forecast, devices: Sequence[Device]) -> str:
     if len(usable) < job.min_devices:
         refusing = sorted(device.name for device in devices if device.name in job.job.refused_by)
         others = f" and {len(refusing) - 3} more" if len(refusing) > 3 else ""
-        return f"{needs}, but was refused by {', '.join(refusing[:3])}{others}."
+        return f"{needs}, but cannot use {', '.join(refusing[:3])}{others}."
     if not job.is_enough([device.name for device in usable]):
         if job.job.is_on_one_machine:
             return f"{needs} on one machine, but no machine lends that many."
