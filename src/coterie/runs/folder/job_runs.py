@@ -28,6 +28,7 @@ COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
 # A run fills these in.
 PINNED_KEYS = re.compile(
     r"[._]revision\.$|\.(template_date|(space|data|model|balance)_version)\.$|^task\.lora\.targets\."
+    r"|^knowledge\.share\.$"
 )
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 
