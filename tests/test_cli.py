@@ -267,7 +267,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "submit": [
             *("words", "--priority", "--min-devices", "--min-replicas", "--max-devices"),
-            *("--max-replicas", "--sweep", "--trials", "--best", "--score-file", "--input"),
+            *("--max-replicas", "--on", "--sweep", "--trials", "--best", "--score-file", "--input"),
             *("--env", "--secret", "--remember", "--name", "--after", "--resumable", "--json"),
         ],
         "privacy": ["data", "--runs", "--json"],

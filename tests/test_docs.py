@@ -125,6 +125,7 @@ def test_the_reference_is_up_to_date():
 def test_commands_are_valid(page):
     targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), flags=re.MULTILINE)
     root_command = typer.main.get_command(app)
+    root = root_command.make_context("coterie", [], resilient_parsing=True)
     for line in "".join(blocks(page, "sh")).splitlines():
         words = shlex.split(line, comments=True)
         paths = [word for word in words if re.match(r"(examples|benchmarks|tests)/", word)]
@@ -137,7 +138,7 @@ def test_commands_are_valid(page):
             while words and words[0] in getattr(command, "commands", {}):
                 command = command.commands[words.pop(0)]
             assert command is not root_command, line
-            command.make_context(command.name, words)  # raises for unknown options
+            command.make_context(command.name, words, root)  # raises for unknown options
         else:
             assert program in OTHER_PROGRAMS, line
 

@@ -25,7 +25,8 @@ def pool(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COTERIE_POOL", str(tmp_path / "pool"))
     pool = VirtualPool(tmp_path, monkeypatch)
-    monkeypatch.setattr("time.sleep", lambda seconds: pool.run(1))
+    clock = SimpleNamespace(sleep=lambda seconds: pool.run(1), monotonic=lambda: pool.now_s)
+    monkeypatch.setattr("coterie.pool.waiting.time", clock)
     yield pool
     for process in pool.alive():
         pool.kill(process)

@@ -37,7 +37,7 @@ class TrainedAgent:
     weights: Path
 
     @classmethod
-    def of(cls, folder: Path, name: str = "") -> TrainedAgent:
+    def of(cls, folder: Path, name: str = "", step: str = "best") -> TrainedAgent:
         """Load the policy of a run or of one of its tasks. Raise JobError if it has none."""
         job = load_run_job(folder)
         name, spec = _choose_task(job, name)
@@ -50,8 +50,8 @@ class TrainedAgent:
         task = from_spec(name or job.name, spec.as_stored(), job.root)
         assert isinstance(task, ReinforcementTask)
         source = Source(folder, job.name, job, learner=name, task=name)
-        model = load_trained(source, device="cpu", model=task).module
-        return cls(task, model, source.weights().path)
+        model = load_trained(source, step, device="cpu", model=task).module
+        return cls(task, model, source.weights(step).path)
 
     def test(self, num_episodes: int, seed: int) -> Mapping[str, float | None]:
         """Play episodes, and return the mean return, its spread, success rate and length."""

@@ -44,6 +44,21 @@ def test_only_idle_episodes_are_cut_off(reward, length, unfinished):
     assert bool(task.remarks(model)) == bool(unfinished)
 
 
+def test_episodes_that_crash_are_counted():
+    crashes = []
+
+    class Brittle(Still):
+        def step(self, action):
+            if crashes:
+                raise crashes.pop()
+            return super().step(action)
+
+    task = DQN(Brittle, test_episodes=2)
+    model = task.build()
+    crashes.append(OSError())
+    assert task.score(model)["crashed"] == 1
+
+
 @pytest.mark.parametrize("is_older", [False, True])
 def test_training_returns_count_whole_episodes_after_a_resume(is_older):
     first, second = (OngoingEpisodes(partial(Still, 2), 1) for _ in range(2))

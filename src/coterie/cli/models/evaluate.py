@@ -146,7 +146,7 @@ def evaluate(
     Several language models are scored by the objective of the last run among them, and each
     difference is shown with its 95% confidence interval.
 
-    A policy uses the run's best weights and does not explore. With `--json`, its result has
+    A policy acts as it did in the run's evaluations. With `--json`, its result has
     `return`, `spread`, `length` and `success`, which is null if the environment does not report it.
 
         coterie evaluate people new.csv
@@ -157,7 +157,7 @@ def evaluate(
         options.check()
         warn_if_newer_run(run, runs)
         if not files:
-            options.reject(FILE_OPTIONS, "if a labelled file is given")
+            options.reject([n for n in FILE_OPTIONS if n != "step"], "if a labelled file is given")
             write_output(*_play_episodes(run, options, runs))
         else:
             options.reject(EPISODE_OPTIONS, "to episodes, not to a file")
@@ -250,7 +250,7 @@ def _play_episodes(run: str, options: EvaluateOptions, runs: Path) -> Report:
     folder = find_run(run, runs)
     from coterie.launch.evaluate import USUAL_SCORES, TrainedAgent
 
-    agent = TrainedAgent.of(folder, options.task)
+    agent = TrainedAgent.of(folder, options.task, options.step)
     num_images = agent.record(render, options.seed) if render else 0
     found = agent.test(episodes, options.seed)
     lines = [
@@ -261,6 +261,7 @@ def _play_episodes(run: str, options: EvaluateOptions, runs: Path) -> Report:
     ]
     if found["success"] is not None:
         lines.insert(1, f"success  {found['success']:.0%}")
+    lines += [f"warning: {text}" for text in agent.task.remarks(agent.model)]
     if render is not None:
         lines.append(f"video    {render} ({num_images} frames)")
     return {**found, "episodes": episodes, "weights": str(agent.weights)}, lines

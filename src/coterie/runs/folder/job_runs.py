@@ -28,7 +28,6 @@ COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
 # A run fills these in.
 PINNED_KEYS = re.compile(
     r"[._]revision\.$|\.(template_date|(space|data|model|balance)_version)\.$|^task\.lora\.targets\."
-    r"|^knowledge\.share\.$"
 )
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 
@@ -171,6 +170,9 @@ def _read_job(path: Path) -> Job | None:
 def _distance(first: Job, second: Job, keys: Sequence[str]) -> int:
     """Count the values below these dotted keys in which two jobs differ."""
     ours, theirs = (_flatten(job.model_dump(by_alias=True)) for job in (first, second))
+    for values in (ours, theirs):
+        if values.get("knowledge.share.") == "auto":  # Earlier runs have stored the former default.
+            values["knowledge.share."] = "trunk"
     starts = tuple(f"{key}." for key in keys)
     compared = (k for k in ours | theirs if k.startswith(starts) and not PINNED_KEYS.search(k))
     return sum(ours.get(key) != theirs.get(key) for key in compared)

@@ -39,6 +39,7 @@ MAX_REPEATS = 3  # retries of a failed episode, after which its partial return c
 MASKED = "masked"  # the metric that shows that a return depends on action masks
 SAMPLED = "sampled"  # the metric that shows that a return was earned with sampled actions
 UNFINISHED = "unfinished"
+CRASHED = "crashed"
 MAX_IDLE_STEPS = 1_000
 
 FRAME_MS = 40  # viewers slow down GIFs with shorter frames
@@ -65,11 +66,12 @@ class Episodes:
     successes: list[bool] = field(default_factory=list)  # only if the environment reports them
     num_masked: int = field(default=0, kw_only=True)  # steps in which a mask forbade an action
     num_unfinished: int = field(default=0, kw_only=True)  # episodes that were cut off
+    num_crashed: int = field(default=0, kw_only=True)  # further episodes, which were repeated
     is_sampled: bool = field(default=False, kw_only=True)
 
     def joined(self, other: Self) -> Self:
         """Return these episodes followed by others of the same policy."""
-        names = ("returns", "lengths", "successes", "num_masked", "num_unfinished")
+        names = ("returns", "lengths", "successes", "num_masked", "num_unfinished", "num_crashed")
         return replace(self, **{name: getattr(self, name) + getattr(other, name) for name in names})
 
     def scores(self) -> dict[str, float]:
@@ -89,6 +91,7 @@ class Episodes:
             **(
                 {UNFINISHED: self.num_unfinished / len(self.returns)} if self.num_unfinished else {}
             ),
+            **({CRASHED: self.num_crashed} if self.num_crashed else {}),
             **({SAMPLED: 1.0} if self.is_sampled else {}),
         }
 
@@ -173,6 +176,7 @@ def _play_quotas(
             watch.end_episode(index)
             if at in outcome.lost and repeats_V[index] < MAX_REPEATS:  # its return is unknown
                 repeats_V[index] += 1
+                results[index].num_crashed += 1
                 continue
             quotas_V[index] = quotas_V[index] - 1
             repeats_V[index] = 0
