@@ -28,7 +28,7 @@ from coterie.config.job import load_job
 from tests.support.manual import BLOCK, DOCS, EXAMPLES, ROOT, SOURCES, blocks, invoke, save_files
 
 PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
-OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "pip", "python", "sbatch"}
+OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "pip", "python", "sbatch", "sky"}
 OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "ollama", "ssh", "systemctl"}
 MINIMAL_JOB = {
     "name": "x",

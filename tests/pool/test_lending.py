@@ -242,7 +242,7 @@ def test_a_failure_is_reported_and_retried_only_after_its_delay(setup):
     retries[key] = (10.0, math.inf)
     setup.exchange()
     assert (len(setup.starts()), setup.device.run_id) == (1, "")
-    retries[key] = (10.0, 0.0)
+    retries[key] = (10.0, time.monotonic())
     setup.until(lambda: setup.device.last_exit.id != ended.id)
     assert "tried again in 20 s" in setup.told[-1]
 

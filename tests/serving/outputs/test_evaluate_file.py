@@ -118,7 +118,7 @@ def test_the_run_of_a_table_gets_the_scores_of_its_own_evaluation(project, label
         (["a.csv"], "'bird' in sample 2 is not one of the classes"),
         (["a.csv", "--label", "kind"], "no column kind"),
         (["a.csv", "--episodes", "3"], "--episodes applies only to episodes"),
-        (["--step", "latest"], "--step applies only if a labelled file"),
+        (["--label", "kind"], "--label applies only if a labelled file"),
         ([], "coterie evaluate RUN FILE"),
         (["runs"], "does not classify images"),
         (["none.csv"], "Cannot read none.csv"),

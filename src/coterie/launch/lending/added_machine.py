@@ -21,6 +21,7 @@ from packaging.specifiers import SpecifierSet
 
 from coterie.launch.lending.own_machine import log
 from coterie.launch.processes.stay import StayingMachine
+from coterie.machine.child_process import start_process
 from coterie.machine.file_locks import lock
 from coterie.machine.identity import machine_id
 from coterie.machine.standard_streams import set_up_text_streams
@@ -92,7 +93,7 @@ def lend(release: Path, settings: dict[str, Any]) -> None:
 
     def run_idle_command() -> subprocess.Popen[bytes]:
         log("This machine is idle, so it runs the command of --when-idle.")
-        return subprocess.Popen(settings["when_idle"], shell=True)
+        return start_process(settings["when_idle"], shell=True)
 
     timer = IdleTimer(settings["idle_s"], run_idle_command, time.monotonic())
 

@@ -180,7 +180,9 @@ class StayingMachine:
             self._read_at_s = now_s + READ_S
             self._read_pairings()
             self.is_retiring = self._is_replaced()
-            self._retries = {k: r for k, r in self._retries.items() if now_s < r[1] + FORGET_S}
+            for key, (_, due_s) in [*self._retries.items()]:
+                if now_s > due_s + FORGET_S:
+                    del self._retries[key]
             for device in self._devices:
                 if not self._work_on(device):
                     device.read_idle_memory()

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import JobError
-from coterie.pool.hosts import on_host
+from coterie.machine import on_host
 from coterie.pool.hosts.records import Host
 
 EXIT_SSH_FAILED = 255

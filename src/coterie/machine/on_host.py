@@ -52,7 +52,7 @@ def install(folder: str, archive: str, needs: dict[str, Any], settings: dict[str
         machine_id = _output(python, "-P", "-m", LENDER, "prepare").split()[-1]
         if refusal := settings["refusals"].get(machine_id):
             sys.exit(refusal)
-        shutil.copy(site / "coterie/pool/hosts" / SCRIPT, release)
+        shutil.copy(site / "coterie/machine" / SCRIPT, release)
         release = release.rename(home / release.name.replace("new-", "release-", 1))
     except BaseException:
         shutil.rmtree(release if (home / CURRENT).exists() else home, ignore_errors=True)
