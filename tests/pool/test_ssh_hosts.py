@@ -35,12 +35,15 @@ def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path)
         assert "works for far" in desk.run("pool", "remove", "laptop", exit_code=2)
         # The laptop never hears that the connection has ended, and so keeps its ports.
         port = laptop.shell("ss -Htn state established sport = 22").rpartition(":")[2].strip()
-        laptop.shell(f"ip rule add dport {port} blackhole")
+        laptop.shell(*(f"ip rule add dport {each} blackhole" for each in (port, 7391)))
         desk.wait_until(lambda: not all(each["is_present"] for each in desk.queue.devices()))
         desk.await_progress("far")
         reboot(laptop)
         desk.run("wait")
         check_run(desk, "far", 12)
+        desk.wait_until(
+            lambda: not [*laptop.home.glob(".local/share/coterie/*/workspaces/*.state")]
+        )
         assert desk.run("pool", "remove", "laptop") == "laptop has left the pool.\n"
         desk.wait_until(lambda: not processes(laptop) and len(desk.queue.devices()) == 1)
         assert not (laptop.home / ".local/share/coterie").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import shutil
 import socket
 import threading
 import time
@@ -117,6 +118,8 @@ class StayingMachine:
         for folder in (lending_folder(), self._folder):
             with suppress(OSError):  # Runs outside a pool need neither.
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for left in self._folder.glob("workspaces/job-*.state"):  # by a predecessor that was killed
+            shutil.rmtree(left, ignore_errors=True)
         self._identity = store.identity(to_agent_name(socket.gethostname()))
         self._devices = list_devices()
         self._watch = OwnerWatch(self._devices, self._own_pids)
