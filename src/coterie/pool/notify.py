@@ -54,7 +54,7 @@ def notifying(queue: Queue, command: str) -> Iterator[None]:
 
 
 def notify(queue: Queue, end_id: int, command: str) -> str:
-    """Run the command unless another process has taken this end. Return a warning, or ""."""
+    """Send the notification for a job's end unless it was sent already, and return any warning."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         with queue.connect() as connection:
             end = connection.execute("SELECT * FROM ends WHERE id = ?", [end_id]).fetchone()

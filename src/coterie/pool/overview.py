@@ -60,7 +60,7 @@ def _device_rows(devices: Sequence[Row], hosts: Hosts, job_names: Mapping[int, s
 
 
 def full_disks(queue: Queue, entries: Sequence[Entry]) -> list[str]:
-    """Return a sentence for each full disk to which the queue or these jobs write."""
+    """Return a warning for each full disk to which the queue or these jobs write."""
     folders = [queue.folder, *(each.submission.run_path.parent for each in entries)]
     folders += [Path(each.submission.plan.store) for each in entries if each.submission.plan]
     full: dict[int, Path] = {}

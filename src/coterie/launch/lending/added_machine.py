@@ -1,4 +1,4 @@
-"""The process that lends a machine which `coterie pool add` has set up.
+"""The process that runs the pool's jobs on a machine that `coterie pool add` has set up.
 
 It outlives a broken tunnel, and ends once it has neither work nor a pool, unless it still has to
 run the owner's command for an idle machine.

@@ -296,7 +296,7 @@ def load_trained(
 
 
 def _was_sampled(source: Source, stored: StoredWeights, default: bool) -> bool:
-    """Return whether a policy sampled in the evaluation of these weights, or the last before."""
+    """Return whether the policy sampled its actions in the latest evaluation up to this step."""
     if not source.is_run:
         with safe_open(stored.path, framework="pt") as file:
             score = read_score(stored.path)

@@ -43,7 +43,7 @@ class Spaces:
 
     @property
     def factors(self) -> tuple[int, ...]:
-        """The sizes of the discrete dimensions if the actions are factored, and otherwise ()."""
+        """The number of choices in each action dimension that has its own distribution."""
         return self.actions.sizes if isinstance(self.actions, Factors) else ()
 
     @property

@@ -78,7 +78,7 @@ def _end(process: subprocess.Popen[bytes], connection: Any, parent_pid: int) -> 
 
 
 class IdleWorkers(list[Worker]):
-    """A task's workers between evaluations, so that they import the simulator only once."""
+    """Idle subprocesses, which evaluations reuse so that the simulator is imported only once."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return IdleWorkers, ()
