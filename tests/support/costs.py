@@ -16,6 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.support.reach import take_files
 from tests.support.warm_start import PR_SET_CHILD_SUBREAPER
 
 REFERENCE_S = 0.8  # Costs are seconds on a machine that needs this long for the reference task.
@@ -71,6 +72,7 @@ class Recorder:
         self._test_s = 0.0
         self._outcome = "passed"
         self._module = ""
+        self._files = set()
 
     def _take_cpu_s(self):
         """Return the CPU time since the last call."""
@@ -93,10 +95,12 @@ class Recorder:
         if fixturedef.scope == "function":
             return (yield)
         self._test_s += self._take_cpu_s()
+        self._files |= take_files()
         try:
             return (yield)
         finally:
-            self._write("fixture", self._take_cpu_s(), name=self._name_of(fixturedef))
+            name = self._name_of(fixturedef)
+            self._write("fixture", self._take_cpu_s(), name=name, files=sorted(take_files()))
 
     def pytest_runtest_logreport(self, report):
         if not report.passed:
@@ -109,6 +113,8 @@ class Recorder:
             self._reference_due_s = time.monotonic() + REFERENCE_INTERVAL_S
         self._module = item.nodeid.partition("::")[0]
         self._take_cpu_s()
+        take_files()
+        self._files = set()
         self._test_s = 0.0
         self._outcome = "passed"
         began_s = time.monotonic()
@@ -119,6 +125,7 @@ class Recorder:
             name=item.nodeid,
             wall_s=round(time.monotonic() - began_s, 3),
             outcome=self._outcome,
+            files=sorted(self._files | take_files()),
             markers=sorted({marker.name for marker in item.iter_markers()}),
             fixtures=[f"{at}::{name}" for name in item.fixturenames for at in ("", self._module)],
         )
