@@ -28,7 +28,9 @@ from coterie.engines.simulation import plan_and_simulate
 from coterie.errors import CoterieError, JobError, TrainingError
 from coterie.launch.demos import demo
 from coterie.launch.processes import agent_process as process
-from coterie.machine import doctor, parent_process, resources
+from coterie.machine.host import doctor
+from coterie.machine.limits import resources
+from coterie.machine.processes import parent_process
 from coterie.monitor import screen
 from coterie.runs.checkpoints.checkpoint import save
 from coterie.runs.folder.run_lock import exclusive_use
@@ -872,7 +874,8 @@ class TestUp:
 
     def test_a_loopback_address_on_the_command_line_is_kept(self, launch, path, monkeypatch):
         monkeypatch.setattr(
-            "coterie.machine.interfaces.own_addresses", lambda: [SimpleNamespace(host="192.0.2.7")]
+            "coterie.machine.network.interfaces.own_addresses",
+            lambda: [SimpleNamespace(host="192.0.2.7")],
         )
         coterie("up", path, "--set", "listen=127.0.0.1:7000")
         assert launch.job.listen == "127.0.0.1:7000"

@@ -16,7 +16,7 @@ from typing import NoReturn
 import torch
 
 import coterie.launch.processes.agent_process
-import coterie.machine.throttle  # noqa: F401
+import coterie.machine.limits.throttle  # noqa: F401
 from coterie import cli
 
 

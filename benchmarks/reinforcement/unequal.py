@@ -28,8 +28,8 @@ from benchmarks.reinforcement.solve import EXAMPLES
 from coterie.config.job import Agents, Drill, load_job
 from coterie.engines.processes.local_processes import THROTTLED_FRACTION
 from coterie.launch.start.choose_trainer import launch
-from coterie.machine.resources import granted_cores
-from coterie.machine.throttle import CgroupThrottle
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.limits.throttle import CgroupThrottle
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
 

@@ -185,7 +185,7 @@ def rates(prompts: Prompts, num_new: int, start_s: float, read_s: float) -> tupl
 
 
 def resident_bytes() -> int:
-    from coterie.machine.memory_limit import release_freed_memory
+    from coterie.machine.compute.memory_limit import release_freed_memory
 
     release_freed_memory()
     return psutil.Process().memory_info().rss

@@ -19,7 +19,7 @@ import numpy as np
 import psutil
 
 from benchmarks.common.report import make_parser, print_table, ratio
-from coterie.machine.throttle import CgroupThrottle
+from coterie.machine.limits.throttle import CgroupThrottle
 from coterie.serving.figures import quantile
 from coterie.serving.replicas.keeper import open_replicas
 from coterie.serving.replicas.pool import ReplicaPool, Routing

@@ -21,7 +21,7 @@ from benchmarks.common.report import Results, Row, make_parser, print_table, pro
 from benchmarks.serving.split_generation import ALL_CORES, COTERIE, Server, model_folder
 from benchmarks.testbed import Bed, Host
 from benchmarks.testbed.isolated import isolated_bed
-from coterie.machine.memory_limit import parse_size
+from coterie.machine.compute.memory_limit import parse_size
 
 WARM_UP_TOKENS = 8
 COUNTERS = ("drafted", "accepted")

@@ -42,8 +42,8 @@ from benchmarks.testbed import Bed, Host, testbed
 from benchmarks.testbed.links import why_unshaped
 from benchmarks.testbed.memory import evict_from_page_cache
 from coterie.data.pretrained.model_files import download
-from coterie.machine.memory_limit import parse_size
-from coterie.machine.resources import granted_cores
+from coterie.machine.compute.memory_limit import parse_size
+from coterie.machine.limits.resources import granted_cores
 from coterie.serving.http.access import Access
 
 COTERIE = [sys.executable, "-m", "coterie.cli"]

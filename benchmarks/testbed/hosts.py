@@ -38,7 +38,7 @@ from benchmarks.testbed.links import (
 )
 from benchmarks.testbed.memory import limit_memory
 from benchmarks.testbed.shares import GroupShare, Share, group_parents, make_shares
-from coterie.machine.throttle import can_throttle
+from coterie.machine.limits.throttle import can_throttle
 
 Target = int | IO[Any] | None
 SomeBed = TypeVar("SomeBed", bound="Bed")

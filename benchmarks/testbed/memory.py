@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from benchmarks.testbed.links import BedError
-from coterie.machine.resources import cgroup_of
+from coterie.machine.limits.resources import cgroup_of
 
 JOIN = 'echo $$ > "$1/cgroup.procs" || exit 125; shift; exec "$@"'
 

@@ -15,8 +15,8 @@ from typing import Protocol
 import psutil
 
 from benchmarks.testbed.links import BedError
-from coterie.machine.resources import cgroup_of, granted_cores
-from coterie.machine.throttle import CgroupThrottle, DutyCycle
+from coterie.machine.limits.resources import cgroup_of, granted_cores
+from coterie.machine.limits.throttle import CgroupThrottle, DutyCycle
 
 DUTY = "COTERIE_DUTY"
 # The shell joins the groups before it becomes the program, so all its threads are inside.

@@ -41,7 +41,7 @@ from benchmarks.common.images import clothes
 from benchmarks.common.report import Results, make_parser, print_table, progress
 from benchmarks.training import small_networks
 from coterie.config.job import load_job
-from coterie.machine.torch_import import LARGE_BLOCK_BYTES, reuse_freed_memory
+from coterie.machine.dependencies.torch_import import LARGE_BLOCK_BYTES, reuse_freed_memory
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
 from coterie.training.job_setup import setup_from_job

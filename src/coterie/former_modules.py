@@ -126,6 +126,27 @@ MOVED = {
     ("serving.http.generation", "llm.chat"): "history",
     ("engines.processes", "machine"): "fork_client fork_server",
     ("cli", "launch"): "protect_inputs",
+    ("machine", "machine.compute"): (
+        "device_failure device_query device_speed devices gpu_health gpu_use host_copies "
+        "less_memory memory_limit precision torch_device"
+    ),
+    ("machine", "machine.console"): (
+        "output_capture output_relay shell_commands standard_streams terminal"
+    ),
+    ("machine", "machine.dependencies"): (
+        "import_hooks libraries onnx_runtime openmp patching private_names python_random "
+        "torch_import torch_internals torch_modules"
+    ),
+    ("machine", "machine.files"): (
+        "atomic_file byte_ranges file_locks mapped_files open_files records"
+    ),
+    ("machine", "machine.host"): ("doctor identity keep_awake lent_agents pause pod upgrade"),
+    ("machine", "machine.limits"): ("cpu_quota file_limit resources throttle"),
+    ("machine", "machine.network"): ("addresses event_loop interfaces local_sockets"),
+    ("machine", "machine.processes"): (
+        "active_wait activity_meter child_process fork_client fork_safety fork_server "
+        "parent_process process_replacement signals standby watchdog"
+    ),
 }
 RENAMED = {
     "serving.outputs.chat_predictions": "serving.batch.prompts",

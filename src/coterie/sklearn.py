@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from coterie.errors import CoterieError, JobError, TrainingError
 from coterie.launch.train import train
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.tasks.datasets import arrays
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.supervised import Criterion, Supervised

@@ -68,7 +68,7 @@ USERS = {
         "training.record_gradients",
     },
     "objects": {
-        "machine.open_files",
+        "machine.files.open_files",
         "scripts.ranks.restore.loops",
         "scripts.user_loop.steps.schedules",
     },

@@ -32,13 +32,13 @@ for found in pkgutil.walk_packages(coterie.__path__, "coterie."):
 from coterie.training.learner import LearnerSetup
 from coterie.cli import app
 from coterie.config.job import Job, TaskSpec
-from coterie.machine.doctor import examine
+from coterie.machine.host.doctor import examine
 from coterie.engines.processes.local_processes import can_raise_priority
-from coterie.machine.child_process import AdoptedProcess
+from coterie.machine.processes.child_process import AdoptedProcess
 from coterie.engines.simulation.simulation import Simulation
-from coterie.machine.throttle import make_throttles
-from coterie.machine.resources import read_resources
-from coterie.machine.parent_process import die_with_parent
+from coterie.machine.limits.throttle import make_throttles
+from coterie.machine.limits.resources import read_resources
+from coterie.machine.processes.parent_process import die_with_parent
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.runs.log.audit import audit
 from coterie.world import Device, Link, World
@@ -86,7 +86,7 @@ def unportable_names(root):
 def test_only_the_portable_layer_uses_what_windows_lacks():
     words = POSIX_MODULES | LACKING | DIFFERENT | STARTERS | METHODS | ARGUMENTS
     words |= {f"from {module} import" for module in POSIX_NAMES}
-    texts = {path: path.read_text("utf-8") for path in MODULES if "machine" not in path.parts[-2:]}
+    texts = {path: path.read_text("utf-8") for path in MODULES if "machine" not in path.parts[-3:]}
     others = [path for path, text in texts.items() if any(word in text for word in words)]
     found = {dotted(path): names for path in others if (names := unportable_names(tree(path)))}
     assert not found, "Use the functions of machine/, or add one there."

@@ -104,7 +104,7 @@ def test_a_test_hides_each_private_name():
     found = {(module, name) for module in PATHS for name in foreign_names(tree(PATHS[module]))}
     assert not (new := sorted(found - covered)), (
         f"{new}: Use a public name. Otherwise, add a fallback or look the name up with "
-        "machine/private_names.py, and list it in tests/support/private_names.py."
+        "machine/dependencies/private_names.py, and list it in tests/support/private_names.py."
     )
 
 

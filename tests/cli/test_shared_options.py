@@ -15,8 +15,8 @@ from coterie.cli.machines.machine_options import use_device
 from coterie.cli.training import train
 from coterie.config.job import parse_job
 from coterie.config.yaml_io import read_yaml
-from coterie.machine import devices
-from coterie.machine.resources import Gpu
+from coterie.machine.compute import devices
+from coterie.machine.limits.resources import Gpu
 from coterie.pool.queue import Queue
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.config.user_code import digests
 from coterie.coordinator.files.offer import RunOffer
-from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.planner.cost.goodput import fit_device
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control import messages

@@ -23,7 +23,7 @@ from coterie.agents.group.parameter_server import ParameterServer, RoundAggregat
 from coterie.agents.group.served_group import ServedGroup
 from coterie.agents.runtime.effects import SendBytes
 from coterie.config.job import parse_job
-from coterie.machine.parent_process import ProcessWatchdog
+from coterie.machine.processes.parent_process import ProcessWatchdog
 from coterie.training.snapshot import Snapshot
 from coterie.transport.control import messages
 from coterie.transport.control.channel import ControlServer

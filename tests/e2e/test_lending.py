@@ -6,7 +6,7 @@ import time
 import pytest
 import yaml
 
-from coterie.machine.parent_process import is_alive
+from coterie.machine.processes.parent_process import is_alive
 from tests.conftest import JOB, TASK
 from tests.support.private_network import CODE, TIMEOUT_S, private_network
 

@@ -46,7 +46,7 @@ print(f"moved by {(torch.nn.Linear(4, 1).bias - model.bias).item():.4f}")
 """
 CRASH = """
 import faulthandler, os, resource
-from coterie.machine.output_capture import capture_output
+from coterie.machine.console.output_capture import capture_output
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 with capture_output(lambda stream, data: None):
     faulthandler.enable()

@@ -9,7 +9,7 @@ from typing import Any
 import psutil
 import pytest
 
-from coterie.machine.child_process import MAX_RESTARTS
+from coterie.machine.processes.child_process import MAX_RESTARTS
 from coterie.runs.checkpoints.checkpoint import newest_checkpoint
 
 pytestmark = pytest.mark.processes

@@ -11,9 +11,9 @@ from typing import Any
 import psutil
 import pytest
 
-from coterie.machine.parent_process import is_alive
-from coterie.machine.resources import ROOT, cgroup_of
-from coterie.machine.throttle import can_throttle
+from coterie.machine.limits.resources import ROOT, cgroup_of
+from coterie.machine.limits.throttle import can_throttle
+from coterie.machine.processes.parent_process import is_alive
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 

@@ -13,7 +13,7 @@ from coterie.llm.generation.request import Request
 from coterie.llm.training import attention
 from coterie.llm.training.attention import check_causal, enable_packing, is_packed
 from coterie.llm.training.loss import summed_losses
-from coterie.machine import device_speed
+from coterie.machine.compute import device_speed
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner, Remarks
 from tests.support.emulated_cuda import CARDS

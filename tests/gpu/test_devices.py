@@ -6,17 +6,19 @@ import pytest
 import torch
 
 from coterie.cli.planning.plan_model import ModelPlanOptions, _local_machines
-from coterie.machine.devices import device_notice, visible_gpus
-from coterie.machine.memory_limit import agent_memory_bytes
-from coterie.machine.torch_device import device_free_bytes, free_bytes
+from coterie.machine.compute.devices import device_notice, visible_gpus
+from coterie.machine.compute.memory_limit import agent_memory_bytes
+from coterie.machine.compute.torch_device import device_free_bytes, free_bytes
 
 MIB = 2**20
 WITHOUT_TORCH = """
 import json, subprocess, sys
-from coterie.machine import devices, memory_limit
+from coterie.machine.compute import devices
+from coterie.machine.compute import memory_limit
 gpus = devices.visible_gpus()
 found = [gpus, devices.gpu_environment(gpus[1:]), memory_limit.agent_memory_bytes(None, 2) >> 20]
-child = "from coterie.machine import devices as d; d.QUERY_COMMAND = (); print(*d.visible_gpus())"
+child = "from coterie.machine.compute import devices as d; d.QUERY_COMMAND = ()"
+child += "; print(*d.visible_gpus())"
 inherited = subprocess.check_output([sys.executable, "-c", child], text=True)
 print(json.dumps([*found, inherited.split(), "torch" in sys.modules]))
 """

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from coterie.machine.torch_internals import int4_product
+from coterie.machine.dependencies.torch_internals import int4_product
 from tests.support.emulated_cuda import CARDS
 
 

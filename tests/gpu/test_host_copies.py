@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from coterie.machine import host_copies
+from coterie.machine.compute import host_copies
 from coterie.training import checksums
 from coterie.training.checksums import digest_of
 from coterie.training.model_digest import model_digest

@@ -15,7 +15,7 @@ from coterie.config.job import parse_job
 from coterie.errors import JobError, NonFiniteError
 from coterie.launch.start.choose_trainer import launch
 from coterie.llm.generation.engine import Engine
-from coterie.machine import precision
+from coterie.machine.compute import precision
 from coterie.stages.training import learner as split_learner
 from coterie.stages.worker import StageContext
 from coterie.training import learner, loss_scale

@@ -26,8 +26,8 @@ from coterie.llm.training import loss
 from coterie.llm.training.attention import enable_packing
 from coterie.llm.training.row_limiter import RECOMPUTING, RowLimiter
 from coterie.llm.training.step_memory import RowLimits, Shards, StageMode, gpu_training_bytes
-from coterie.machine.less_memory import SampleTooLarge
-from coterie.machine.memory_limit import share_bytes
+from coterie.machine.compute.less_memory import SampleTooLarge
+from coterie.machine.compute.memory_limit import share_bytes
 from coterie.model_split import Shard, Training
 from coterie.planner.split.memory import fits_whole
 from coterie.shards.causal_lm import ShardOptions, build_shard

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from coterie.launch.start.coordinator_supervisor import STOP_SIGNALS, _CoordinatorSupervisor
-from coterie.machine.child_process import EXIT_MODEL_LOST, MAX_RESTARTS
+from coterie.machine.processes.child_process import EXIT_MODEL_LOST, MAX_RESTARTS
 from coterie.runs.checkpoints import checkpoint
 
 
@@ -26,7 +26,7 @@ def test_a_run_that_gets_further_is_always_restarted(
     saves: bool, num_restarts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_CoordinatorSupervisor, "_start", lambda *_: Mock(returncode=-9))
-    monkeypatch.setattr("coterie.machine.child_process.STABLE_AFTER_S", float("inf"))
+    monkeypatch.setattr("coterie.machine.processes.child_process.STABLE_AFTER_S", float("inf"))
     supervisor, results = _CoordinatorSupervisor(tmp_path, None), []
     for step in range(20):
         if saves:

@@ -3,7 +3,7 @@ from contextlib import nullcontext
 import pytest
 
 from coterie.launch.start.failed_starts import ending_failed_starts
-from coterie.machine import pod
+from coterie.machine.host import pod
 from coterie.monitor.error_lines import print_error
 from coterie.runs.folder.run_folder import RunRefused
 from coterie.transport.control.messages import LeaveRequest

@@ -10,9 +10,9 @@ import pytest
 from coterie.launch.lending import lent_devices
 from coterie.launch.lending.lent_devices import LentDevice, OwnerWatch, have_been_tested
 from coterie.launch.processes.gpu_checking_client import GpuCheckingClient
-from coterie.machine import gpu_health, gpu_use
-from coterie.machine.devices import Devices, UnusedGpu
-from coterie.machine.resources import Gpu
+from coterie.machine.compute import gpu_health, gpu_use
+from coterie.machine.compute.devices import Devices, UnusedGpu
+from coterie.machine.limits.resources import Gpu
 from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.messages import Goodbye, JobRefused
 from coterie.transport.control.rank_messages import RankExit, RankStatus
@@ -72,7 +72,7 @@ def test_an_unusable_gpu_is_listed_last_with_its_reason(monkeypatch):
     old = UnusedGpu("Old", 6, index=0, reason="it has no kernels")
     found = Devices("cuda", (Gpu("New", 24),), unused=(old,))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setattr("coterie.machine.devices.find_devices", lambda: found)
+    monkeypatch.setattr("coterie.machine.compute.devices.find_devices", lambda: found)
     monkeypatch.setattr(lent_devices, "find_devices", lambda: found)
     first, last = lent_devices.list_devices()
     assert (first.gpu, first.idle_bytes, first.problem) == ("1", 24, "")

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.launch.processes import preload
 from coterie.launch.start.early_imports import FORK_VARIABLE, fork_server
-from coterie.machine.fork_safety import fork_hazard
+from coterie.machine.processes.fork_safety import fork_hazard
 
 
 @pytest.mark.parametrize("line", ["os.environ['HF_HOME'] = 'x'", "import mine", "from . import a"])

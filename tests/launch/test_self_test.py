@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.launch.self_test import checks, layers, report, runs, supervision
 from coterie.launch.self_test.privacy import anonymize
-from coterie.machine.devices import INSTALL_PAGE, Devices
-from coterie.machine.resources import Gpu
-from coterie.machine.torch_device import best_device
+from coterie.machine.compute.devices import INSTALL_PAGE, Devices
+from coterie.machine.compute.torch_device import best_device
+from coterie.machine.limits.resources import Gpu
 from tests.support import stand_in_gpu as gpu
 
 aten = torch.ops.aten
@@ -128,7 +128,7 @@ def _two_gpus_in_children(monkeypatch) -> None:
     found = Devices("cuda", (Gpu("A", None, "sm_89"), Gpu("B", None, "sm_75")))
     for name in ("CUDA_VISIBLE_DEVICES", "COTERIE_DEVICE"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr("coterie.machine.devices.find_devices", lambda: found)
+    monkeypatch.setattr("coterie.machine.compute.devices.find_devices", lambda: found)
     monkeypatch.setattr(report, "find_devices", lambda: found)
     monkeypatch.setattr(report, "run_in_child", supervision.run_in_child)
     monkeypatch.setattr(supervision, "COMMAND", (sys.executable, "-c", CHILD))

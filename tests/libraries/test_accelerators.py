@@ -26,7 +26,7 @@ def on_mps():
         patch.setenv("COTERIE_PRECISION", "float32")
         device = property(lambda _: "mps", lambda *_: None)
         patch.setattr(StageContext, "device", device)
-        patch.setattr("coterie.machine.device_speed.GPU_TOKENS", 8)
+        patch.setattr("coterie.machine.compute.device_speed.GPU_TOKENS", 8)
         # A tensor of the stand-in cannot also be a FrozenWeight, so weights keep 32 bits.
         patch.setattr(weight_reader, "freeze", lambda w, bits, *rest: freeze(w, 32, *rest))
         yield

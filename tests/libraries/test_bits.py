@@ -25,7 +25,7 @@ from coterie.llm.quantization import rounded_cache
 from coterie.llm.quantization.frozen import FrozenWeight, Transposed
 from coterie.llm.quantization.integer_matrix import IntegerMatrix
 from coterie.llm.quantization.integer_rounding import round_matrix
-from coterie.machine.mapped_files import release_mapped_pages
+from coterie.machine.files.mapped_files import release_mapped_pages
 from coterie.serving.loading.load_engine import load_engine
 from coterie.serving.loading.source import Source
 from coterie.serving.models.model import served_models

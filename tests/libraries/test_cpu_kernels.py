@@ -19,7 +19,7 @@ from coterie.llm.generation.scheduler import Allocate, Batch, Chunk
 from coterie.llm.kernels import block_code, code, packed_matrix, processor, product, program
 from coterie.llm.quantization.frozen import frozen_weight
 from coterie.llm.quantization.integer_rounding import round_matrix
-from coterie.machine import mapped_files
+from coterie.machine.files import mapped_files
 from coterie.stages.generation.shard_runner import choose_shard_runner
 from tests.libraries import families
 from tests.support.llm.bits import FAMILIES, WIDE, load, logits
@@ -355,7 +355,9 @@ def test_telemetry_is_off_before_the_runtime_loads(tmp_path):
         "import os\nseen = os.environ['ORT_DISABLE_TELEMETRY']\ndisable_telemetry_events = int"
     )
     (tmp_path / "onnxruntime.py").write_text(stand_in)
-    code = "from coterie.machine.onnx_runtime import *; print(import_onnxruntime().seen)"
+    code = (
+        "from coterie.machine.dependencies.onnx_runtime import *; print(import_onnxruntime().seen)"
+    )
     variables = {name: each for name, each in os.environ.items() if not name.startswith("ORT_")}
     command = [sys.executable, "-c", code]
     assert subprocess.check_output(command, cwd=tmp_path, env=variables, text=True) == "1\n"

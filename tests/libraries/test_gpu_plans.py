@@ -5,7 +5,7 @@ import pytest
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.models.size import model_size
-from coterie.machine.memory_limit import share_bytes
+from coterie.machine.compute.memory_limit import share_bytes
 from coterie.model_split import StageMachine, Training
 from coterie.planner.split.memory import fits_whole
 from coterie.planner.split.plan import NotEnoughMemory, plan_split

@@ -235,7 +235,7 @@ def test_generation_keeps_within_the_cpu_quota(monkeypatch):
     config = transformers.Qwen3Config(**SIZES, vocab_size=32, num_key_value_heads=2)
     save_with_words(transformers.Qwen3ForCausalLM(config), Path("model"))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr("coterie.machine.resources.cpu_quota_cores", lambda root: 1.0)
+    monkeypatch.setattr("coterie.machine.limits.resources.cpu_quota_cores", lambda root: 1.0)
     before = torch.get_num_threads()
     torch.set_num_threads(2)
     try:

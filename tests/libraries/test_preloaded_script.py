@@ -8,7 +8,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 FIRST_LINES = """import sys
 from transformers import Trainer
-print("forked:", "coterie.machine.fork_server" in sys.modules)
+print("forked:", "coterie.machine.processes.fork_server" in sys.modules)
 """
 
 

@@ -19,8 +19,8 @@ from coterie.llm.generation.plain_engine import PlainEngine, is_faster_without_p
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.models import remembered
 from coterie.llm.models.size import trained_layout
-from coterie.machine.precision import PRECISION_VARIABLE
-from coterie.machine.records import FOLDER_VARIABLE
+from coterie.machine.compute.precision import PRECISION_VARIABLE
+from coterie.machine.files.records import FOLDER_VARIABLE
 from coterie.runs.checkpoints.best_weights import read_score
 from coterie.shards import check, traits
 from coterie.shards.split_size import split_size

@@ -19,8 +19,8 @@ from coterie.errors import CoterieError
 from coterie.launch.result import RunResult
 from coterie.launch.split.split_choice import is_split
 from coterie.launch.start import choose_trainer
-from coterie.machine.child_process import EXIT_INTERRUPTED
-from coterie.machine.memory_limit import own_limit_bytes
+from coterie.machine.compute.memory_limit import own_limit_bytes
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.model_split import max_in_flight
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.machine import active_wait
+from coterie.machine.processes import active_wait
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux waits actively.")
 

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from coterie.errors import JobError, JoinError
-from coterie.machine import addresses as local_address
-from coterie.machine.addresses import (
+from coterie.machine.network import addresses as local_address
+from coterie.machine.network.addresses import (
     address_towards,
     dial,
     parse_join_address,

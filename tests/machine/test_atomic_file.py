@@ -2,7 +2,7 @@ import os
 
 import pytest
 
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 
 
 def test_a_failed_or_withdrawn_write_keeps_the_earlier_file(tmp_path):

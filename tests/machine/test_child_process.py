@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from coterie.machine.child_process import kill_with_descendants
+from coterie.machine.processes.child_process import kill_with_descendants
 
 
 @pytest.mark.processes

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.machine.cpu_quota import CpuGrant
+from coterie.machine.limits.cpu_quota import CpuGrant
 
 MOUNT = "30 23 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw"
 GROUP, CLOCK = "sys/fs/cgroup/a", "sys/devices/system/cpu/cpufreq/policy0"

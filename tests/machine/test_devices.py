@@ -8,9 +8,10 @@ import torch
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.machine import devices, memory_limit, resources, torch_device
-from coterie.machine.devices import Devices, device_notice, find_devices
-from coterie.machine.resources import Gpu
+from coterie.machine.compute import devices, memory_limit, torch_device
+from coterie.machine.compute.devices import Devices, device_notice, find_devices
+from coterie.machine.limits import resources
+from coterie.machine.limits.resources import Gpu
 
 pytestmark = pytest.mark.skipif(torch.accelerator.is_available(), reason="PyTorch has a GPU")
 
@@ -47,7 +48,7 @@ def test_a_gpu_that_the_user_has_excluded_causes_no_warning(monkeypatch, name, v
 
 
 def test_a_driver_that_crashes_the_query_is_quoted(monkeypatch):
-    monkeypatch.delitem(sys.modules, "coterie.machine.torch_device", raising=False)
+    monkeypatch.delitem(sys.modules, "coterie.machine.compute.torch_device", raising=False)
     monkeypatch.setattr(devices, "QUERY_COMMAND", (sys.executable, "-c", "exit('no libcuda')"))
     assert "cannot use the GPU RTX 3060 (no libcuda)" in device_notice()[1]
 

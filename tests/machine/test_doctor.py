@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from coterie.errors import JobError
-from coterie.machine.devices import Devices
-from coterie.machine.doctor import (
+from coterie.machine.compute.devices import Devices
+from coterie.machine.host.doctor import (
     CHECKS,
     GIB,
     LOWEST_VERSIONS,
@@ -25,7 +25,7 @@ from coterie.machine.doctor import (
     examine,
     listen_refusal,
 )
-from coterie.machine.resources import Gpu, MachineResources
+from coterie.machine.limits.resources import Gpu, MachineResources
 
 BOX = MachineResources("box", None, 4, 16 * GIB, 12 * GIB, ())
 GPU_BOX = replace(BOX, gpus=(Gpu("NVIDIA T4", 15 * GIB), Gpu("GB10", None)))
@@ -208,5 +208,5 @@ class TestExamine:
         assert not (tmp_path / "not").exists()
 
     def test_torch_is_not_imported(self) -> None:
-        code = "import sys, coterie.machine.doctor; sys.exit('torch' in sys.modules)"
+        code = "import sys, coterie.machine.host.doctor; sys.exit('torch' in sys.modules)"
         assert subprocess.run([sys.executable, "-c", code], env=os.environ).returncode == 0

@@ -15,7 +15,7 @@ from torch import nn
 
 from coterie.engines.ray import cluster_probe
 from coterie.errors import JobError
-from coterie.machine import torch_internals
+from coterie.machine.dependencies import torch_internals
 from coterie.scripts.adapters.shared_ddp.optimizers import ScriptOptimizers
 from coterie.scripts.ranks.backend.install import CREATION_PARAMETERS
 from coterie.scripts.user_loop.proxies import OptimizerProxy
@@ -178,7 +178,7 @@ def gloo(module, monkeypatch):
 
 def test_further_arguments_of_a_gloo_group_become_options(monkeypatch):
     monkeypatch.setattr(c10d, "ProcessGroupGloo", c10d.ProcessGroupGloo)
-    without("machine.torch_internals", "").bind_gloo("127.0.0.1")
+    without("machine.dependencies.torch_internals", "").bind_gloo("127.0.0.1")
     create = functools.partial(c10d.ProcessGroupGloo, dist.HashStore(), 0, 1, timedelta(1))
     assert create(group_name="workers").options.group_name == "workers"
     with pytest.raises(JobError, match="`unknown`, which torch"):

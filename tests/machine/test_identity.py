@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from coterie.machine.identity import fingerprint
+from coterie.machine.host.identity import fingerprint
 
 
 def test_machines_differ_if_their_homes_or_their_disks_do(tmp_path):

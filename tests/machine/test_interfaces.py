@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.machine import interfaces
-from coterie.machine.interfaces import InterfaceAddress as Address
-from coterie.machine.interfaces import rank_addresses, reachable_endpoint
+from coterie.machine.network import interfaces
+from coterie.machine.network.interfaces import InterfaceAddress as Address
+from coterie.machine.network.interfaces import rank_addresses, reachable_endpoint
 
 RANKED = {
     "a VPN has the default route": [

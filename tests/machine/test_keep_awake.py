@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.machine import keep_awake as awake
+from coterie.machine.host import keep_awake as awake
 from coterie.serving.http import events
 
 
@@ -115,7 +115,7 @@ def test_a_run_keeps_a_desktop_awake_until_it_is_killed(desktop, desk):
     from jeepney import HeaderFields, new_method_return
 
     code = (
-        "from coterie.machine import keep_awake;"
+        "from coterie.machine.host import keep_awake;"
         "keep_awake.POLL_S = 0.01; from coterie.cli import main; main()"
     )
     run = desk.python("-c", code, "train", desk.job(agents={"local": 1}, until={"minutes": 10}))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.machine import resources
+from coterie.machine.limits import resources
 
 
 @pytest.mark.parametrize(

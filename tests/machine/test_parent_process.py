@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from coterie.machine.parent_process import ProcessWatchdog, is_alive
+from coterie.machine.processes.parent_process import ProcessWatchdog, is_alive
 
 SRC = Path(__file__).parents[2] / "src"
 
@@ -23,7 +23,8 @@ def test_a_zombie_is_not_alive() -> None:
 def exit_code_after(start_watching: str) -> int:
     """The exit code of a process whose parent has ended before it looked."""
     program = (
-        "import time; from coterie.machine.parent_process import ProcessWatchdog, die_with_parent\n"
+        "import time\n"
+        "from coterie.machine.processes.parent_process import ProcessWatchdog, die_with_parent\n"
         f"NOBODY = 2**22 + 1\n{start_watching}\ntime.sleep(60)"
     )
     env = {**os.environ, "PYTHONPATH": str(SRC)}

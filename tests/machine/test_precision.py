@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import coterie
-from coterie.machine import precision
+from coterie.machine.compute import precision
 from coterie.scripts.user_loop.api import SingleAgent
 
 

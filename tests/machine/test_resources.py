@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coterie.errors import CoterieError
-from coterie.machine import resources
-from coterie.machine.resources import (
+from coterie.machine.limits import resources
+from coterie.machine.limits.resources import (
     Cgroup,
     Gpu,
     MachineResources,
@@ -283,5 +283,5 @@ def test_resources_can_be_compared() -> None:
 
 
 def test_torch_is_not_imported() -> None:
-    code = "import sys, coterie.machine.resources; sys.exit('torch' in sys.modules)"
+    code = "import sys, coterie.machine.limits.resources; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], env=os.environ).returncode == 0

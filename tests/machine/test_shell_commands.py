@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.machine import shell_commands
+from coterie.machine.console import shell_commands
 from coterie.monitor.summary_table import load_lines
 
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from coterie.machine.signals import call_on_interrupt
+from coterie.machine.processes.signals import call_on_interrupt
 
 SRC = Path(__file__).parents[3] / "src"
 LONG_CALL = """
 import hashlib
-from coterie.machine.signals import call_on_interrupt
+from coterie.machine.processes.signals import call_on_interrupt
 
 with call_on_interrupt(lambda: None):
     print("computes", flush=True)

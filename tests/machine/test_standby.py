@@ -6,12 +6,12 @@ import sys
 
 import pytest
 
-from coterie.machine.standby import Standby, can_stand_by
+from coterie.machine.processes.standby import Standby, can_stand_by
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(not can_stand_by(), reason="Needs POSIX.")]
 CHILD = """
 import os, sys
-from coterie.machine.standby import receive_arguments
+from coterie.machine.processes.standby import receive_arguments
 (file,) = receive_arguments()
 found = [*sys.argv[1:], *map(os.getenv, ("OWN", "NEW", "OLD")), sys.stdin.read()]
 os.write(file, ascii(found).encode())
@@ -19,7 +19,7 @@ sys.exit(3)
 """
 FORKING = f"""
 import sys
-from coterie.machine.standby import Standby
+from coterie.machine.processes.standby import Standby
 copies = [Standby(["copy"], {{"OWN": name}}) for name in "ab"]
 for each in copies:
     each.fork(lambda: exec({CHILD!r}))

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from coterie.machine.terminal import outliving_terminal
+from coterie.machine.console.terminal import outliving_terminal
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="needs terminals and SIGHUP")
 

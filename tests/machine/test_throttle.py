@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.errors import CoterieError, JobError
-from coterie.machine.resources import cgroup_of
-from coterie.machine.throttle import (
+from coterie.machine.limits.resources import cgroup_of
+from coterie.machine.limits.throttle import (
     MAX_PERIOD_US,
     MIN_QUOTA_US,
     CgroupThrottle,
@@ -297,7 +297,7 @@ class TestRealGroup:
     def test_a_process_reads_its_own_limit(self) -> None:
         code = (
             "import sys; sys.stdin.readline(); "
-            "from coterie.machine.resources import granted_cores; print(granted_cores())"
+            "from coterie.machine.limits.resources import granted_cores; print(granted_cores())"
         )
         pipe = subprocess.PIPE
         agent = subprocess.Popen([sys.executable, "-c", code], stdin=pipe, stdout=pipe, text=True)

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from coterie.errors import JobError
-from coterie.machine import torch_device
-from coterie.machine.devices import visible_gpus
-from coterie.machine.precision import pretrained_dtype, training_dtype
-from coterie.machine.torch_device import best_device, device_free_bytes, device_time_s
+from coterie.machine.compute import torch_device
+from coterie.machine.compute.devices import visible_gpus
+from coterie.machine.compute.precision import pretrained_dtype, training_dtype
+from coterie.machine.compute.torch_device import best_device, device_free_bytes, device_time_s
 from tests.support.stand_in_gpu import TOTAL_BYTES, USED_BYTES, stand_in_gpu
 
 KINDS = ("cuda", "mps", "xpu")

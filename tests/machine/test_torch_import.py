@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from coterie.machine.torch_import import TORCH_VARIABLE, request_huge_pages
+from coterie.machine.dependencies.torch_import import TORCH_VARIABLE, request_huge_pages
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_the_variable_follows_the_kernel(kernel_setting, given, expected, tmp_pa
 
 COUNT_PAGE_FAULTS = """
 from resource import RUSAGE_SELF, getrusage
-from coterie.machine.torch_import import reuse_freed_memory
+from coterie.machine.dependencies.torch_import import reuse_freed_memory
 reuse_freed_memory()
 for _ in range(4):
     before = getrusage(RUSAGE_SELF).ru_minflt

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from coterie.machine import torch_internals as internals
-from coterie.machine.torch_internals import defer_compiler, result_dtypes
+from coterie.machine.dependencies import torch_internals as internals
+from coterie.machine.dependencies.torch_internals import defer_compiler, result_dtypes
 
 CLASSES = [c for c in vars(torch.optim).values() if inspect.isclass(c) and issubclass(c, Optimizer)]
 DENSE = [cls for cls in CLASSES if cls not in (Optimizer, torch.optim.SparseAdam)]
@@ -78,7 +78,7 @@ def test_the_pinned_release_is_patched():
 
 PROGRAM = """
 import sys
-from coterie.machine.torch_import import import_torch
+from coterie.machine.dependencies.torch_import import import_torch
 import_torch("coterie.launch.processes.agent_process")
 import torch
 weight = torch.nn.Parameter(torch.ones(1))
@@ -90,7 +90,7 @@ for cls in (torch.optim.AdamW, torch.optim.RMSprop, torch.optim.SGD):
     optimizer.step()
     scheduler.step()
     optimizer.load_state_dict(optimizer.state_dict())
-from coterie.machine.torch_internals import DEFERRABLE_RELEASES
+from coterie.machine.dependencies.torch_internals import DEFERRABLE_RELEASES
 if torch.__version__.startswith(tuple(f"{release}." for release in DEFERRABLE_RELEASES)):
     assert "torch._dynamo" not in sys.modules
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.launch.lending.added_machine import IdleTimer
-from coterie.machine import upgrade
+from coterie.machine.host import upgrade
 from coterie.pool.decision.eligibility import Site
 from coterie.pool.versions import record_version
 from tests.support.virtual_pool import VirtualPool

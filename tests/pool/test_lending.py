@@ -17,12 +17,13 @@ from coterie.cli.machines import join_code
 from coterie.errors import JobError
 from coterie.launch.lending import asker, lent_devices, lent_process
 from coterie.launch.processes import stay
-from coterie.machine import gpu_health, gpu_use, lent_agents
-from coterie.machine.devices import Devices
-from coterie.machine.identity import machine_id
-from coterie.machine.parent_process import is_alive
-from coterie.machine.pause import describe_pause, lending_folder, set_pause
-from coterie.machine.resources import Gpu
+from coterie.machine.compute import gpu_health, gpu_use
+from coterie.machine.compute.devices import Devices
+from coterie.machine.host import lent_agents
+from coterie.machine.host.identity import machine_id
+from coterie.machine.host.pause import describe_pause, lending_folder, set_pause
+from coterie.machine.limits.resources import Gpu
+from coterie.machine.processes.parent_process import is_alive
 from coterie.pool import port
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.port_forwarder import PAIRING_PORT_VARIABLE, PortForwarder
@@ -39,7 +40,7 @@ import json, os, signal, subprocess, sys, time
 
 key, children = os.environ["COTERIE_RELAUNCH_KEY"], []
 if key == "stubborn":
-    from coterie.machine.lent_agents import follow_lender
+    from coterie.machine.host.lent_agents import follow_lender
 
     follow_lender()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -321,7 +322,7 @@ def test_a_machine_ignores_a_run_with_other_keys(setup):
 @pytest.mark.processes
 def test_each_gpu_has_an_agent_and_yields_to_other_programs(setup, monkeypatch):
     found = Devices("cuda", (Gpu("T4", 1000),) * 2, uuids=["b", "a"])
-    monkeypatch.setattr("coterie.machine.devices.find_devices", lambda: found)
+    monkeypatch.setattr("coterie.machine.compute.devices.find_devices", lambda: found)
     monkeypatch.setattr(lent_devices, "find_devices", lambda: found)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr(lent_devices.shutil, "which", lambda name: name)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from coterie.data.samples.arrays import TensorSpec
-from coterie.machine.watchdog import MIN_BUSY_S, Watchdog
+from coterie.machine.processes.watchdog import MIN_BUSY_S, Watchdog
 from coterie.serving import batching
 from coterie.serving.batching import Batcher, Overloaded
 from coterie.serving.figures import ServingFigures

@@ -15,7 +15,7 @@ from gymnasium.spaces import Box, flatten
 from gymnasium.wrappers import ClipAction
 
 import coterie
-from coterie.machine.onnx_runtime import import_onnxruntime
+from coterie.machine.dependencies.onnx_runtime import import_onnxruntime
 from coterie.runs.checkpoints.best_weights import BEST_FILE, read_score
 from coterie.serving.loading.open import open_model
 from tests.support.commands import coterie as command

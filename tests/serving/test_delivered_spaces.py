@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 import coterie
 from coterie.config.job import Job
 from coterie.errors import JobError
-from coterie.machine.onnx_runtime import import_onnxruntime
+from coterie.machine.dependencies.onnx_runtime import import_onnxruntime
 from coterie.runs.checkpoints.best_weights import BEST_FILE, read_score
 from coterie.serving.loading.open import open_model
 from coterie.tasks.building.allowed_calls import check_calls

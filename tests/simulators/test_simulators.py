@@ -13,7 +13,7 @@ import pytest
 
 import coterie
 from coterie.launch.evaluate import TrainedAgent
-from coterie.machine.onnx_runtime import import_onnxruntime
+from coterie.machine.dependencies.onnx_runtime import import_onnxruntime
 from coterie.serving.loading.open import open_model
 from coterie.tasks.reinforcement.base import _seed_of
 from tests.support.commands import coterie as command

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from coterie.errors import JobError
-from coterie.machine.memory_limit import parse_size
+from coterie.machine.compute.memory_limit import parse_size
 from coterie.stages import measure, worker
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed, in_process_agent

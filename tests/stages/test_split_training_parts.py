@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from coterie.errors import JobError
-from coterie.machine import memory_limit
+from coterie.machine.compute import memory_limit
 from coterie.model_split import ModelSize, PartSize, StageMachine, Training
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.stages.training.codecs import BFLOAT16, INT8, decode, encode

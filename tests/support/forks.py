@@ -13,7 +13,7 @@ import traceback
 from contextlib import suppress
 from pathlib import Path
 
-from coterie.machine.torch_internals import wrap_group_creation
+from coterie.machine.dependencies.torch_internals import wrap_group_creation
 from tests.support.emulated_cuda import python_path
 
 PATIENCE_S = 150

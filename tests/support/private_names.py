@@ -25,7 +25,7 @@ class Uses(NamedTuple):
     errors: str = ""
 
 
-TORCH = functools.partial(Uses, "machine.torch_internals", "torch")
+TORCH = functools.partial(Uses, "machine.dependencies.torch_internals", "torch")
 CORE = [
     TORCH("batch_norm", "_BatchNorm"),
     TORCH("foreach", "_foreach_copy_ _foreach_lerp_ _foreach_mul_ _foreach_norm"),
@@ -50,7 +50,7 @@ CORE = [
     Uses("llm.quantization.frozen", "torch", "frozen", "_has_compatible_shallow_copy_type"),
     Uses("tasks.building.allowed_calls", "torch", "allowed_calls", "_C"),
     Uses("training.model_digest", "transformers", "digest", "_original_object_hash"),
-    Uses("machine.child_process", "python", "interpreter", "_base_executable"),
+    Uses("machine.processes.child_process", "python", "interpreter", "_base_executable"),
     Uses("cli.process_exit", "python", "process_exit", "_shutdown _run_exitfuncs"),
     Uses("deploy.check.schemas", "kubernetes_validate", "schemas", errors="_definitions"),
     Uses("engines.ray.__main__", "ray", "ray_access", errors="_raylet internal_kv_get"),

@@ -9,9 +9,11 @@ from pathlib import Path
 
 import psutil
 
-from coterie.machine import child_process, file_locks, signals, standard_streams
-from coterie.machine.parent_process import die_with_parent, is_alive
-from coterie.machine.process_replacement import RestartableCommand
+from coterie.machine.console import standard_streams
+from coterie.machine.files import file_locks
+from coterie.machine.processes import child_process, signals
+from coterie.machine.processes.parent_process import die_with_parent, is_alive
+from coterie.machine.processes.process_replacement import RestartableCommand
 
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
 

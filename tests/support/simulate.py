@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.training.learner import LearnerSetup
 from coterie.world import World

@@ -192,7 +192,7 @@ def extend_to_new_threads(patch: pytest.MonkeyPatch) -> None:
 def stand_in_gpu(kind: str = "cuda") -> Iterator[pytest.MonkeyPatch]:
     """In this thread, the stand-in is the machine's accelerator."""
     with pytest.MonkeyPatch.context() as patch, _Operations(), _DeviceNames():
-        patch.setattr("coterie.machine.precision.GPU_SHAPE", (8, 8))
+        patch.setattr("coterie.machine.compute.precision.GPU_SHAPE", (8, 8))
         # In inference mode, torch would not decompose operations before they reach the stand-in.
         patch.setattr(torch._C, "_InferenceMode", lambda mode: torch.set_grad_enabled(not mode))
         patch.delenv("COTERIE_DEVICE", raising=False)

@@ -26,7 +26,7 @@ import types
 from contextlib import suppress
 from pathlib import Path
 
-from coterie.machine import fork_safety
+from coterie.machine.processes import fork_safety
 
 ROOT = Path(__file__).parents[2]
 OWN_FOLDERS = [str(ROOT / "src"), str(ROOT)]

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn, optim
 from torch.utils.data import TensorDataset
 
-from coterie.machine.torch_modules import IGNORED
+from coterie.machine.dependencies.torch_modules import IGNORED
 from coterie.tasks.loss_weights import own_loss_weight, script_weight
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup

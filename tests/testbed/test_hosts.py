@@ -22,7 +22,7 @@ from benchmarks.testbed.figures import measure_links, measure_shares
 from benchmarks.testbed.hosts import Bed, Host
 from benchmarks.testbed.links import BedError, why_unshaped
 from benchmarks.testbed.shares import group_parents
-from coterie.machine.throttle import can_throttle
+from coterie.machine.limits.throttle import can_throttle
 
 WHY = why_unshaped() or ("" if can_throttle() else "no control groups can be written")
 real = pytest.mark.skipif(bool(WHY), reason=f"no hosts can be made here: {WHY}")

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.cli.machines import join_code
 from coterie.errors import JoinError
-from coterie.machine.addresses import split_host_port
+from coterie.machine.network.addresses import split_host_port
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.port_forwarder import (
     PAIRING_SIGNATURE,

@@ -16,7 +16,7 @@ from coterie.agents.runtime.executor import run_effects
 from coterie.agents.separate.update_store import CentralUpdateStore, serve_update_store
 from coterie.agents.welcome import make_hello, receive_welcome
 from coterie.errors import EXIT_FAILED, Aborted, CoterieError, TrainingError
-from coterie.machine.parent_process import ProcessWatchdog
+from coterie.machine.processes.parent_process import ProcessWatchdog
 from coterie.transport.control.admission import GUEST_KEY_FILE, OWN_KEY_FILE, RUN_KEY_FILE
 from coterie.transport.control.channel import ControlClient, make_identity
 from coterie.transport.control.keys import JoinKey

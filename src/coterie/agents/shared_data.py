@@ -15,8 +15,8 @@ from coterie.agents.runtime import effects
 from coterie.config.job import Job
 from coterie.errors import Aborted, JobError, quoted
 from coterie.leases import Lease
-from coterie.machine.memory_limit import own_limit_bytes
-from coterie.machine.resources import memory_available_bytes
+from coterie.machine.compute.memory_limit import own_limit_bytes
+from coterie.machine.limits.resources import memory_available_bytes
 from coterie.tasks.sharing.cache import RemoteBatch, SampleCache
 from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
 from coterie.tasks.sharing.receiver import Receiver, locate_batch

@@ -16,11 +16,11 @@ from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import MultiSpec, SeparateSpec
 from coterie.errors import JoinError
-from coterie.machine.addresses import doctor_advice
-from coterie.machine.identity import machine_id
-from coterie.machine.memory_limit import own_limit_bytes
-from coterie.machine.resources import granted_cores
-from coterie.machine.torch_device import device_free_bytes, device_id, free_bytes
+from coterie.machine.compute.memory_limit import own_limit_bytes
+from coterie.machine.compute.torch_device import device_free_bytes, device_id, free_bytes
+from coterie.machine.host.identity import machine_id
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.network.addresses import doctor_advice
 from coterie.runs.log.event_text import printable
 from coterie.sync.parser import parse
 from coterie.transport.control.channel import ControlClient

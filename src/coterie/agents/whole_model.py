@@ -7,7 +7,7 @@ from dataclasses import replace
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError, format_size
-from coterie.machine.resources import memory_available_bytes
+from coterie.machine.limits.resources import memory_available_bytes
 from coterie.model_split import ModelSize, Training
 
 
@@ -49,8 +49,8 @@ def check_memory_limit(job: Job, limit_bytes: int | None) -> None:
     """Raise JobError if an agent would exceed its limit by loading a whole language model."""
     if limit_bytes is None or not isinstance(job.task, LanguageModelSpec):
         return
-    from coterie.machine.precision import default_gpu_bits
-    from coterie.machine.torch_device import best_device
+    from coterie.machine.compute.precision import default_gpu_bits
+    from coterie.machine.compute.torch_device import best_device
 
     if not can_train_whole(job, limit_bytes, default_gpu_bits(best_device())):
         limit = format_size(limit_bytes, "GB").replace(" ", "")

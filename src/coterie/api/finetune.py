@@ -26,7 +26,7 @@ from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import launch
 from coterie.llm.post_training.caller_functions import offering
 from coterie.llm.training_data.chat_files import file_names, saved_records
-from coterie.machine.terminal import outliving_terminal
+from coterie.machine.console.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX

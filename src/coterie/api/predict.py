@@ -15,7 +15,7 @@ from coterie.launch.evaluation.labelled import evaluate_labelled
 from coterie.launch.inference.batch_settings import BatchSettings, PredictSettings
 from coterie.launch.inference.predict import predictions
 from coterie.launch.options import checked_options
-from coterie.machine.keep_awake import keep_awake
+from coterie.machine.host.keep_awake import keep_awake
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.serving.loading.source import Source
 

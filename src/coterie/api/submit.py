@@ -16,7 +16,7 @@ from coterie.config.job import Job, dump_job
 from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
 from coterie.launch.options import checked_options
-from coterie.machine.child_process import start_process
+from coterie.machine.processes.child_process import start_process
 from coterie.pool import control
 from coterie.pool.overview import job_row
 from coterie.pool.queue import Entry, Queue, priority_of

@@ -9,7 +9,7 @@ from typing import Any
 
 from coterie.config.cluster import Cluster, MachineSpec
 from coterie.errors import JobError
-from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.model_split import DirectLink, ModelSize, SplitPlan, StageMachine, Training
 from coterie.planner.split.memory import PROCESS_BYTES, Work, fits_whole
 from coterie.planner.split.plan import NotEnoughMemory, plan_split

@@ -14,7 +14,7 @@ from itertools import combinations, pairwise
 from coterie.capacity.serving_plan import plan_serving
 from coterie.config.cluster import Cluster, ClusterLinks, MachineSpec, PairLinkSpec, RequestStream
 from coterie.errors import JobError
-from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.model_split import DirectLink
 from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR, quickest_split
 from coterie.planner.split.plan import MIN_GAIN_OF_CHANGE

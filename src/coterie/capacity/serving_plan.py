@@ -23,7 +23,7 @@ from coterie.capacity.request_placement import (
 )
 from coterie.config.cluster import Cluster, MachineSpec
 from coterie.errors import JobError, format_size
-from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.runs.log.event_text import format_duration
 from coterie.world import Device, Layer, Link, World
 

@@ -23,10 +23,10 @@ from coterie.cli.planning import plan
 from coterie.cli.pool import jobs, pool, submit, trials
 from coterie.cli.process_exit import exit_process
 from coterie.cli.training import finetune, init, train
-from coterie.machine.activity_meter import is_overloaded
-from coterie.machine.signals import receive_signals
-from coterie.machine.standard_streams import set_up_text_streams
-from coterie.machine.torch_import import allow_cpu_fallback, request_huge_pages
+from coterie.machine.console.standard_streams import set_up_text_streams
+from coterie.machine.dependencies.torch_import import allow_cpu_fallback, request_huge_pages
+from coterie.machine.processes.activity_meter import is_overloaded
+from coterie.machine.processes.signals import receive_signals
 
 app = typer.Typer(
     cls=Group,

@@ -9,7 +9,7 @@ import threading
 from contextlib import suppress
 from typing import NoReturn
 
-from coterie.machine.open_files import flush_open_files
+from coterie.machine.files.open_files import flush_open_files
 
 
 def exit_process(system_exit: SystemExit) -> NoReturn:

@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError, format_size
-from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.types import BYTES_PER_VALUE
 from coterie.world import DEFAULT_FAILURES_PER_S, FIRST_SYNC_OVERHEAD_S, Device, Layer, Link, World
 

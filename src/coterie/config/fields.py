@@ -26,7 +26,7 @@ from pydantic_core import CoreSchema
 from coterie.config.validation import quoted_value
 from coterie.config.yaml_io import YesNoWord
 from coterie.errors import JobError
-from coterie.machine.memory_limit import parse_size
+from coterie.machine.compute.memory_limit import parse_size
 
 _YES_NO = {"yes": True, "on": True, "no": False, "off": False}
 

@@ -49,7 +49,7 @@ from coterie.config.trackers import TrackerNames
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping, write_yaml
 from coterie.errors import JobError
-from coterie.machine.addresses import parse_listen_address
+from coterie.machine.network.addresses import parse_listen_address
 
 __all__ = [
     "Agents",

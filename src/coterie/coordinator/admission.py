@@ -13,7 +13,7 @@ from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import report_output
 from coterie.errors import JobError
 from coterie.leases import check_batch
-from coterie.machine.libraries import library_warning
+from coterie.machine.dependencies.libraries import library_warning
 from coterie.runs.checkpoints.checkpoint import changed_order_warning
 from coterie.runs.log import events
 from coterie.transport.control import messages

@@ -40,7 +40,7 @@ from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
-from coterie.machine.memory_limit import share_bytes
+from coterie.machine.compute.memory_limit import share_bytes
 from coterie.planner.cost.goodput import fit_device
 from coterie.planner.cost.throughput import Throughput
 from coterie.runs.log import events

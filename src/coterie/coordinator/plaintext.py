@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_state import Run
-from coterie.machine.addresses import host_of
+from coterie.machine.network.addresses import host_of
 from coterie.runs.log import events
 from coterie.transport.control.messages import Hello
 

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from coterie.coordinator.stalls import STOP_TIMEOUT_S, StallReporter, StopDeadline
-from coterie.machine.activity_meter import ActivityMeter
-from coterie.machine.child_process import EXIT_INTERRUPTED
-from coterie.machine.signals import call_on_interrupt, signal_main_thread
+from coterie.machine.processes.activity_meter import ActivityMeter
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED
+from coterie.machine.processes.signals import call_on_interrupt, signal_main_thread
 from coterie.runs.folder.requests import take_request
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events

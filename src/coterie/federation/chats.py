@@ -28,7 +28,7 @@ from coterie.llm.training.packing import count_labels
 from coterie.llm.training.row_limiter import RowLimiter
 from coterie.llm.training_data.chat_examples import ChatReader, Example
 from coterie.llm.training_data.validation_split import held_out_records
-from coterie.machine.less_memory import with_less_memory
+from coterie.machine.compute.less_memory import with_less_memory
 from coterie.runs.signature import Signature
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.tasks.fine_tuning import TOKEN_INPUTS, LanguageModel, max_length

@@ -21,7 +21,7 @@ from coterie.federation.messages import (
     Offer,
 )
 from coterie.federation.terms import Terms
-from coterie.machine.addresses import doctor_advice
+from coterie.machine.network.addresses import doctor_advice
 from coterie.runs.log.event_text import format_duration, printable
 from coterie.transport.connection.handshake import Handshake
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S

@@ -23,7 +23,7 @@ from coterie.federation.roster import Waits
 from coterie.federation.rounds import Rounds
 from coterie.federation.table_scores import pooled_scores
 from coterie.federation.terms import shares_scores
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, read_score
 from coterie.runs.checkpoints.checkpoint import free_path
 from coterie.runs.log import events

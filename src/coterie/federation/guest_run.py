@@ -23,7 +23,7 @@ from coterie.federation.own_data import OwnData
 from coterie.federation.privacy_account import PrivacyAccount
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
 from coterie.federation.terms import sent_scores
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.manifest import read_meta

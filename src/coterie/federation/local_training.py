@@ -28,8 +28,8 @@ from coterie.federation.frozen_weights import fingerprints
 from coterie.federation.messages import GroupRates
 from coterie.federation.schedule import apply_rates
 from coterie.federation.shared_values import SharedValues
-from coterie.machine.precision import slow_dtype_warning
-from coterie.machine.torch_device import best_device, device_for
+from coterie.machine.compute.precision import slow_dtype_warning
+from coterie.machine.compute.torch_device import best_device, device_for
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.building.references import instantiate

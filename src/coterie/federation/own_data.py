@@ -40,7 +40,7 @@ from coterie.federation.owner import on_data
 from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms
 from coterie.llm.training_data.validation_split import MAX_VALIDATION_RECORDS
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_modules import eval_mode
 from coterie.runs.log.event_text import join_some
 from coterie.serving.inputs.raw_tables import Transform, transform_of, transform_rows, transformed
 from coterie.tasks.base import NamedTask

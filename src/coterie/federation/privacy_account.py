@@ -22,8 +22,8 @@ from coterie.config.fields import CallableRef
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import CheckpointError, JobError
-from coterie.machine.file_locks import lock
-from coterie.machine.identity import config_folder
+from coterie.machine.files.file_locks import lock
+from coterie.machine.host.identity import config_folder
 from coterie.sync.privacy.accountant import Budget, Releases
 from coterie.sync.privacy.ledger import (
     LEDGER,

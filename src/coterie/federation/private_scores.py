@@ -13,7 +13,7 @@ from torch import nn
 
 from coterie.federation.messages import Receipt
 from coterie.federation.terms import CAPPED_LOSS
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.sync.privacy.accountant import Budget, Releases, calibrate
 from coterie.sync.privacy.ledger import BudgetSpent, LedgerFile
 from coterie.sync.privacy.mechanism import Floats, clip_to_grid, noisy_sum

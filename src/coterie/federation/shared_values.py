@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.machine.torch_internals import foreach_copy_
+from coterie.machine.dependencies.torch_internals import foreach_copy_
 from coterie.types import Layout
 
 VARIANCE = "running_var"

@@ -16,7 +16,7 @@ from torch import nn
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.federation.messages import Receipt, Refusal
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_modules import eval_mode
 from coterie.tasks.supervised import Supervised
 
 

@@ -24,7 +24,7 @@ from coterie.combine import class_means, nearness
 from coterie.errors import JobError, NonFiniteError, TrainingError
 from coterie.knowledge.acceptance import calibrated_log_likelihood
 from coterie.knowledge.student import AuxiliaryLoss, StudentBatch
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.types import Layout
 
 

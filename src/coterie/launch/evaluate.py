@@ -13,7 +13,7 @@ from coterie.config.job import Job, load_run_job
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
-from coterie.machine.torch_device import best_device
+from coterie.machine.compute.torch_device import best_device
 from coterie.runs.checkpoints import checkpoint
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.source import Source

@@ -25,8 +25,8 @@ from coterie.launch.train import (
     reference_to,
     start_with_options,
 )
-from coterie.machine.keep_awake import keep_awake
-from coterie.machine.terminal import outliving_terminal
+from coterie.machine.console.terminal import outliving_terminal
+from coterie.machine.host.keep_awake import keep_awake
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.run_folder import RunRefused, open_run_folder
 from coterie.runs.log.event_text import EventCallback

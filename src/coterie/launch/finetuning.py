@@ -22,7 +22,7 @@ from coterie.launch.jobs import earlier_run
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
 from coterie.llm.post_training.caller_functions import needs_caller
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.log import events
 from coterie.runs.log.event_log import WARNING_PREFIX

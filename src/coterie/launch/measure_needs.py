@@ -18,7 +18,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.deploy.needs import EXCHANGE_BYTES, MIB, STATE_BYTES, Needs
 from coterie.errors import JobError
-from coterie.machine.resources import granted_cores, memory_available_bytes
+from coterie.machine.limits.resources import granted_cores, memory_available_bytes
 from coterie.serving.inputs.longest_input import longest_input
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.loading.open import OpenedModel

@@ -28,8 +28,8 @@ from coterie.former_modules import stored_path
 from coterie.launch.options import check_names
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import is_in_process, launch
-from coterie.machine.terminal import outliving_terminal
-from coterie.machine.torch_device import best_device
+from coterie.machine.compute.torch_device import best_device
+from coterie.machine.console.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.monitor.screen import choose_screen

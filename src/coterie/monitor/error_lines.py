@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.machine.pod import report_termination
+from coterie.machine.host.pod import report_termination
 from coterie.runs.log.event_text import printable
 from coterie.tracebacks import split_traceback
 

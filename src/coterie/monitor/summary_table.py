@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.log.event_text import (
     Event,
     describe_best,

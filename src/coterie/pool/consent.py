@@ -10,9 +10,9 @@ from pydantic import BaseModel, Field, ValidationError
 
 from coterie.config.hidden_secrets import SECRETS_VARIABLE
 from coterie.errors import JobError
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.identity import config_folder
-from coterie.machine.lent_agents import UMASK_VARIABLE
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.host.identity import config_folder
+from coterie.machine.host.lent_agents import UMASK_VARIABLE
 from coterie.runs.folder.written_files import key_of
 
 MIN_SECRET_CHARS = 6  # A shorter value also occurs by chance, and could not be hidden in logs.

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from coterie.config.hidden_secrets import hide_values, hide_values_in
 from coterie.errors import EXIT_FAILED, JobError
-from coterie.machine.child_process import EXIT_INTERRUPTED
-from coterie.machine.lent_agents import follow_umask
+from coterie.machine.host.lent_agents import follow_umask
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.queued_command import QueuedCommand
 from coterie.pool.sweeps.results import is_best_so_far

@@ -27,10 +27,15 @@ from coterie.config.hidden_secrets import hide_values
 from coterie.errors import CoterieError, TrainingError
 from coterie.launch.inference.batch_settings import SCORES_FILE
 from coterie.launch.start.early_imports import can_fork
-from coterie.machine.addresses import format_host_port, split_host_port
-from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line, start_process
-from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand, is_own_python
-from coterie.machine.signals import send_signal
+from coterie.machine.network.addresses import format_host_port, split_host_port
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED, last_log_line, start_process
+from coterie.machine.processes.fork_client import (
+    ForkedProcess,
+    ForkServer,
+    ModuleCommand,
+    is_own_python,
+)
+from coterie.machine.processes.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State, StopCause
 from coterie.pool.run_claim import release_claim, renew_claim
 from coterie.pool.versions import await_own_pool

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 
 from coterie.errors import EXIT_REFUSED, CoterieError
-from coterie.machine import upgrade
+from coterie.machine.host import upgrade
 from coterie.pool import job_process
 from coterie.pool.decision.decide import decide
 from coterie.pool.decision.eligibility import Site, why_excluded

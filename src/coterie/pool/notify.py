@@ -17,7 +17,7 @@ from pathlib import Path
 
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import CoterieError
-from coterie.machine.child_process import kill_group, last_log_line, start_process
+from coterie.machine.processes.child_process import kill_group, last_log_line, start_process
 from coterie.pool.queue import Queue, Submission
 from coterie.runs.log.event_text import printable
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from coterie.config.engine import Engine
 from coterie.engines.ray.cluster_probe import listen_address, reach_cluster, watching_nodes
 from coterie.engines.ray.placement import GPU, Node, agent_slots
-from coterie.machine.addresses import (
+from coterie.machine.network.addresses import (
     format_host_port,
     is_wildcard,
     parse_listen_address,

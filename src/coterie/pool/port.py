@@ -23,11 +23,16 @@ from filelock import FileLock, Timeout
 
 from coterie.errors import JobError
 from coterie.launch.lending.own_machine import LOCK_FILE
-from coterie.machine.addresses import is_loopback, listen_on, parse_listen_address, split_host_port
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.child_process import last_log_line, start_process
-from coterie.machine.gpu_use import YIELD_ABOVE, check_share
-from coterie.machine.interfaces import reachable_endpoint
+from coterie.machine.compute.gpu_use import YIELD_ABOVE, check_share
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.network.addresses import (
+    is_loopback,
+    listen_on,
+    parse_listen_address,
+    split_host_port,
+)
+from coterie.machine.network.interfaces import reachable_endpoint
+from coterie.machine.processes.child_process import last_log_line, start_process
 from coterie.pool.decision.eligibility import Site
 from coterie.pool.hosts.records import Hosts
 from coterie.pool.versions import differs

@@ -2,7 +2,7 @@
 
 import importlib
 
-from coterie.machine.fork_server import serve
+from coterie.machine.processes.fork_server import serve
 
 
 def preload() -> str:

@@ -11,8 +11,8 @@ from functools import partial
 from filelock import FileLock, Timeout
 
 from coterie.errors import CoterieError, JobError
-from coterie.machine import upgrade
-from coterie.machine.gpu_use import YIELD_ABOVE
+from coterie.machine.compute.gpu_use import YIELD_ABOVE
+from coterie.machine.host import upgrade
 from coterie.pool import job_process
 from coterie.pool.consent import record_pool_variables
 from coterie.pool.hosts.tunnels import Tunnels

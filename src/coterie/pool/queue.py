@@ -22,7 +22,7 @@ from filelock import FileLock, Timeout
 from pydantic import BaseModel, ConfigDict, Field
 
 from coterie.errors import CoterieError, JobError
-from coterie.machine.identity import config_folder
+from coterie.machine.host.identity import config_folder
 
 if TYPE_CHECKING:
     from coterie.workspaces.plan import Plan

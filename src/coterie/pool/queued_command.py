@@ -6,8 +6,8 @@ import time
 
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import EXIT_FAILED
-from coterie.machine.child_process import EXIT_INTERRUPTED, last_log_line
-from coterie.machine.signals import call_on_interrupt
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED, last_log_line
+from coterie.machine.processes.signals import call_on_interrupt
 from coterie.pool.queue import Entry
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.errors import JobError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.pool.queue import Entry, Submission
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, reserve_folder
 from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents

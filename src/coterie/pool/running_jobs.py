@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from coterie.config.engine import Engine
 from coterie.errors import CoterieError
-from coterie.machine.addresses import (
+from coterie.machine.network.addresses import (
     MAX_PORT,
     dial,
     dialable_host,
@@ -17,7 +17,7 @@ from coterie.machine.addresses import (
     listen_on,
     split_host_port,
 )
-from coterie.machine.fork_client import ForkedProcess, ForkServer
+from coterie.machine.processes.fork_client import ForkedProcess, ForkServer
 from coterie.pool import job_process
 from coterie.pool.decision.inputs import Measurements
 from coterie.pool.decision.run_watch import RunWatch

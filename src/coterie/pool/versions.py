@@ -8,7 +8,7 @@ from functools import lru_cache
 
 import coterie
 from coterie.errors import JobError
-from coterie.machine.fork_client import is_own_python
+from coterie.machine.processes.fork_client import is_own_python
 from coterie.pool.queue import Entry, Queue
 from coterie.transport.control.encoding import version_refusal
 

@@ -28,8 +28,8 @@ from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
 from coterie.config.support import ignored_settings
 from coterie.errors import EXIT_FAILED, CoterieError, format_size, quoted
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.processes.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.best_weights import (
     BEST_FILE,

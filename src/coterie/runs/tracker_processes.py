@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.machine.child_process import start_process
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
+from coterie.machine.processes.child_process import start_process
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import EventCallback, printable, texts_of
 

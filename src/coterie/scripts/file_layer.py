@@ -15,8 +15,8 @@ from enum import Enum, IntEnum, auto
 from functools import cache, partial, reduce
 from typing import Any
 
-from coterie.machine.import_hooks import after_import
-from coterie.machine.patching import patched
+from coterie.machine.dependencies.import_hooks import after_import
+from coterie.machine.dependencies.patching import patched
 
 Handler = Callable[..., Any]
 

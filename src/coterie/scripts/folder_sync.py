@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from coterie.errors import CoterieError, quoted
-from coterie.machine.byte_ranges import ByteRange
+from coterie.machine.files.byte_ranges import ByteRange
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.folder.written_files import (
     JOINED_FOLDER,

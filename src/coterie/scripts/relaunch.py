@@ -16,9 +16,9 @@ from typing import NoReturn
 
 import psutil
 
-from coterie.machine.child_process import EXIT_RELAUNCH, RELAUNCH_KEY_VARIABLE
-from coterie.machine.open_files import flush_open_files
-from coterie.machine.process_replacement import RestartableCommand
+from coterie.machine.files.open_files import flush_open_files
+from coterie.machine.processes.child_process import EXIT_RELAUNCH, RELAUNCH_KEY_VARIABLE
+from coterie.machine.processes.process_replacement import RestartableCommand
 from coterie.transport.connection.locator import addresses_environment
 from coterie.transport.control.channel import ControlClient, identity_environment
 from coterie.transport.control.keys import JoinKey

@@ -10,7 +10,7 @@ import psutil
 from coterie.agents.runtime.preemption import before_leaving, exit_without_unwinding, was_terminated
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import EXIT_TERMINATED
-from coterie.machine.open_files import flush_open_files
+from coterie.machine.files.open_files import flush_open_files
 from coterie.scripts.write_watcher import current_watcher
 
 

@@ -22,7 +22,7 @@ from typing import Any
 
 import psutil
 
-from coterie.machine.open_files import flush_open_files
+from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.folder.written_files import (
     Record,
     WrittenFiles,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from coterie.errors import Unavailable
 from coterie.llm.generation.engine_thread import EngineThread
 from coterie.llm.generation.request import Output, Request
-from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
+from coterie.machine.processes.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.serving.batching import HANGS, MIN_SILENCE_S, SILENT_WAITS, Overloaded, Stalled
 from coterie.serving.figures import GenerationFigures
 

@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import JobError, Unavailable
-from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
+from coterie.machine.processes.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.serving.figures import ServingFigures
 from coterie.serving.models.model import Arrays, ServedModel, batching_of, has_steady_cost
 from coterie.serving.rows import Outputs, batch_axes, join_outputs, split_outputs

@@ -22,7 +22,7 @@ from torch import nn
 from coterie.data.pretrained.loading import quiet_generation
 from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import quoted
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import read_tensors
 from coterie.serving.models.huggingface import TextGenerator
 from coterie.serving.models.model import Arrays, Batching, ServedModel

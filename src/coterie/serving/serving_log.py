@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.signals import send_signal
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.processes.signals import send_signal
 from coterie.runs.folder.find_run import SERVER_FILE, reserve_folder
 from coterie.runs.folder.requests import drop_requests, take_request
 from coterie.runs.folder.run_lock import exclusive_use, find_user

@@ -28,8 +28,8 @@ from coterie.llm.training.attention import is_packed, use_fused_attention
 from coterie.llm.training.chunked_loss import chunked_loss
 from coterie.llm.training.loss import autocast
 from coterie.llm.training.step_memory import chunk_tokens
-from coterie.machine.torch_device import avoid_cudnn_attention
-from coterie.machine.torch_modules import base_model
+from coterie.machine.compute.torch_device import avoid_cudnn_attention
+from coterie.machine.dependencies.torch_modules import base_model
 from coterie.model_split import Shard
 from coterie.shards.columns import BASE, PROBE_TOKENS, Columns
 from coterie.shards.flow import Flow

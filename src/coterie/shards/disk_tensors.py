@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from coterie.errors import JobError
-from coterie.machine.mapped_files import release_pages
+from coterie.machine.files.mapped_files import release_pages
 
 MIN_BYTES = 1 << 16  # smaller tensors stay in memory
 FILE_BYTES = 1 << 30  # tensors share sparse files, because each mapping keeps a file open

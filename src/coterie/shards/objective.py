@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from coterie.llm.training.token_logprobs import frozen_head_logprobs, token_logprobs, top_logprobs
 from coterie.llm.training.token_tree import TokenTree
-from coterie.machine.torch_modules import base_model
+from coterie.machine.dependencies.torch_modules import base_model
 from coterie.shards.causal_lm import CausalShard
 
 

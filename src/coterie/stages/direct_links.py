@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from coterie.errors import PeerUnreachable
-from coterie.machine.addresses import address_towards, host_of
+from coterie.machine.network.addresses import address_towards, host_of
 from coterie.stages.transfer import in_background
 from coterie.transport.connection.locator import current_endpoint
 from coterie.transport.data.peer_links import PeerLinks

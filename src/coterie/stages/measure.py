@@ -6,18 +6,18 @@ from dataclasses import asdict
 
 import torch
 
-from coterie.machine.device_speed import measure_speed
-from coterie.machine.identity import machine_id
-from coterie.machine.memory_limit import release_freed_memory
-from coterie.machine.precision import default_gpu_bits
-from coterie.machine.resources import granted_cores, memory_group_id
-from coterie.machine.torch_device import (
+from coterie.machine.compute.device_speed import measure_speed
+from coterie.machine.compute.memory_limit import release_freed_memory
+from coterie.machine.compute.precision import default_gpu_bits
+from coterie.machine.compute.torch_device import (
     device_free_bytes,
     device_id,
     empty_cache,
     peak_bytes,
     used_bytes,
 )
+from coterie.machine.host.identity import machine_id
+from coterie.machine.limits.resources import granted_cores, memory_group_id
 from coterie.stages.reports import AgentReport
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command

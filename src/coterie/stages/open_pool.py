@@ -21,8 +21,8 @@ from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelProvider
 from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import CoterieError
-from coterie.machine.memory_limit import limit_environment
-from coterie.machine.throttle import Throttle, core_quotas, make_throttles
+from coterie.machine.compute.memory_limit import limit_environment
+from coterie.machine.limits.throttle import Throttle, core_quotas, make_throttles
 from coterie.runs.log.process_logs import LOG_SUFFIX
 from coterie.stages.admission import ReplicaAdmission
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent

@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import EXIT_REFUSED, JobError
-from coterie.machine.child_process import (
+from coterie.machine.compute.devices import gpu_environment, visible_gpus
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.processes.child_process import (
     RestartCounter,
     describe_exit,
     signed_exit_code,
     start_async_process,
 )
-from coterie.machine.devices import gpu_environment, visible_gpus
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.resources import granted_cores
-from coterie.machine.standby import Standby
+from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.standby import Standby
 from coterie.transport.control.keys import JoinKey
 
 MAX_PAUSE_S = 30.0  # the longest delay before a restart

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from coterie.machine.memory_limit import share_bytes
+from coterie.machine.compute.memory_limit import share_bytes
 from coterie.model_split import StageMachine
 
 

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from coterie.data.pretrained import model_cache
 from coterie.data.pretrained.download_lock import download_lock
-from coterie.machine.atomic_file import replace_file
-from coterie.machine.byte_ranges import ByteRange
-from coterie.machine.keep_awake import keep_awake
+from coterie.machine.files.atomic_file import replace_file
+from coterie.machine.files.byte_ranges import ByteRange
+from coterie.machine.host.keep_awake import keep_awake
 from coterie.stages.wire import Message
 from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.files import block_hash

@@ -19,7 +19,7 @@ from coterie.data.pretrained.weights import (
 from coterie.data.pretrained.weights_cache import CachedTensor, fetch_tensors
 from coterie.data.pretrained.weights_files import TensorPlace
 from coterie.errors import JobError
-from coterie.machine.byte_ranges import ByteRange
+from coterie.machine.files.byte_ranges import ByteRange
 from coterie.stages.transfer import in_background, receive_into, send_files
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command

@@ -25,13 +25,13 @@ from typing import Any, TypeVar
 import torch
 
 from coterie.errors import CoterieError, JobError, quoted
-from coterie.machine.activity_meter import ActivityMeter
-from coterie.machine.device_failure import has_device_failed
-from coterie.machine.gpu_health import exit_if_gpu_is_broken
-from coterie.machine.keep_awake import note_request
-from coterie.machine.throttle import DutyCycle
-from coterie.machine.torch_device import is_out_of_memory
-from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
+from coterie.machine.compute.device_failure import has_device_failed
+from coterie.machine.compute.gpu_health import exit_if_gpu_is_broken
+from coterie.machine.compute.torch_device import is_out_of_memory
+from coterie.machine.host.keep_awake import note_request
+from coterie.machine.limits.throttle import DutyCycle
+from coterie.machine.processes.activity_meter import ActivityMeter
+from coterie.machine.processes.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.stages.link_service import LinkService, Peers
 from coterie.stages.wire import CREATE, FORWARDED, LINK, REPLICA, Message, Tickets, without_tensors
 from coterie.tracebacks import where_thread_stands

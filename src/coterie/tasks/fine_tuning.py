@@ -45,11 +45,11 @@ from coterie.llm.training_data.chat_examples import (
     image_files,
     load_job_examples,
 )
-from coterie.machine.less_memory import with_less_memory
-from coterie.machine.memory_limit import own_limit_bytes, share_bytes
-from coterie.machine.precision import dtype_name, is_slow, training_dtype
-from coterie.machine.torch_device import best_device, device_free_bytes, used_bytes
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.compute.less_memory import with_less_memory
+from coterie.machine.compute.memory_limit import own_limit_bytes, share_bytes
+from coterie.machine.compute.precision import dtype_name, is_slow, training_dtype
+from coterie.machine.compute.torch_device import best_device, device_free_bytes, used_bytes
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.model_split import Training
 from coterie.runs.signature import InputTensor, Signature
 from coterie.tasks.base import MAX_COSTS

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import default_collate
 
 from coterie.errors import JobError
-from coterie.machine.torch_modules import base_model
+from coterie.machine.dependencies.torch_modules import base_model
 
 LABELS = "labels"  # the targets in batches that are mappings
 

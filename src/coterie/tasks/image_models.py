@@ -18,7 +18,7 @@ from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, load_image_processor
 from coterie.data.pretrained.whole_model import head_weights, load_model
 from coterie.errors import JobError
-from coterie.machine.torch_internals import BatchNorm
+from coterie.machine.dependencies.torch_internals import BatchNorm
 from coterie.tasks.building.references import instantiate, resolve
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.hub.model import with_classes

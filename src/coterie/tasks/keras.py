@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError
-from coterie.machine.private_names import missing_error, require, resolve
+from coterie.machine.dependencies.private_names import missing_error, require, resolve
 
 GLOBAL_STATE = "keras.src.backend.common.global_state"
 GLOBAL_GENERATOR = "global_seed_generator"  # its key in Keras's global state

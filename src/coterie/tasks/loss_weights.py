@@ -8,7 +8,7 @@ from typing import Any
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from coterie.machine.torch_modules import IGNORED, base_model
+from coterie.machine.dependencies.torch_modules import IGNORED, base_model
 from coterie.tasks.huggingface import LABELS
 
 

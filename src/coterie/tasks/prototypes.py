@@ -19,7 +19,7 @@ from torch.utils.data import Subset, default_collate
 from coterie.combine import class_means, nearness
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.datasets.samples import (
     Collate,

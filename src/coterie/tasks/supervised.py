@@ -23,8 +23,8 @@ from torch.utils.data import default_collate
 
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
-from coterie.machine.torch_device import is_out_of_memory
-from coterie.machine.torch_modules import IGNORED, device_of, eval_mode
+from coterie.machine.compute.torch_device import is_out_of_memory
+from coterie.machine.dependencies.torch_modules import IGNORED, device_of, eval_mode
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.constant import constants, isolated
 from coterie.tasks.datasets.passes import Streamed, as_map_style, seeded_rng

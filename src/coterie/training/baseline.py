@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.runs.comparison import BatchLosses
 from coterie.runs.verdict import BASE_MODEL, CONSTANT, UNTRAINED, BaselineScores
 from coterie.tasks.datasets.passes import seeded_rng

@@ -10,10 +10,10 @@ from torch import Tensor, nn
 from torch.utils.data import default_collate
 
 from coterie.debug_log import log_fallback
-from coterie.machine.less_memory import SampleTooLarge
-from coterie.machine.torch_device import fork_random_state
-from coterie.machine.torch_internals import BatchNorm, write_count
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.compute.less_memory import SampleTooLarge
+from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.dependencies.torch_internals import BatchNorm, write_count
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.outputs import extract_predictions
 from coterie.tasks.supervised import Supervised

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.machine.host_copies import all_to_host, to_device
+from coterie.machine.compute.host_copies import all_to_host, to_device
 
 BLOCK = 1 << 10
 FACTOR_BITS = 21  # With 32 bits of a value and 10 of the block's size, a sum fits into 63.

@@ -10,9 +10,9 @@ from collections.abc import Collection
 import torch
 from torch import Tensor, nn
 
-from coterie.machine.host_copies import all_to_host, copy_from_host
-from coterie.machine.torch_device import has_float64
-from coterie.machine.torch_internals import foreach_norm
+from coterie.machine.compute.host_copies import all_to_host, copy_from_host
+from coterie.machine.compute.torch_device import has_float64
+from coterie.machine.dependencies.torch_internals import foreach_norm
 
 
 class LearnedBuffers:

@@ -18,18 +18,18 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.errors import NonFiniteError
-from coterie.machine.less_memory import with_less_memory
-from coterie.machine.libraries import loaded_libraries
-from coterie.machine.memory_limit import own_limit_bytes
-from coterie.machine.precision import slow_dtype, slow_dtype_warning
-from coterie.machine.torch_device import (
+from coterie.machine.compute.less_memory import with_less_memory
+from coterie.machine.compute.memory_limit import own_limit_bytes
+from coterie.machine.compute.precision import slow_dtype, slow_dtype_warning
+from coterie.machine.compute.torch_device import (
     device_for,
     device_free_bytes,
     fork_random_state,
     saved_random_state,
 )
-from coterie.machine.torch_import import keep_freed_memory
-from coterie.machine.torch_internals import has_gradient_hooks
+from coterie.machine.dependencies.libraries import loaded_libraries
+from coterie.machine.dependencies.torch_import import keep_freed_memory
+from coterie.machine.dependencies.torch_internals import has_gradient_hooks
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
     AccumulatingTask,

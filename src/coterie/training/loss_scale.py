@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from torch import nn
 
 from coterie.errors import NonFiniteError
-from coterie.machine.precision import FLOAT16_REMEDY
-from coterie.machine.torch_internals import foreach_mul_
+from coterie.machine.compute.precision import FLOAT16_REMEDY
+from coterie.machine.dependencies.torch_internals import foreach_mul_
 
 # Powers of two change no digit of a gradient that stays within the range of its type.
 FIRST_SCALE = 2.0**16

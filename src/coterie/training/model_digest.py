@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from coterie.machine.torch_internals import uncompiled
+from coterie.machine.dependencies.torch_internals import uncompiled
 from coterie.training.checksums import digest_of
 from coterie.training.serialization import bytes_of
 

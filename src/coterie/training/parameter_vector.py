@@ -26,9 +26,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import CoterieError
-from coterie.machine.host_copies import to_device
-from coterie.machine.resources import memory_available_bytes
-from coterie.machine.torch_internals import foreach_copy_, foreach_norm
+from coterie.machine.compute.host_copies import to_device
+from coterie.machine.dependencies.torch_internals import foreach_copy_, foreach_norm
+from coterie.machine.limits.resources import memory_available_bytes
 from coterie.sync.fragments import is_large
 from coterie.types import Layout
 

@@ -16,8 +16,8 @@ from torch import Tensor, fx, nn
 
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.machine.torch_device import fork_random_state
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.base import IndexedTask, StagedTask
 from coterie.tasks.datasets.samples import to_device
 

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.machine.python_random import seed_python_states, write_python_states
-from coterie.machine.torch_device import AcceleratorGenerator
+from coterie.machine.compute.torch_device import AcceleratorGenerator
+from coterie.machine.dependencies.python_random import seed_python_states, write_python_states
 
 
 class RandomState:

@@ -28,8 +28,12 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.data import TensorDataset, default_collate
 
 from coterie.debug_log import log_fallback
-from coterie.machine.torch_internals import has_gradient_hooks, tree_flatten, tree_unflatten
-from coterie.machine.torch_modules import IGNORED, device_of
+from coterie.machine.dependencies.torch_internals import (
+    has_gradient_hooks,
+    tree_flatten,
+    tree_unflatten,
+)
+from coterie.machine.dependencies.torch_modules import IGNORED, device_of
 from coterie.tasks.base import IndexedTask, as_weighted
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.keras import KerasParts, mean_weight

@@ -17,8 +17,8 @@ from torch.linalg import vector_norm
 from coterie.config.privacy import Privacy
 from coterie.config.support import unsupported
 from coterie.errors import JobError, UserCodeError, quoted
-from coterie.machine.torch_internals import BatchNorm
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_internals import BatchNorm
+from coterie.machine.dependencies.torch_modules import eval_mode
 from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
 from coterie.sync.privacy.ledger import LedgerFile
 from coterie.sync.privacy.mechanism import GRID, noisy_sum, poisson_sample

@@ -22,7 +22,7 @@ from coterie.data.pretrained.weights_files import (
     TensorPlace,
 )
 from coterie.errors import CheckpointError
-from coterie.machine.byte_ranges import LocalFile
+from coterie.machine.files.byte_ranges import LocalFile
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.checkpoints.manifest import read_meta, shard_file, shard_files
 from coterie.runs.checkpoints.stored_weights import BEST, find_weights

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.machine.host_copies import all_to_host, to_device
+from coterie.machine.compute.host_copies import all_to_host, to_device
 from coterie.sync.drift import NUM_PROJECTIONS, TensorSketch, encode_sketch
 from coterie.training.checksums import BLOCK, CPU_SLAB, GPU_SLAB, flat_values
 

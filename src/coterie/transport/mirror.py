@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError, Unavailable, quoted
-from coterie.machine.atomic_file import replace_file
+from coterie.machine.files.atomic_file import replace_file
 from coterie.transport.fetch.files import check_name
 from coterie.transport.pairing.tls import PinnedKeys
 

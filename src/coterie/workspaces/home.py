@@ -14,7 +14,7 @@ from filelock import FileLock
 from pydantic import BaseModel
 
 from coterie.errors import JobError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.find_run import OWN_FILES, reserve_folder
 from coterie.runs.folder.written_files import RECORDS_FOLDER, RUN_ENTRIES, key_of
 from coterie.transport.fetch.files import link_or_copy

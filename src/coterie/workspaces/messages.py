@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator
 
-from coterie.machine.records import read_record, records_folder, write_record
+from coterie.machine.files.records import read_record, records_folder, write_record
 from coterie.runs.folder.written_files import key_of
 from coterie.transport.fetch.files import FileInfo, block_hash, describe
 from coterie.transport.fetch.messages import Message

@@ -20,9 +20,9 @@ from pathlib import Path
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.debug_log import log_fallback
 from coterie.errors import JobError
-from coterie.machine.child_process import describe_exit, kill_group, start_process
-from coterie.machine.file_locks import lock
-from coterie.machine.libraries import MODEL_LIBRARIES
+from coterie.machine.dependencies.libraries import MODEL_LIBRARIES
+from coterie.machine.files.file_locks import lock
+from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
 from coterie.workspaces.interpreter import Installed, distributions, probe
 from coterie.workspaces.packages import MACHINES_OWN, TORCH_EXTENSIONS, Packages, dependencies
 

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from pydantic import BaseModel
 
 from coterie.errors import JobError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.transport.fetch.shared_folder import name_files
 from coterie.workspaces import roles
 from coterie.workspaces.packages import Packages

@@ -15,7 +15,7 @@ from filelock import FileLock
 
 from coterie.config.project_files import is_in_project
 from coterie.errors import JobError
-from coterie.machine.byte_ranges import ByteRange
+from coterie.machine.files.byte_ranges import ByteRange
 from coterie.runs.folder.liveness import file_age_s
 from coterie.runs.folder.written_files import JOINED_FOLDER, WrittenFiles, key_of
 from coterie.transport.fetch.download import Download

@@ -12,7 +12,7 @@ from coterie.agents.profiling.quick_start import StepProfiler
 from coterie.agents.profiling.remembered import StepRecords
 from coterie.agents.welcome import make_hello
 from coterie.config.job import parse_job
-from coterie.machine.records import FOLDER_VARIABLE
+from coterie.machine.files.records import FOLDER_VARIABLE
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.transport.control.messages import ProbeSteps
 from tests.agents.conftest import run_on_virtual_clock

@@ -11,16 +11,16 @@ from contextlib import ExitStack
 import psutil
 import pytest
 
-from coterie.machine.child_process import EXIT_UNKNOWN, NO_PID, kill_and_wait
-from coterie.machine.fork_client import ForkServer, ModuleCommand, agent_environment
-from coterie.machine.parent_process import is_alive
+from coterie.machine.processes.child_process import EXIT_UNKNOWN, NO_PID, kill_and_wait
+from coterie.machine.processes.fork_client import ForkServer, ModuleCommand, agent_environment
+from coterie.machine.processes.parent_process import is_alive
 from tests.conftest import SOURCES
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="forks")]
 
 SERVER = """
 import os, signal, threading, time
-from coterie.machine.fork_server import serve
+from coterie.machine.processes.fork_server import serve
 serve(lambda code: exec(code) or "")
 """
 CHILD = "import json, os, random, sys, time\nexec(sys.argv[1])"

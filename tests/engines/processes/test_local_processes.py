@@ -11,7 +11,7 @@ import pytest
 
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.processes.local_processes import LocalAgents
-from coterie.machine.child_process import kill_and_wait
+from coterie.machine.processes.child_process import kill_and_wait
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ import pytest
 from coterie.engines.ray import node_agent as node_agents
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent, agent_environment
 from coterie.errors import JoinError
-from coterie.machine.child_process import EXIT_UNKNOWN
-from coterie.machine.parent_process import is_alive
+from coterie.machine.processes.child_process import EXIT_UNKNOWN
+from coterie.machine.processes.parent_process import is_alive
 from coterie.transport.control.keys import CoordinatorKeys
 
 pytestmark = pytest.mark.processes

@@ -21,7 +21,7 @@ from coterie.engines.ray.placement import (
     parse_node_table,
     plan_placements,
 )
-from coterie.machine.child_process import (
+from coterie.machine.processes.child_process import (
     MAX_RESTARTS,
     STABLE_AFTER_S,
     RestartCounter,

@@ -22,7 +22,7 @@ from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.post_training.user_calls import CallRunner
 from coterie.llm.post_training.user_functions import Progress, UserFunctions
 from coterie.llm.responses.events import ToolCall
-from coterie.machine.signals import Overdue
+from coterie.machine.processes.signals import Overdue
 from coterie.monitor.curves import scalars
 
 PROMPT = Prompt("line 1", (1,), "Q", {"level": 3}, answer="2")

@@ -63,7 +63,9 @@ def test_alone_no_step_calls_anything_of_ours(monkeypatch: pytest.MonkeyPatch) -
     finally:
         sys.setprofile(None)
     assert any("torch" in file for file in called)
-    called.discard(f"{ours}/machine/torch_internals.py")  # earlier tests may defer the compiler
+    called.discard(
+        f"{ours}/machine/dependencies/torch_internals.py"
+    )  # earlier tests may defer the compiler
     assert not [file for file in called if file.startswith(ours)]
 
 

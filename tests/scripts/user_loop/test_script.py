@@ -17,7 +17,7 @@ from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
 from coterie.config.user_code import write_sources
 from coterie.errors import JobError, TrainingError
-from coterie.machine.cpu_quota import CpuGrant
+from coterie.machine.limits.cpu_quota import CpuGrant
 from coterie.runs.checkpoints.best_weights import BEST_FILE, known_value
 from coterie.scripts.user_loop import loop
 from coterie.scripts.user_loop.api import SingleAgent

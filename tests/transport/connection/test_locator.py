@@ -8,7 +8,7 @@ import zmq
 
 import coterie
 from coterie.errors import JoinError
-from coterie.machine.interfaces import InterfaceAddress
+from coterie.machine.network.interfaces import InterfaceAddress
 from coterie.transport.connection import listen_addresses, locator
 from coterie.transport.connection.locator import Locator, Outage
 from coterie.transport.connection.probe import Finding, ProbeResponse

@@ -66,7 +66,7 @@ def test_a_release_that_refuses_the_request_is_older(monkeypatch) -> None:
 
 LISTENERS = """
 import pathlib, time, coterie
-from coterie.machine.addresses import listen_on
+from coterie.machine.network.addresses import listen_on
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.keys import CoordinatorKeys
 keys, silent, ssh = CoordinatorKeys.make(), listen_on("*", 80), listen_on("*", 22)

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, suppress
 import psutil
 import pytest
 
-from coterie.machine import local_sockets
+from coterie.machine.network import local_sockets
 from coterie.transport.data import peer_link, peer_socket, peer_streams
 from coterie.transport.data.peer_channel import DIRECT, PeerChannel
 from coterie.transport.data.peer_contacts import Contact, key_of

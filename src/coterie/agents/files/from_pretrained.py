@@ -16,7 +16,7 @@ from coterie.data.pretrained.received_models import (
     check_adapter_base,
     received_model,
 )
-from coterie.machine.import_hooks import after_import
+from coterie.machine.dependencies.import_hooks import after_import
 from coterie.runs.folder.backup_folder import INPUTS, MODELS
 
 # The modules of transformers that define `from_pretrained`. If one of them is renamed, its classes

@@ -18,8 +18,8 @@ from torch import Tensor
 from coterie.agents.group.member import GroupMember
 from coterie.agents.runtime import effects
 from coterie.errors import PeerUnreachable
-from coterie.machine.torch_internals import tree_leaves
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_internals import tree_leaves
+from coterie.machine.dependencies.torch_modules import eval_mode
 from coterie.tasks.base import DivisibleTask
 from coterie.tasks.supervised import Supervised
 from coterie.training.model_digest import model_digest

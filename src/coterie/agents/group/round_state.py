@@ -15,7 +15,7 @@ from torch import Tensor
 
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.leases import Lease, Span
-from coterie.machine.host_copies import HostCopy
+from coterie.machine.compute.host_copies import HostCopy
 from coterie.sync import large_vectors
 from coterie.sync.exchange import SyncResult
 from coterie.sync.groups import Pipeline

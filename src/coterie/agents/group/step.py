@@ -49,8 +49,8 @@ from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.errors import Aborted, NonFiniteError, TrainingError
 from coterie.leases import Lease
-from coterie.machine.host_copies import start_copy_to_host
-from coterie.machine.torch_internals import tree_map
+from coterie.machine.compute.host_copies import start_copy_to_host
+from coterie.machine.dependencies.torch_internals import tree_map
 from coterie.sync import fragments, large_vectors
 from coterie.sync.collective_ops import Collective
 from coterie.sync.exchange import NoContributions, Reduce, RoundContext, SyncResult

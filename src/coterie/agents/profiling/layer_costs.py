@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
 from coterie.debug_log import log_fallback
-from coterie.machine.torch_internals import BatchNorm
+from coterie.machine.dependencies.torch_internals import BatchNorm
 from coterie.tasks.base import StagedTask
 from coterie.training.learner import ModelLearner
 from coterie.training.pipeline_stages import Stage

@@ -9,7 +9,7 @@ from coterie.agents.profiling.remembered import StepRecords
 from coterie.agents.profiling.speed import THOROUGH, Effort, probe_steps
 from coterie.agents.runtime import effects
 from coterie.config.job import Job
-from coterie.machine.resources import cpu_quota_cores, granted_cores
+from coterie.machine.limits.resources import cpu_quota_cores, granted_cores
 from coterie.training.learner import ModelLearner
 from coterie.transport.control.messages import Hello, ProbeSteps, StepProfile
 

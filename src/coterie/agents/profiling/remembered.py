@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 import coterie
-from coterie.machine.records import digest, read_record, records_folder, write_record
+from coterie.machine.files.records import digest, read_record, records_folder, write_record
 from coterie.training.learner import ModelLearner
 from coterie.transport.control.message_base import (
     Count,

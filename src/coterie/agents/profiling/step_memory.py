@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from coterie.agents.profiling.tensors import tensors_in
-from coterie.machine.torch_internals import fake_copy, memory_tracker
+from coterie.machine.dependencies.torch_internals import fake_copy, memory_tracker
 from coterie.training.learner import ModelLearner
 from coterie.types import Batch
 

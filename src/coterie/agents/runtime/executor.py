@@ -14,9 +14,9 @@ from torch import Tensor
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
-from coterie.machine.addresses import host_of, peer_endpoint, time_dials
-from coterie.machine.resources import granted_cores
-from coterie.machine.torch_device import best_device, device_time_s
+from coterie.machine.compute.torch_device import best_device, device_time_s
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.network.addresses import host_of, peer_endpoint, time_dials
 from coterie.transport.control.channel import ControlClient, Inbox
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import (

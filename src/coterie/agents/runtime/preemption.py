@@ -14,7 +14,7 @@ from typing import NoReturn
 
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import EXIT_TERMINATED
-from coterie.machine.fork_safety import protect_forked_children
+from coterie.machine.processes.fork_safety import protect_forked_children
 from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.messages import LeaveRequest
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from coterie.agents.profiling.speed import fitting_fraction
 from coterie.errors import CoterieError, TrainingError, UserCodeError, quoted
-from coterie.machine.less_memory import SampleTooLarge
-from coterie.machine.torch_device import empty_cache, free_bytes, is_out_of_memory
+from coterie.machine.compute.less_memory import SampleTooLarge
+from coterie.machine.compute.torch_device import empty_cache, free_bytes, is_out_of_memory
 from coterie.tasks.building.references import remedy_for
 from coterie.tracebacks import describe_error, root_of, traceback_of
 from coterie.training.learner import ModelLearner

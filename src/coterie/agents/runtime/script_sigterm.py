@@ -13,8 +13,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from coterie.machine.activity_meter import ActivityMeter
-from coterie.machine.signals import signal_main_thread
+from coterie.machine.processes.activity_meter import ActivityMeter
+from coterie.machine.processes.signals import signal_main_thread
 
 MAX_IDLE_S = 30.0  # in which the handler of an agent that leaves neither ends nor writes a file
 

@@ -50,7 +50,7 @@ from coterie.knowledge.exchange import (
 from coterie.knowledge.fusion import ParameterFusion
 from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
-from coterie.machine.torch_device import device_time_s
+from coterie.machine.compute.torch_device import device_time_s
 from coterie.runs.limits import Limits
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.passes import Streamed

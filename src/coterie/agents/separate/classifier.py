@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from coterie.agents.separate.task_adapter import MAX_EXAMPLES, MIN_PER_CLASS, are_class_indices
 from coterie.errors import KnowledgeUpdateError, quoted
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_modules import eval_mode
 from coterie.tasks.datasets.passes import Streamed
 from coterie.tasks.huggingface import LABELS
 from coterie.tasks.supervised import Supervised

@@ -21,7 +21,7 @@ from coterie.agents.separate.classifier import Classifier, targets_of
 from coterie.agents.separate.task_adapter import SupervisedAdapter, TaskAdapter, capture_features
 from coterie.agents.separate.task_learner import STATE_FILE, StudentSettings, TaskStudent
 from coterie.knowledge.nearest_mean import leave_one_out_logits, linear_head
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.supervised import Supervised

@@ -33,7 +33,7 @@ from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.nearest_mean import leave_one_out_logits
 from coterie.knowledge.task_affinity import AffinityRow, linear_probe_loss, share_of_knowledge
 from coterie.knowledge.update_store import UpdateStore
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_modules import eval_mode
 from coterie.transport.control.messages import AffinityReport
 
 SCOUT_STEPS = 20

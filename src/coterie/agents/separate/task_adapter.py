@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from coterie.combine import nearness
 from coterie.errors import JobError, TrainingError
 from coterie.knowledge.acceptance import calibrated_log_likelihood
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.prototypes import Prototypes

@@ -32,7 +32,7 @@ from coterie.agents.separate.task_adapter import (
 )
 from coterie.errors import CheckpointError, KnowledgeUpdateError
 from coterie.knowledge.student import AuxiliaryLoss, StudentBatch
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.datasets.samples import to_device
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks, finite_value

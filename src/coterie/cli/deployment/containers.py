@@ -144,6 +144,6 @@ def wait_until(is_there: Callable[[], bool], what: str) -> None:
 
 def is_listening(endpoint: str) -> bool:
     """Return whether the host name resolves and its port accepts connections."""
-    from coterie.machine.addresses import dial
+    from coterie.machine.network.addresses import dial
 
     return dial({endpoint: endpoint})[endpoint]

@@ -30,7 +30,7 @@ from coterie.deploy.needs import Needs
 from coterie.deploy.output_folder import Files, write_folder
 from coterie.errors import JobError
 from coterie.launch.protect_inputs import check_outputs
-from coterie.machine.addresses import parse_join_address
+from coterie.machine.network.addresses import parse_join_address
 from coterie.runs.checkpoints.stored_weights import model_files, normalize_step
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.serving.loading.source import Source

@@ -16,7 +16,7 @@ import typer
 
 from coterie.cli.output import EVENTS_FILE, command_output
 from coterie.errors import Unavailable
-from coterie.machine.addresses import parse_join_address
+from coterie.machine.network.addresses import parse_join_address
 
 CHECK_S = 2.0
 

@@ -21,7 +21,7 @@ from coterie.cli.output import (
     find_run,
 )
 from coterie.launch.display.screens import DashboardSettings, open_catalog, serving_dashboard
-from coterie.machine.addresses import MAX_PORT
+from coterie.machine.network.addresses import MAX_PORT
 from coterie.runs.folder.liveness import mark_alive
 
 TlsCert = Annotated[

@@ -12,8 +12,8 @@ import typer
 from coterie.cli.machines.join import KeyOption, _read_key
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import EXIT_FAILED, JobError
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.devices import find_devices
+from coterie.machine.compute.devices import find_devices
+from coterie.machine.files.atomic_file import atomic_write
 
 
 def doctor(
@@ -99,7 +99,7 @@ def _test_device(model: str | None, path: Path | None) -> Any:
 
 
 def _check_machine(listen: str | None) -> Any:
-    from coterie.machine.doctor import examine
+    from coterie.machine.host.doctor import examine
 
     return examine("127.0.0.1:0" if listen is None else listen)
 

@@ -20,22 +20,22 @@ from coterie.cli.machines.machine_options import Device, YieldAbove, use_device
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, Memory, RunsFolder, command_output
 from coterie.errors import JobError, JoinError
-from coterie.machine.addresses import address_towards, parse_join_address
-from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
-from coterie.machine.devices import announce_device, visible_gpus
-from coterie.machine.gpu_use import YIELD_ABOVE, check_share
-from coterie.machine.keep_awake import keep_awake
-from coterie.machine.lent_agents import follow_lender
-from coterie.machine.memory_limit import limit_environment
-from coterie.machine.resources import granted_cores
-from coterie.machine.terminal import outliving_terminal
-from coterie.machine.torch_import import import_torch
+from coterie.machine.compute.devices import announce_device, visible_gpus
+from coterie.machine.compute.gpu_use import YIELD_ABOVE, check_share
+from coterie.machine.compute.memory_limit import limit_environment
+from coterie.machine.console.terminal import outliving_terminal
+from coterie.machine.dependencies.torch_import import import_torch
+from coterie.machine.host.keep_awake import keep_awake
+from coterie.machine.host.lent_agents import follow_lender
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.network.addresses import address_towards, parse_join_address
+from coterie.machine.processes.child_process import RELAUNCH_KEY_VARIABLE
 
 if TYPE_CHECKING:
     from coterie.config.guest_data import GuestDataFile
     from coterie.federation.connection import FederationConnection
     from coterie.federation.terms import AgreedTerms
-    from coterie.machine.parent_process import ProcessWatchdog
+    from coterie.machine.processes.parent_process import ProcessWatchdog
     from coterie.transport.control.keys import JoinKey
 
 AGENT_MODULE = "coterie.launch.processes.agent_process"
@@ -316,7 +316,7 @@ def _join_as_agent(
     agent_name = _choose_name(name)
     from coterie.agents.files.run_files import RunFiles
     from coterie.data.pretrained.private_models import MODELS_PERMISSION, withholding_models
-    from coterie.machine.throttle import DutyCycle
+    from coterie.machine.limits.throttle import DutyCycle
     from coterie.scripts.relaunch import JoinCommand
 
     rest_s = DutyCycle(float(duty)).rest_s
@@ -361,7 +361,7 @@ def stand_by(
         watch = _watch_parent(beside)
         import_torch(AGENT_MODULE)
         from coterie.launch.processes import agent_process as agent
-        from coterie.machine.throttle import DutyCycle
+        from coterie.machine.limits.throttle import DutyCycle
 
         join_settings = agent.JoinSettings(endpoint, key, root, watch, is_preemptible=True)
         raise typer.Exit(
@@ -407,7 +407,7 @@ def _check_access(
 
 def _watch_parent(parent_pid: int) -> ProcessWatchdog:
     """Start watching the parent process, so that its exit is noticed even during imports."""
-    from coterie.machine.parent_process import ProcessWatchdog
+    from coterie.machine.processes.parent_process import ProcessWatchdog
 
     watch = ProcessWatchdog(parent_pid)
     if parent_pid:

@@ -13,8 +13,8 @@ from coterie.cli.deployment.containers import is_listening, wait_until
 from coterie.cli.machines.pairings import describe_pairing
 from coterie.errors import JoinError
 from coterie.launch.processes.stay import StayingMachine
-from coterie.machine import upgrade
-from coterie.machine.identity import machine_id
+from coterie.machine.host import upgrade
+from coterie.machine.host.identity import machine_id
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.transport.connection.multicast import find_run
 from coterie.transport.control.keys import JoinKey

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from coterie.errors import JobError
-from coterie.machine import devices
-from coterie.machine.resources import DEVICE_VARIABLE
+from coterie.machine.compute import devices
+from coterie.machine.limits.resources import DEVICE_VARIABLE
 
 Device = Annotated[
     str,

@@ -8,7 +8,7 @@ import typer
 
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import JobError
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
 
 if TYPE_CHECKING:
     from coterie.transport.pairing.store import StoredPairing

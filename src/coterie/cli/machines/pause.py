@@ -11,8 +11,8 @@ import typer
 
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import JobError
-from coterie.machine.lent_agents import OWNER_DEADLINE_S, stop_lent_agents
-from coterie.machine.pause import describe_pause, lending_folder, set_pause
+from coterie.machine.host.lent_agents import OWNER_DEADLINE_S, stop_lent_agents
+from coterie.machine.host.pause import describe_pause, lending_folder, set_pause
 
 UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 _PART = r"([0-9]{1,4}(?:\.[0-9]+)?) ?(s|min|m|h|d) ?"

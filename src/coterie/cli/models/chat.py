@@ -21,7 +21,7 @@ from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_
 from coterie.errors import JobError
 from coterie.launch.inference.chat import MAX_TOKENS, ChatSettings, open_conversation
 from coterie.llm.responses.events import Event, Reasoning, Text
-from coterie.machine.torch_import import rare_collections
+from coterie.machine.dependencies.torch_import import rare_collections
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import describe_version, printable

@@ -25,8 +25,8 @@ from coterie.cli.training.finetune import parse_columns
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.protect_inputs import check_outputs
-from coterie.machine.keep_awake import keep_awake
-from coterie.machine.signals import interrupted_by_sigterm
+from coterie.machine.host.keep_awake import keep_awake
+from coterie.machine.processes.signals import interrupted_by_sigterm
 
 if TYPE_CHECKING:
     from coterie.serving.loading.source import Source
@@ -221,7 +221,7 @@ def needs_one_machine(
 
 def _score_file(run: str, paths: list[Path], options: EvaluateOptions, runs: Path) -> Report:
     from coterie.launch.evaluation.labelled import evaluate_labelled
-    from coterie.machine.devices import announce_device
+    from coterie.machine.compute.devices import announce_device
     from coterie.serving.loading.source import Source
 
     others = [each.as_posix() for each in takewhile(partial(_is_model, runs=runs), paths)]

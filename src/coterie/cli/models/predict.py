@@ -23,9 +23,9 @@ from coterie.cli.output import (
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.protect_inputs import check_outputs, recording_reads
-from coterie.machine.keep_awake import keep_awake
-from coterie.machine.signals import interrupted_by_sigterm
-from coterie.machine.torch_import import import_torch, keep_freed_memory
+from coterie.machine.dependencies.torch_import import import_torch, keep_freed_memory
+from coterie.machine.host.keep_awake import keep_awake
+from coterie.machine.processes.signals import interrupted_by_sigterm
 
 InputFiles = Annotated[
     list[Path] | None,

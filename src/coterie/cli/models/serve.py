@@ -29,9 +29,9 @@ from coterie.errors import JobError
 from coterie.launch.display.screens import open_dashboard
 from coterie.launch.inference.on_agents import OWN_AGENTS
 from coterie.launch.inference.settings import DRAFT_NEEDS_LANGUAGE_MODEL
-from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
-from coterie.machine.interfaces import reachable_endpoint
-from coterie.machine.keep_awake import has_requests, keep_awake
+from coterie.machine.host.keep_awake import has_requests, keep_awake
+from coterie.machine.network.addresses import LOOPBACK_HOSTS, host_of
+from coterie.machine.network.interfaces import reachable_endpoint
 from coterie.runs.folder.find_run import is_run
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def serve(
         if options.invite and not options.listen:  # The HTTP API keeps its own --host.
             options = replace(options, listen="*:0")
         check_serve_options(options, len(source))
-        from coterie.machine.devices import announce_device
+        from coterie.machine.compute.devices import announce_device
         from coterie.serving.http.access import Access
         from coterie.serving.http.endpoint import Endpoint
         from coterie.serving.http.server import serving_health_checks
@@ -188,7 +188,7 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
 
 def _needs_own_process(device: str) -> bool:
     """Return whether the model runs on a device that only a new process can use after a failure."""
-    from coterie.machine.devices import find_devices
+    from coterie.machine.compute.devices import find_devices
 
     return (device.partition(":")[0] or find_devices().kind) in ("cuda", "xpu")
 

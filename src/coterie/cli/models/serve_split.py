@@ -14,7 +14,7 @@ from coterie.launch.inference.on_agents import (
     set_speculation,
     split_settings,
 )
-from coterie.machine.memory_limit import agent_memory_bytes
+from coterie.machine.compute.memory_limit import agent_memory_bytes
 
 if TYPE_CHECKING:
     from coterie.serving.loading.source import Source

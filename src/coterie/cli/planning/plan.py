@@ -127,8 +127,8 @@ def _plan_jobs(
     from coterie.config.cluster import load_cluster
     from coterie.config.job import load_job
     from coterie.engines.simulation import plan_and_simulate as planning
-    from coterie.machine.doctor import check_cores
-    from coterie.machine.resources import achieved_cores, granted_cores
+    from coterie.machine.host.doctor import check_cores
+    from coterie.machine.limits.resources import achieved_cores, granted_cores
 
     described = load_cluster(cluster)
     jobs = [load_job(path, overrides) for path in paths]

@@ -110,7 +110,7 @@ def _plan(options: ModelPlanOptions, work: Work, machines: list[StageMachine]) -
 
 def _memory_notes(machines: list[StageMachine]) -> list[str]:
     """Say so if the agents have more memory than this machine could give them."""
-    from coterie.machine.memory_limit import agent_memory_bytes
+    from coterie.machine.compute.memory_limit import agent_memory_bytes
 
     named_bytes = machines[0].memory_bytes
     if (here_bytes := agent_memory_bytes(named_bytes, len(machines))) >= named_bytes:
@@ -138,12 +138,12 @@ def _check(options: ModelPlanOptions, has_cluster: bool, serves: bool) -> None:
 
 
 def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
-    from coterie.machine.device_speed import measure_each_device
-    from coterie.machine.devices import announce_device, visible_gpus
-    from coterie.machine.memory_limit import memory_bytes_by_agent, parse_size
-    from coterie.machine.precision import default_gpu_bits
-    from coterie.machine.resources import granted_cores
-    from coterie.machine.torch_device import best_device
+    from coterie.machine.compute.device_speed import measure_each_device
+    from coterie.machine.compute.devices import announce_device, visible_gpus
+    from coterie.machine.compute.memory_limit import memory_bytes_by_agent, parse_size
+    from coterie.machine.compute.precision import default_gpu_bits
+    from coterie.machine.compute.torch_device import best_device
+    from coterie.machine.limits.resources import granted_cores
     from coterie.model_split import StageMachine
     from coterie.planner.split.memory import PROCESS_BYTES
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import psutil
 
 from coterie.errors import JobError
-from coterie.machine.process_replacement import run_instead
-from coterie.machine.shell_commands import shell_words
-from coterie.machine.signals import send_signal
+from coterie.machine.console.shell_commands import shell_words
+from coterie.machine.processes.process_replacement import run_instead
+from coterie.machine.processes.signals import send_signal
 from coterie.runs.folder.find_run import SERVER_FILE
 from coterie.runs.folder.requests import send_request, take_request
 from coterie.runs.folder.run_lock import LOCK_FILE, check_unused, find_user

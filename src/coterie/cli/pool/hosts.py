@@ -14,7 +14,7 @@ import coterie
 from coterie.cli.machines.machine_options import YieldAbove
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import JobError
-from coterie.machine.gpu_use import YIELD_ABOVE, check_share
+from coterie.machine.compute.gpu_use import YIELD_ABOVE, check_share
 
 STILL_BILLED = "The machine is billed until you shut it down."
 
@@ -80,7 +80,7 @@ def add(
         coterie pool add cloud --rented --when-idle 'sudo poweroff'
     """
     with command_output(as_json) as write_output:
-        from coterie.machine.memory_limit import parse_size
+        from coterie.machine.compute.memory_limit import parse_size
         from coterie.pool.hosts import installation
         from coterie.pool.hosts.records import Host
         from coterie.pool.queue import Queue

@@ -17,8 +17,8 @@ from coterie.cli.machines.machine_options import YieldAbove
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, ENGINE_KINDS, AsJson, command_output
 from coterie.cli.pool import hosts
 from coterie.errors import EXIT_FAILED, JobError
-from coterie.machine.gpu_use import YIELD_ABOVE
-from coterie.machine.terminal import outliving_terminal
+from coterie.machine.compute.gpu_use import YIELD_ABOVE
+from coterie.machine.console.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
 
 if TYPE_CHECKING:
@@ -80,8 +80,8 @@ def pool(
     if context.invoked_subcommand is not None:
         return
     with command_output(as_json) as write_output, ExitStack() as stack:
-        from coterie.machine import upgrade
-        from coterie.machine.interfaces import reachable_endpoint
+        from coterie.machine.host import upgrade
+        from coterie.machine.network.interfaces import reachable_endpoint
         from coterie.pool.notify import notifying
         from coterie.pool.port import AddressMissing
         from coterie.pool.process import run_pool

@@ -452,7 +452,7 @@ def _check_not_queued(queue: Queue, resumed: Path | None) -> None:
 def _server(given: Mapping[str, Any], request: Request) -> Submission:
     from coterie.config.language_model import LanguageModelSpec
     from coterie.config.support import unsupported
-    from coterie.machine.addresses import is_loopback
+    from coterie.machine.network.addresses import is_loopback
     from coterie.pool.on_ray import NO_SERVERS
     from coterie.pool.queue import Queue
     from coterie.pool.submission import submit_server

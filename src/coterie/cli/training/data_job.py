@@ -13,7 +13,7 @@ import typer
 from coterie.cli.output import Encoding, WriteOutput
 from coterie.errors import JobError
 from coterie.launch.jobs.job_file import job_name, write_numbered_job
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
 
 if TYPE_CHECKING:
     from coterie.data.files.sources import DataSource

@@ -41,10 +41,10 @@ from coterie.launch.finetuning import Finetuning, write_job
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.start.command_clock import timing_command
 from coterie.launch.start.early_imports import fork_server, split_standby
-from coterie.machine.keep_awake import keep_awake
-from coterie.machine.resources import granted_cores
-from coterie.machine.terminal import outliving_terminal
-from coterie.machine.torch_import import rare_collections
+from coterie.machine.console.terminal import outliving_terminal
+from coterie.machine.dependencies.torch_import import rare_collections
+from coterie.machine.host.keep_awake import keep_awake
+from coterie.machine.limits.resources import granted_cores
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
 

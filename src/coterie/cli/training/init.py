@@ -18,7 +18,7 @@ from coterie.cli.output import AsJson, Overrides, command_output
 from coterie.cli.training.data_job import TABLE_SUFFIXES, DataOptions
 from coterie.errors import JobError
 from coterie.launch.jobs.job_file import job_name
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
 
 if TYPE_CHECKING:
     from coterie.config.job import Job

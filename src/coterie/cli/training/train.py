@@ -43,11 +43,11 @@ from coterie.launch.display.screens import showing_run
 from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.start.command_clock import timing_command
 from coterie.launch.start.early_imports import fork_server, fork_server_for, fork_server_for_file
-from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
-from coterie.machine.pod import is_pod_command
-from coterie.machine.process_replacement import run_instead
-from coterie.machine.shell_commands import shell_words
-from coterie.machine.terminal import outliving_terminal
+from coterie.machine.console.shell_commands import shell_words
+from coterie.machine.console.terminal import outliving_terminal
+from coterie.machine.host.pod import is_pod_command
+from coterie.machine.network.addresses import LOOPBACK_HOSTS, host_of
+from coterie.machine.processes.process_replacement import run_instead
 from coterie.runs.log.event_text import EventCallback
 from coterie.tracebacks import split_traceback
 
@@ -384,7 +384,7 @@ def launch_and_exit(
     After a successful run, `finish` receives its folder and returns more fields for the summary.
     By default, a fine-tuning shows the comparison that its log holds. `options` are for `launch`.
     """
-    from coterie.machine.child_process import EXIT_INTERRUPTED
+    from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 
     with fork_server_for(job):
         from coterie.launch.start.choose_trainer import launch

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from coterie.errors import CoterieError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.planner.listing import format_names
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.written_files import (

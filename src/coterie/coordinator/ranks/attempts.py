@@ -8,7 +8,7 @@ from itertools import count
 from statistics import fmean
 
 from coterie.coordinator.ranks.run_state import Attempt, RanksRun
-from coterie.machine.addresses import host_of
+from coterie.machine.network.addresses import host_of
 from coterie.planner.listing import format_names
 from coterie.planner.placement.ranks import (
     RankHost,

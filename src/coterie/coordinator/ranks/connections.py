@@ -6,7 +6,7 @@ from collections import Counter
 
 from coterie.coordinator.ranks.attempts import rank_hosts
 from coterie.coordinator.ranks.run_state import Dials, RanksRun
-from coterie.machine.addresses import host_of
+from coterie.machine.network.addresses import host_of
 from coterie.transport.control import messages
 
 RESPONSE_S = 10.0  # Agents give up on a connection much sooner, so this only covers lost messages.

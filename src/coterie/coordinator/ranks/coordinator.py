@@ -26,7 +26,7 @@ from coterie.coordinator.state.agents import (
 from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.user_scripts import output_events
 from coterie.coordinator.waits import Wait, WaitMonitor
-from coterie.machine.child_process import MAX_RESTARTS
+from coterie.machine.processes.child_process import MAX_RESTARTS
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log import events
 from coterie.transport.control import messages

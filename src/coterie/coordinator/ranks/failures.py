@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from coterie.coordinator.ranks.run_state import Attempt, RanksRun
-from coterie.machine.child_process import describe_exit
+from coterie.machine.processes.child_process import describe_exit
 from coterie.planner.listing import format_names
 from coterie.transport.control.rank_messages import RankExit
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from coterie.config.job import Job
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import AgentRegistry
-from coterie.machine.addresses import host_of, is_loopback
+from coterie.machine.network.addresses import host_of, is_loopback
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.folder.written_files import timestamp_ns

@@ -25,7 +25,7 @@ from coterie.coordinator.state.membership import MAX_FULL_MESH, pairs_to_dial
 from coterie.coordinator.state.planning import uses_server
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
-from coterie.machine.addresses import is_wildcard
+from coterie.machine.network.addresses import is_wildcard
 from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from coterie.data.pretrained.weights_cache import CachedTensor
 from coterie.data.pretrained.weights_files import StoredTensors, TensorFiles, TensorInfo
-from coterie.machine.mapped_files import map_file
+from coterie.machine.files.mapped_files import map_file
 
 
 class MappedTensors:

@@ -18,7 +18,7 @@ from coterie.data.pretrained.private_models import (
     refusal,
     refuse_withheld,
 )
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 
 ORIGIN_FILE = ".origin.json"  # the name and revision of a model in a backup
 BACKUP_MODELS_VARIABLE = "COTERIE_BACKUP_MODELS"  # by which a resumed backup tells its processes

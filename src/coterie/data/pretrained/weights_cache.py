@@ -19,8 +19,8 @@ from coterie.data.pretrained.received_models import has_joined_run
 from coterie.data.pretrained.weights_files import TensorInfo
 from coterie.data.pretrained.weights_hub import HubFile
 from coterie.errors import JobError
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.byte_ranges import LocalFile
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.files.byte_ranges import LocalFile
 
 REQUEST_BYTES = 256 << 20  # Larger tensors get a request each.
 MAX_GAP_BYTES = 1 << 20  # Unwanted bytes of this size cost about as much time as a request.

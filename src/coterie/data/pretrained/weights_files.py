@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from coterie.machine.byte_ranges import ByteSource, LocalFile
+from coterie.machine.files.byte_ranges import ByteSource, LocalFile
 from coterie.runs.checkpoints.safetensors_header import Header, encode_header, header_errors
 
 BLOCK_BYTES = 4 << 20

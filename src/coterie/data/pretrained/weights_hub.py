@@ -22,7 +22,7 @@ from coterie.data.pretrained.model_files import (
 )
 from coterie.data.pretrained.private_models import is_withheld, refuse_withheld
 from coterie.errors import JobError
-from coterie.machine.byte_ranges import ByteRange, LocalFile
+from coterie.machine.files.byte_ranges import ByteRange, LocalFile
 
 PROBE_TIMEOUT_S = 3.0
 BLOCK_BYTES = 4 << 20

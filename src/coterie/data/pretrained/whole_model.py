@@ -22,7 +22,7 @@ from coterie.data.pretrained.loading import load_config, without_progress_bars, 
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
 from coterie.data.pretrained.prefetch import load_patiently, prefetch
 from coterie.errors import JobError
-from coterie.machine.torch_device import avoid_cudnn_attention, fork_random_state
+from coterie.machine.compute.torch_device import avoid_cudnn_attention, fork_random_state
 
 # Published files often omit counters and indices, which a model computes itself.
 COMPUTED = (".num_batches_tracked", ".position_ids", ".relative_position_index")

@@ -27,7 +27,7 @@ from coterie.data.samples.sample_files import reading, warn
 from coterie.data.tables.csv_table import CsvTable, parse_csv
 from coterie.data.tables.records import PARQUET, parquet_cells, read_parquet
 from coterie.errors import JobError, quoted
-from coterie.machine.torch_internals import view_base
+from coterie.machine.dependencies.torch_internals import view_base
 from coterie.runs.log.event_text import join_some
 
 

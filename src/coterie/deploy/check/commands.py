@@ -17,7 +17,11 @@ from coterie.deploy.check.references import VARIABLE, Namespace, stored_values
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.manifest_yaml import Fields
 from coterie.errors import CoterieError, JobError
-from coterie.machine.addresses import LOOPBACK_HOSTS, parse_join_address, parse_listen_address
+from coterie.machine.network.addresses import (
+    LOOPBACK_HOSTS,
+    parse_join_address,
+    parse_listen_address,
+)
 from coterie.transport.control.key_files import make_key_files
 
 FILE_OPTIONS = ("path", "key", "token_file", "tls_cert", "tls_key")

@@ -20,7 +20,7 @@ from coterie.config.validation import quoted_value
 from coterie.deploy.check.manifests import Manifest, Problem, unknown, value_at
 from coterie.deploy.manifest_yaml import Fields
 from coterie.errors import JobError
-from coterie.machine.private_names import missing_error
+from coterie.machine.dependencies.private_names import missing_error
 
 RULES = "x-kubernetes-validations"
 DEFINITION = "CustomResourceDefinition"

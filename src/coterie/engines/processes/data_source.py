@@ -18,15 +18,20 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.errors import TrainingError
-from coterie.machine.child_process import (
+from coterie.machine.processes.child_process import (
     NO_PID,
     RestartCounter,
     describe_exit,
     kill_and_wait,
     start_process,
 )
-from coterie.machine.fork_client import ForkedProcess, ForkServer, ModuleCommand, agent_environment
-from coterie.machine.signals import SIGKILL
+from coterie.machine.processes.fork_client import (
+    ForkedProcess,
+    ForkServer,
+    ModuleCommand,
+    agent_environment,
+)
+from coterie.machine.processes.signals import SIGKILL
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE, read_message, write_message
 

@@ -17,7 +17,18 @@ from coterie.config.job import Job
 from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.processes.activity import ActivityMonitor
 from coterie.errors import EXIT_REFUSED
-from coterie.machine.child_process import (
+from coterie.machine.compute.devices import find_devices, gpu_environment, visible_gpus
+from coterie.machine.compute.memory_limit import limit_environment
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.limits.throttle import THROTTLED_FRACTION as THROTTLED_FRACTION
+from coterie.machine.limits.throttle import (
+    DutyCycle,
+    Throttle,
+    core_quotas,
+    make_throttles,
+    remove_orphan_groups,
+)
+from coterie.machine.processes.child_process import (
     EXIT_DONE,
     EXIT_RELAUNCH,
     NO_PID,
@@ -30,22 +41,11 @@ from coterie.machine.child_process import (
     kill_with_descendants,
     last_log_line,
 )
-from coterie.machine.devices import find_devices, gpu_environment, visible_gpus
-from coterie.machine.fork_client import (
+from coterie.machine.processes.fork_client import (
     ForkedProcess,
     ForkServer,
     ModuleCommand,
     agent_environment,
-)
-from coterie.machine.memory_limit import limit_environment
-from coterie.machine.resources import granted_cores
-from coterie.machine.throttle import THROTTLED_FRACTION as THROTTLED_FRACTION
-from coterie.machine.throttle import (
-    DutyCycle,
-    Throttle,
-    core_quotas,
-    make_throttles,
-    remove_orphan_groups,
 )
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.messages import SERVER

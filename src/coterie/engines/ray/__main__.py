@@ -32,9 +32,9 @@ from coterie.engines.ray.cluster_probe import local_cpus
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent
 from coterie.engines.ray.placement import CPU, SLOW_START_S, AgentPlacement, AgentSlot, Node
 from coterie.errors import EXIT_REFUSED, JobError
-from coterie.machine.child_process import describe_exit
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.private_names import require, resolve
+from coterie.machine.dependencies.private_names import require, resolve
+from coterie.machine.processes.child_process import describe_exit
+from coterie.machine.processes.parent_process import die_with_parent
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.keys import JoinKey
 

@@ -33,16 +33,16 @@ from coterie.engines.ray.placement import (
     plan_placements,
 )
 from coterie.errors import EXIT_REFUSED, JobError, JoinError
-from coterie.machine.addresses import (
+from coterie.machine.compute.devices import visible_gpus
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.network.addresses import (
     LOOPBACK_HOSTS,
     format_host_port,
     host_of,
     local_address,
     split_host_port,
 )
-from coterie.machine.child_process import start_process
-from coterie.machine.devices import visible_gpus
-from coterie.machine.resources import granted_cores
+from coterie.machine.processes.child_process import start_process
 
 AccessReply = Literal["accepted", "refused", "silent"]
 

@@ -20,10 +20,15 @@ import psutil
 
 import coterie
 from coterie.errors import JoinError
-from coterie.machine.child_process import EXIT_UNKNOWN, AdoptedProcess, last_log_line, start_process
-from coterie.machine.fork_client import FAST_DNS_ENV
-from coterie.machine.identity import user_id
-from coterie.machine.memory_limit import limit_environment
+from coterie.machine.compute.memory_limit import limit_environment
+from coterie.machine.host.identity import user_id
+from coterie.machine.processes.child_process import (
+    EXIT_UNKNOWN,
+    AdoptedProcess,
+    last_log_line,
+    start_process,
+)
+from coterie.machine.processes.fork_client import FAST_DNS_ENV
 from coterie.transport.control.keys import JoinKey
 
 # The script prints the agent's process ID first, and its exit code last.

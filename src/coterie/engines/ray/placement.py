@@ -13,7 +13,7 @@ from typing import Any
 
 from coterie.config.engine import AUTO, LOCAL, Engine
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED
-from coterie.machine.child_process import EXIT_DONE, RestartCounter
+from coterie.machine.processes.child_process import EXIT_DONE, RestartCounter
 from coterie.transport.control.admission import to_agent_name
 
 RESTART_DELAY_S = 1.0  # until an agent that died is started again

@@ -18,8 +18,8 @@ from typing import Any
 
 from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.ray.cluster_probe import with_token_auth
-from coterie.machine.child_process import last_log_line, start_process
-from coterie.machine.standard_streams import read_available
+from coterie.machine.console.standard_streams import read_available
+from coterie.machine.processes.child_process import last_log_line, start_process
 from coterie.runs.log import events
 
 PLACER_LOG_NAME = "ray"

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime import effects
 from coterie.errors import CoterieError
-from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.planner.partition.pipelines import pipeline_times_s
 from coterie.sync.exchange import Payload, Reduce
 from coterie.transport.control import messages

@@ -21,9 +21,9 @@ from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, format_size
 from coterie.leases import check_batch
-from coterie.machine.resources import granted_cores, memory_available_bytes
-from coterie.machine.signals import call_on_interrupt
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.limits.resources import granted_cores, memory_available_bytes
+from coterie.machine.processes.signals import call_on_interrupt
 from coterie.planner.cost.goodput import fit_device, sizes_to_time
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData

@@ -32,7 +32,7 @@ from coterie.engines.simulation.faults import Fault, degraded
 from coterie.engines.simulation.first_machine import FirstMachine
 from coterie.engines.simulation.virtual_time import MESSAGE_LATENCY_S
 from coterie.errors import Aborted, CoterieError
-from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
 from coterie.runs.log.events import FaultInjected
 from coterie.training.learner import LearnerSetup, ModelLearner

@@ -16,7 +16,7 @@ from coterie.coordinator.files.offer import offer_lines
 from coterie.errors import JoinError
 from coterie.launch.display.output import WriteOutput
 from coterie.launch.display.screens import SCREEN_HEADER
-from coterie.machine.interfaces import reachable_endpoint
+from coterie.machine.network.interfaces import reachable_endpoint
 from coterie.runs.log.event_text import EventCallback
 from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
 from coterie.transport.control.key_files import guest_key_file

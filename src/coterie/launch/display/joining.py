@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from coterie.errors import CoterieError
 from coterie.launch.display.output import WriteOutput
-from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
-from coterie.machine.interfaces import reachable_endpoint
+from coterie.machine.network.addresses import LOOPBACK_HOSTS, host_of
+from coterie.machine.network.interfaces import reachable_endpoint
 from coterie.runs.log.event_text import Event, EventCallback
 
 if TYPE_CHECKING:

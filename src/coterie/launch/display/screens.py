@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from coterie.errors import JobError
 from coterie.launch.display.output import WriteOutput
-from coterie.machine.addresses import MAX_PORT
+from coterie.machine.network.addresses import MAX_PORT
 from coterie.runs.log.event_text import EventCallback
 
 if TYPE_CHECKING:

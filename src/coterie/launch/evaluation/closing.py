@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coterie.config.language_model import LanguageModelSpec
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints.best_weights import BEST_FILE, comparable_since_s, read_score
 from coterie.runs.comparison import Comparison, RecordScores, count_records
 from coterie.runs.folder.find_run import EVENTS_FILE

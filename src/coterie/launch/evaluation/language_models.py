@@ -31,10 +31,10 @@ from coterie.llm.post_training.user_process import RewardError
 from coterie.llm.training_data.chat_messages import fields_of
 from coterie.llm.training_data.chat_records import read_records
 from coterie.llm.training_data.chats import header_forms
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.precision import FLOAT16_REMEDY
-from coterie.machine.torch_device import empty_cache
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.precision import FLOAT16_REMEDY
+from coterie.machine.compute.torch_device import empty_cache
+from coterie.machine.dependencies.torch_modules import device_of
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.comparison import Comparison, count_records
 from coterie.runs.log.event_text import printable
 from coterie.serving.inputs.input_forms import as_run_reads

@@ -29,7 +29,7 @@ from coterie.llm.training.deferred_head import label_logits
 from coterie.llm.training.loss import example_losses
 from coterie.llm.training.packing import MicroBatch
 from coterie.llm.training_data.chat_examples import IGNORED, Example, tokenize_file
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.comparison import RecordScores
 from coterie.serving.models.language_model import LanguageModel
 from coterie.stages.post_training.teacher import check_vocabulary

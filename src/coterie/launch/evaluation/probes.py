@@ -20,9 +20,9 @@ from coterie.llm.chat.image_inputs import job_vision
 from coterie.llm.generation.plain_engine import PlainEngine
 from coterie.llm.generation.request import Sampling
 from coterie.llm.training.loss import example_losses
-from coterie.machine.devices import visible_gpus
-from coterie.machine.precision import training_dtype, tuned_dtype
-from coterie.machine.torch_device import best_device, empty_cache, fork_random_state
+from coterie.machine.compute.devices import visible_gpus
+from coterie.machine.compute.precision import training_dtype, tuned_dtype
+from coterie.machine.compute.torch_device import best_device, empty_cache, fork_random_state
 from coterie.runs.comparison import RecordScores
 
 SAMPLE_TOKENS = 48

@@ -22,8 +22,8 @@ from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import Outbox
 from coterie.errors import CoterieError
 from coterie.knowledge.update_store import MemoryUpdateStore
-from coterie.machine.resources import granted_cores, memory_available_bytes
-from coterie.machine.torch_device import best_device, device_time_s
+from coterie.machine.compute.torch_device import best_device, device_time_s
+from coterie.machine.limits.resources import granted_cores, memory_available_bytes
 from coterie.monitor.knowledge_report import save_graph
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState

@@ -15,7 +15,7 @@ from coterie.config.job import Job
 from coterie.coordinator.message_handlers import failure_text
 from coterie.coordinator.progress_watch import train_watched
 from coterie.launch.start.command_clock import command_age_s
-from coterie.machine.torch_device import best_device
+from coterie.machine.compute.torch_device import best_device
 from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint

@@ -17,7 +17,7 @@ from coterie.config.run_names import run_name_like
 from coterie.data.progress import progress
 from coterie.errors import JobError
 from coterie.launch.inference.batch_settings import BatchSettings
-from coterie.machine.event_loop import background_loop
+from coterie.machine.network.event_loop import background_loop
 from coterie.runs.folder.find_run import reserve_folder
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED

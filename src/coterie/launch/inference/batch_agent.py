@@ -4,7 +4,7 @@ import json
 import sys
 
 from coterie.launch.processes.stage_agent import run_local_agent
-from coterie.machine.torch_import import import_torch
+from coterie.machine.dependencies.torch_import import import_torch
 
 
 def main(options: str, name: str) -> None:

@@ -23,9 +23,9 @@ from coterie.launch.display.invite_codes import CodePrinter
 from coterie.launch.inference import on_agents
 from coterie.launch.inference.batch_settings import BatchSettings
 from coterie.launch.jobs.open_job import can_ship
-from coterie.machine.devices import visible_gpus
-from coterie.machine.interfaces import reachable_endpoint
-from coterie.machine.memory_limit import agent_memory_bytes
+from coterie.machine.compute.devices import visible_gpus
+from coterie.machine.compute.memory_limit import agent_memory_bytes
+from coterie.machine.network.interfaces import reachable_endpoint
 from coterie.monitor.error_lines import printable_lines
 from coterie.runs.log import events
 from coterie.runs.recorder import RunRecorder

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.inference.settings import PlacementSettings
-from coterie.machine.memory_limit import agent_memory_bytes, share_bytes
-from coterie.machine.resources import memory_available_bytes
+from coterie.machine.compute.memory_limit import agent_memory_bytes, share_bytes
+from coterie.machine.limits.resources import memory_available_bytes
 
 if TYPE_CHECKING:
     from coterie.serving.loading.source import Source
@@ -37,7 +37,7 @@ def chat_needs_agents(options: PlacementSettings, name: str, runs: Path) -> bool
 
 
 def fits_here(source: Source, bits: int, device: str, num_copies: int) -> bool:
-    from coterie.machine.devices import find_devices
+    from coterie.machine.compute.devices import find_devices
     from coterie.serving.stages.generation_weights import fits_in_bits
 
     if is_gpu := (device or find_devices().kind) != "cpu":
@@ -50,7 +50,7 @@ def fits_here(source: Source, bits: int, device: str, num_copies: int) -> bool:
 @contextmanager
 def open_on_agents(name: str, options: PlacementSettings, runs: Path) -> Iterator[LanguageModel]:
     """Yield a language model for one user, whose agents end with the context."""
-    from coterie.machine.devices import announce_device
+    from coterie.machine.compute.devices import announce_device
     from coterie.serving.loading.source import Source
     from coterie.serving.stages.generation_service import GenerationService
     from coterie.stages.open_pool import open_pool

@@ -21,7 +21,7 @@ from coterie.launch.display.output import warn_if_newer_run
 from coterie.launch.inference.batch import Batch, tell
 from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.protect_inputs import check_outputs, recording_reads
-from coterie.machine.torch_import import rare_collections
+from coterie.machine.dependencies.torch_import import rare_collections
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.serving.batch.messages import REQUEST, Part
 from coterie.serving.batch.reading import InputFiles

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from coterie.errors import JobError
 from coterie.launch.display.output import warn_if_newer_run
-from coterie.machine.memory_limit import parse_size
+from coterie.machine.compute.memory_limit import parse_size
 
 if TYPE_CHECKING:
     from coterie.serving.loading.open import OpenedModel
@@ -37,7 +37,7 @@ class ModelSettings:
 
     def open_model(self, source: str, runs: Path) -> OpenedModel:
         """Load the trained model together with its preprocessing."""
-        from coterie.machine.devices import announce_device
+        from coterie.machine.compute.devices import announce_device
         from coterie.serving.loading.open import open_model
 
         warn_if_newer_run(source, runs)

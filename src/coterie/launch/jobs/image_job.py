@@ -26,7 +26,7 @@ from coterie.data.samples.image_folder import (
 )
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
-from coterie.machine.torch_internals import BatchNorm
+from coterie.machine.dependencies.torch_internals import BatchNorm
 from coterie.tasks.image_models import locate_model, pretrained_classifier, pretrained_input
 
 HOLDOUT = 0.2

@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from coterie.config.job import Job, parse_job
 from coterie.config.user_code import MAX_SHIPPED_BYTES, read_sources
 from coterie.errors import JobError
-from coterie.machine.addresses import (
+from coterie.machine.compute.devices import visible_gpus
+from coterie.machine.network.addresses import (
     LOOPBACK_HOSTS,
     format_host_port,
     is_wildcard,
     listen_on,
     split_host_port,
 )
-from coterie.machine.devices import visible_gpus
-from coterie.machine.interfaces import reachable_hosts
+from coterie.machine.network.interfaces import reachable_hosts
 
 ONE_DAY_S = 86_400.0  # The default time to wait for remote agents.
 

@@ -21,10 +21,10 @@ from packaging.specifiers import SpecifierSet
 
 from coterie.launch.lending.own_machine import log
 from coterie.launch.processes.stay import StayingMachine
-from coterie.machine.child_process import start_process
-from coterie.machine.file_locks import lock
-from coterie.machine.identity import machine_id
-from coterie.machine.standard_streams import set_up_text_streams
+from coterie.machine.console.standard_streams import set_up_text_streams
+from coterie.machine.files.file_locks import lock
+from coterie.machine.host.identity import machine_id
+from coterie.machine.processes.child_process import start_process
 from coterie.transport.pairing.exchange import Identity
 from coterie.transport.pairing.store import PairingStore, StoredPairing
 from coterie.transport.pairing.tls import PinnedKeys

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
 
-from coterie.machine.addresses import format_host_port, split_host_port
+from coterie.machine.network.addresses import format_host_port, split_host_port
 from coterie.transport.pairing.discovery import Browser
 from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
 from coterie.transport.pairing.store import StoredPairing

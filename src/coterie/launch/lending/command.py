@@ -16,11 +16,11 @@ import psutil
 
 from coterie.config.hidden_secrets import HIDDEN, secret_values
 from coterie.errors import EXIT_TERMINATED
-from coterie.machine.child_process import shell_exit_code, start_process
-from coterie.machine.gpu_health import exit_if_gpu_is_broken
-from coterie.machine.lent_agents import follow_lender
-from coterie.machine.output_relay import write_all
-from coterie.machine.signals import receive_signals, send_signal
+from coterie.machine.compute.gpu_health import exit_if_gpu_is_broken
+from coterie.machine.console.output_relay import write_all
+from coterie.machine.host.lent_agents import follow_lender
+from coterie.machine.processes.child_process import shell_exit_code, start_process
+from coterie.machine.processes.signals import receive_signals, send_signal
 
 EXIT_NOT_FOUND = 127
 

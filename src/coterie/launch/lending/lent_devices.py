@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie.launch.lending.lent_process import ForkServers, LentProcess
-from coterie.machine.devices import find_devices, gpu_environment, visible_gpus
-from coterie.machine.gpu_health import LENT_GPU_VARIABLE, OUT_OF_USE, GpuHealth
-from coterie.machine.gpu_use import UNREADABLE, GpuClaim, read_gpu_use, read_mig_use
-from coterie.machine.resources import granted_cores, memory_available_bytes, read_text
+from coterie.machine.compute.devices import find_devices, gpu_environment, visible_gpus
+from coterie.machine.compute.gpu_health import LENT_GPU_VARIABLE, OUT_OF_USE, GpuHealth
+from coterie.machine.compute.gpu_use import UNREADABLE, GpuClaim, read_gpu_use, read_mig_use
+from coterie.machine.limits.resources import granted_cores, memory_available_bytes, read_text
 from coterie.runs.folder.liveness import file_age_s
 from coterie.transport.pairing.store import StoredPairing
 
@@ -65,7 +65,7 @@ class LentDevice:
             if 0 <= file_age_s(path) < SPEED_LIFETIME_S:
                 self.flops = float(read_text(path).rpartition("\n")[2])
                 return
-        command = ["coterie.machine.device_speed", self.kind, str(num_threads)]
+        command = ["coterie.machine.compute.device_speed", self.kind, str(num_threads)]
         try:
             variables = environment_for([self])
             self.measuring = LentProcess(command, variables, "", "", path, servers.get())

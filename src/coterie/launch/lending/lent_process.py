@@ -19,11 +19,16 @@ import psutil
 
 from coterie.engines.processes.activity import cpu_seconds
 from coterie.launch.start.early_imports import Workload, can_fork
-from coterie.machine.child_process import last_log_line, start_process
-from coterie.machine.devices import may_use_gpu
-from coterie.machine.fork_client import ForkServer, ModuleCommand, agent_environment, is_own_python
-from coterie.machine.lent_agents import LOAN_VARIABLE, Family, Loan, forget
-from coterie.machine.signals import send_signal
+from coterie.machine.compute.devices import may_use_gpu
+from coterie.machine.host.lent_agents import LOAN_VARIABLE, Family, Loan, forget
+from coterie.machine.processes.child_process import last_log_line, start_process
+from coterie.machine.processes.fork_client import (
+    ForkServer,
+    ModuleCommand,
+    agent_environment,
+    is_own_python,
+)
+from coterie.machine.processes.signals import send_signal
 
 MAX_SILENCE_S = 60.0  # in which an agent that leaves must have used `MIN_CPU_S`
 MIN_CPU_S = 1.0  # Heartbeats alone use less.

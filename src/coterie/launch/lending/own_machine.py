@@ -10,8 +10,8 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 
 from coterie.launch.processes.stay import StayingMachine
-from coterie.machine.signals import receive_signals
-from coterie.machine.standard_streams import set_up_text_streams
+from coterie.machine.console.standard_streams import set_up_text_streams
+from coterie.machine.processes.signals import receive_signals
 from coterie.transport.pairing.store import PairingStore
 
 LOCK_FILE = "lock"

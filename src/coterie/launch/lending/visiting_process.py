@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from coterie.config.hidden_secrets import SECRETS_VARIABLE
 from coterie.errors import EXIT_FAILED, JobError, quoted
 from coterie.launch.lending.lent_process import MAX_LEAVE_S, Interpreter, LentProcess
-from coterie.machine.fork_client import agent_environment
+from coterie.machine.processes.fork_client import agent_environment
 from coterie.workspaces.inside import EXIT_CANNOT_RUN
 from coterie.workspaces.visit import EXIT_FILE, OUTPUT_FILE, Setup, Visit
 

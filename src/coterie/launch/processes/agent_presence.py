@@ -13,8 +13,8 @@ from coterie.agents.runtime.executor import AgentTransports
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.agents.shared_data import Execute
 from coterie.errors import JoinError
-from coterie.machine.activity_meter import ActivityMeter
-from coterie.machine.addresses import address_towards
+from coterie.machine.network.addresses import address_towards
+from coterie.machine.processes.activity_meter import ActivityMeter
 from coterie.runs.log.event_text import printable
 from coterie.sync.collective_ops import CollectiveOp
 from coterie.tracebacks import where_thread_stands

@@ -62,18 +62,18 @@ from coterie.launch.processes.agent_presence import AgentPresence
 from coterie.launch.processes.full_disk import is_disk_full, wait_for_space
 from coterie.launch.processes.gpu_checking_client import GpuCheckingClient
 from coterie.launch.start.early_imports import import_workload, workload_of
-from coterie.machine.addresses import address_towards, format_host_port
-from coterie.machine.cpu_quota import make_cores_reader
-from coterie.machine.gpu_health import exit_if_gpu_is_broken
-from coterie.machine.keep_awake import keep_awake
-from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE
-from coterie.machine.memory_limit import own_limit_bytes
-from coterie.machine.open_files import flush_open_files
-from coterie.machine.parent_process import ProcessWatchdog
-from coterie.machine.pod import report_termination
-from coterie.machine.resources import granted_cores
-from coterie.machine.torch_device import best_device
-from coterie.machine.torch_import import rare_collections, reuse_freed_memory
+from coterie.machine.compute.gpu_health import exit_if_gpu_is_broken
+from coterie.machine.compute.memory_limit import own_limit_bytes
+from coterie.machine.compute.torch_device import best_device
+from coterie.machine.dependencies.torch_import import rare_collections, reuse_freed_memory
+from coterie.machine.files.open_files import flush_open_files
+from coterie.machine.host.keep_awake import keep_awake
+from coterie.machine.host.lent_agents import OWN_MACHINE_VARIABLE
+from coterie.machine.host.pod import report_termination
+from coterie.machine.limits.cpu_quota import make_cores_reader
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.network.addresses import address_towards, format_host_port
+from coterie.machine.processes.parent_process import ProcessWatchdog
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.runs.log.event_text import printable
 from coterie.scripts.agent_folder import AgentFolder

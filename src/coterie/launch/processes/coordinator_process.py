@@ -52,17 +52,17 @@ from coterie.launch.processes.script_exits import (
 )
 from coterie.launch.start.command_clock import command_age_s
 from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
-from coterie.machine.child_process import (
+from coterie.machine.limits.resources import granted_cores, memory_available_bytes
+from coterie.machine.processes.child_process import (
     EXIT_INTERRUPTED,
     EXIT_MODEL_LOST,
     EXIT_PARKED,
     announce_own_exit,
     describe_exit,
 )
-from coterie.machine.fork_client import ForkServer
-from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
-from coterie.machine.resources import granted_cores, memory_available_bytes
-from coterie.machine.signals import drain, receive_signals, wake_on_signals
+from coterie.machine.processes.fork_client import ForkServer
+from coterie.machine.processes.parent_process import ProcessWatchdog, die_with_parent
+from coterie.machine.processes.signals import drain, receive_signals, wake_on_signals
 from coterie.monitor.knowledge_report import save_graph
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.best_weights import known_value

@@ -19,8 +19,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.config.job import Job, load_job
 from coterie.errors import quoted
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.standard_streams import take_input, take_output
+from coterie.machine.console.standard_streams import take_input, take_output
+from coterie.machine.processes.parent_process import die_with_parent
 from coterie.scripts.user_loop.api import current_agent
 from coterie.scripts.user_loop.main_module import as_main
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds

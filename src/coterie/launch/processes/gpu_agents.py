@@ -9,8 +9,12 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE, shell_exit_code, start_process
-from coterie.machine.devices import gpu_environment
+from coterie.machine.compute.devices import gpu_environment
+from coterie.machine.processes.child_process import (
+    RELAUNCH_KEY_VARIABLE,
+    shell_exit_code,
+    start_process,
+)
 from coterie.transport.connection.locator import addresses_environment
 from coterie.transport.control.admission import MAX_NAME_LENGTH
 from coterie.transport.control.keys import JoinKey

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.machine.gpu_health import exit_if_gpu_is_broken
+from coterie.machine.compute.gpu_health import exit_if_gpu_is_broken
 from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.message_base import WireMessage
 from coterie.transport.control.messages import (

@@ -10,12 +10,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from coterie.machine.fork_server import serve
+from coterie.machine.processes.fork_server import serve
 
 AGENT_MODULES = (
     "coterie.cli",
     "coterie.launch.processes.agent_process",
-    "coterie.machine.throttle",
+    "coterie.machine.limits.throttle",
     "numpy.random",
 )
 # PyTorch's data loaders routinely fork processes that have imported these libraries. Lightning is
@@ -56,8 +56,8 @@ def preload(workload: str, source: Path | str, *overrides: str) -> str:
     """Import what the agents need, and return why they must not be forked, or ""."""
     from coterie.config.job import load_job
     from coterie.launch.start.early_imports import import_workload, workload_of
-    from coterie.machine.devices import may_use_gpu
-    from coterie.machine.torch_internals import defer_compiler
+    from coterie.machine.compute.devices import may_use_gpu
+    from coterie.machine.dependencies.torch_internals import defer_compiler
 
     defer_compiler()
     for module in AGENT_MODULES:

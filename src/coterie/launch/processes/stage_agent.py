@@ -15,13 +15,13 @@ from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.agents.runtime.preemption import was_terminated
 from coterie.config.installed import REPLICA_PACKAGES, require_package
 from coterie.errors import EXIT_FAILED, EXIT_TERMINATED
-from coterie.machine.event_loop import run_with_sockets
-from coterie.machine.keep_awake import has_requests, keep_awake
-from coterie.machine.memory_limit import own_limit_bytes
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.standby import FLAG, receive_arguments
-from coterie.machine.throttle import DutyCycle
-from coterie.machine.torch_import import import_torch
+from coterie.machine.compute.memory_limit import own_limit_bytes
+from coterie.machine.dependencies.torch_import import import_torch
+from coterie.machine.host.keep_awake import has_requests, keep_awake
+from coterie.machine.limits.throttle import DutyCycle
+from coterie.machine.network.event_loop import run_with_sockets
+from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.standby import FLAG, receive_arguments
 from coterie.stages.processes import AgentStart, read_parent
 from coterie.stages.wire import REPLICA
 from coterie.transport.data.calls import CallAnswerer
@@ -58,7 +58,7 @@ def run_stage_agent(name: str, start: AgentStart, services: Services | None = No
         for package in REPLICA_PACKAGES:
             require_package(package, "a server's replica")
     import_torch("coterie.stages.measure")
-    from coterie.machine.torch_device import best_device
+    from coterie.machine.compute.torch_device import best_device
     from coterie.stages.direct_links import DirectLinks
     from coterie.stages.worker import StageContext, StageWorker
 

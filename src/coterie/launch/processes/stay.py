@@ -25,13 +25,13 @@ from coterie.launch.lending.lent_devices import (
 from coterie.launch.lending.lent_process import ForkServers, LentProcess
 from coterie.launch.lending.visiting_process import VisitingProcess
 from coterie.launch.processes.gpu_agents import agent_names
-from coterie.machine import upgrade
-from coterie.machine.addresses import dial
-from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE, describe_exit
-from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE, OWNER_DEADLINE_S
-from coterie.machine.memory_limit import own_limit_bytes, parse_size, share_bytes
-from coterie.machine.pause import describe_pause, lending_folder
-from coterie.machine.resources import granted_cores
+from coterie.machine.compute.memory_limit import own_limit_bytes, parse_size, share_bytes
+from coterie.machine.host import upgrade
+from coterie.machine.host.lent_agents import OWN_MACHINE_VARIABLE, OWNER_DEADLINE_S
+from coterie.machine.host.pause import describe_pause, lending_folder
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.network.addresses import dial
+from coterie.machine.processes.child_process import RELAUNCH_KEY_VARIABLE, describe_exit
 from coterie.runs.log.event_text import printable
 from coterie.transport.control.admission import to_agent_name
 from coterie.transport.control.keys import JoinKey

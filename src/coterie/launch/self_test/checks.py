@@ -15,9 +15,9 @@ from coterie.errors import JobError
 from coterie.launch.self_test import costs, layers, runs
 from coterie.launch.self_test.comparison import Check
 from coterie.launch.self_test.setup import LANGUAGE_PACKAGES
-from coterie.machine.device_failure import has_device_failed
-from coterie.machine.precision import dtype_name, tuned_dtype
-from coterie.machine.torch_device import best_device
+from coterie.machine.compute.device_failure import has_device_failed
+from coterie.machine.compute.precision import dtype_name, tuned_dtype
+from coterie.machine.compute.torch_device import best_device
 
 
 def all_checks(trial: runs.Trial) -> dict[str, tuple[Check, tuple[str, ...]]]:

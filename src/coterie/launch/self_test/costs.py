@@ -16,9 +16,9 @@ from coterie.launch.self_test import runs
 from coterie.launch.self_test.comparison import Outcome
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.kernels.packed_matrix import packed_kernels
-from coterie.machine.device_speed import measure_speed
-from coterie.machine.precision import pretrained_dtype, training_dtype
-from coterie.machine.torch_device import device_time_s, used_bytes
+from coterie.machine.compute.device_speed import measure_speed
+from coterie.machine.compute.precision import pretrained_dtype, training_dtype
+from coterie.machine.compute.torch_device import device_time_s, used_bytes
 from coterie.serving.loading.load import load
 from coterie.tasks.supervised import Supervised
 from coterie.training.job_setup import setup_from_job

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from coterie.launch.self_test.comparison import Check, Outcome, compare
-from coterie.machine.torch_device import device_time_s, free_bytes
+from coterie.machine.compute.torch_device import device_time_s, free_bytes
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.serialization import copy_to_cpu

@@ -20,15 +20,15 @@ from coterie.launch.self_test.privacy import anonymize, private_words, shorten_f
 from coterie.launch.self_test.runs import Trial
 from coterie.launch.self_test.setup import describe_setup, find_model
 from coterie.launch.self_test.supervision import run_in_child
-from coterie.machine.devices import (
+from coterie.machine.compute.devices import (
     INSTALL_PAGE,
     device_notice,
     find_devices,
     gpu_environment,
     visible_gpus,
 )
-from coterie.machine.resources import DEVICE_VARIABLE, requested_device
-from coterie.machine.torch_device import best_device
+from coterie.machine.compute.torch_device import best_device
+from coterie.machine.limits.resources import DEVICE_VARIABLE, requested_device
 
 MAX_DETAIL = 300  # characters
 MAX_TRACEBACK_LINES = 100

@@ -27,10 +27,10 @@ from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Output, Request, Sampling
 from coterie.llm.quantization.rounded_cache import RoundedCache
 from coterie.llm.training.attention import UNPACKED
-from coterie.machine.child_process import EXIT_INTERRUPTED
-from coterie.machine.devices import visible_gpus
-from coterie.machine.resources import DEVICE_VARIABLE
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.devices import visible_gpus
+from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.limits.resources import DEVICE_VARIABLE
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.runs.log.event_log import read
 from coterie.serving.loading.in_bits import pretrained_source
 from coterie.serving.loading.load import load, load_trained

@@ -19,8 +19,8 @@ from coterie.errors import JobError
 from coterie.llm.generation.linear import can_pack
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.quantization.quantized import quantization_of
-from coterie.machine.devices import find_devices
-from coterie.machine.resources import (
+from coterie.machine.compute.devices import find_devices
+from coterie.machine.limits.resources import (
     CSV_FORMAT,
     ROOT,
     granted_cores,

@@ -12,7 +12,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from coterie.machine.child_process import describe_exit, kill_with_descendants, start_process
+from coterie.machine.processes.child_process import (
+    describe_exit,
+    kill_with_descendants,
+    start_process,
+)
 
 COMMAND = (sys.executable, "-P", "-m", "coterie.launch.self_test.checks")
 MAX_CHECK_S = 1800.0  # Waiting for a GPU that hangs uses the CPU, so silence cannot be measured.

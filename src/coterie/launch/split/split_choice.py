@@ -11,9 +11,9 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import TaskSpec
 from coterie.errors import JobError
-from coterie.machine.devices import visible_gpus
-from coterie.machine.memory_limit import agent_memory_bytes
-from coterie.machine.torch_import import import_torch
+from coterie.machine.compute.devices import visible_gpus
+from coterie.machine.compute.memory_limit import agent_memory_bytes
+from coterie.machine.dependencies.torch_import import import_torch
 from coterie.runs.checkpoints import checkpoint
 
 

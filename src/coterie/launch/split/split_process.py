@@ -10,11 +10,11 @@ from pathlib import Path
 from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.start.coordinator_supervisor import ERROR_HEADING
-from coterie.machine.child_process import EXIT_INTERRUPTED, announce_own_exit
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.signals import receive_signals
-from coterie.machine.standby import FLAG, receive_arguments
-from coterie.machine.torch_import import import_torch
+from coterie.machine.dependencies.torch_import import import_torch
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED, announce_own_exit
+from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.signals import receive_signals
+from coterie.machine.processes.standby import FLAG, receive_arguments
 from coterie.runs.folder.liveness import clear_mark
 from coterie.runs.folder.run_folder import RunRefused
 from coterie.runs.folder.run_lock import share_lock

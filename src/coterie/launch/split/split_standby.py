@@ -8,11 +8,11 @@ import subprocess
 from contextlib import suppress
 
 from coterie.launch.start.early_imports import can_fork
-from coterie.machine.devices import may_use_gpu, visible_gpus
-from coterie.machine.fork_safety import fork_hazard, stop_thread_pools
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.standby import Standby
-from coterie.machine.torch_import import import_torch
+from coterie.machine.compute.devices import may_use_gpu, visible_gpus
+from coterie.machine.dependencies.torch_import import import_torch
+from coterie.machine.processes.fork_safety import fork_hazard, stop_thread_pools
+from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.standby import Standby
 from coterie.stages.processes import AGENT_COMMAND, STAGE_MODULES, STANDBYS, local_environments
 
 

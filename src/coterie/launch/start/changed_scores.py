@@ -25,7 +25,7 @@ from coterie.config.user_code import digests, read_modules
 from coterie.data.files.sources import DataSource
 from coterie.errors import JobError
 from coterie.launch.start.caller_requests import callers_functions
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints.best_weights import (
     SCORING_FILE,
     best_file,
@@ -109,7 +109,7 @@ def _can_stay(job: Job, name: str, setup: Any, best: Path) -> bool:
     from safetensors.torch import load_file
     from torch.nn.parameter import is_lazy
 
-    from coterie.machine.torch_device import best_device, fork_random_state
+    from coterie.machine.compute.torch_device import best_device, fork_random_state
     from coterie.tasks.building.kinds import from_spec
     from coterie.tasks.collecting import score_model
     from coterie.training.random_state import initial_seed

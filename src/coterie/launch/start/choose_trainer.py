@@ -32,11 +32,11 @@ from coterie.launch.start.changed_scores import comparable_scores
 from coterie.launch.start.coordinator_supervisor import supervise_run
 from coterie.launch.start.early_imports import fork_server_for, stop_fork_server, stop_split_standby
 from coterie.launch.start.script_mode import pin_script_mode
-from coterie.machine.devices import announce_device, may_use_gpu, visible_gpus
-from coterie.machine.keep_awake import keep_awake
-from coterie.machine.memory_limit import limit_environment
-from coterie.machine.terminal import outliving_terminal
-from coterie.machine.torch_import import import_torch, reuse_freed_memory
+from coterie.machine.compute.devices import announce_device, may_use_gpu, visible_gpus
+from coterie.machine.compute.memory_limit import limit_environment
+from coterie.machine.console.terminal import outliving_terminal
+from coterie.machine.dependencies.torch_import import import_torch, reuse_freed_memory
+from coterie.machine.host.keep_awake import keep_awake
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
 from coterie.runs.checkpoints import checkpoint
@@ -138,7 +138,7 @@ def _announce_device(job: Job) -> None:
         return
     is_alone = job.agents.local in ("auto", 1) and not job.agents.remote and job.script is None
     if is_alone and may_use_gpu():  # It probably trains here, so no child needs to ask PyTorch.
-        import_torch("coterie.machine.torch_device")
+        import_torch("coterie.machine.compute.torch_device")
     announce_device(num_agents=None if job.agents.local == "auto" else job.agents.local)
 
 
@@ -242,7 +242,7 @@ def _run_single_device(
     on_built: OnBuilt | None,
 ) -> RunEnd:
     from coterie.launch.in_process.single_device import SingleDeviceRun
-    from coterie.machine.torch_device import best_device
+    from coterie.machine.compute.torch_device import best_device
     from coterie.training.job_setup import setup_from_job
 
     reuse_freed_memory()

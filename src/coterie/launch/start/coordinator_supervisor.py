@@ -18,7 +18,7 @@ from coterie.launch.result import RunResult
 from coterie.launch.start.caller_requests import CallerRequests
 from coterie.launch.start.early_imports import SPLIT_COMMAND, take_split_standby
 from coterie.launch.start.run_keys import remove_keys
-from coterie.machine.child_process import (
+from coterie.machine.processes.child_process import (
     EXIT_DONE,
     EXIT_INTERRUPTED,
     EXIT_MODEL_LOST,
@@ -28,8 +28,8 @@ from coterie.machine.child_process import (
     exit_code_if_silent,
     start_process,
 )
-from coterie.machine.fork_client import ForkServer
-from coterie.machine.signals import call_on_interrupt
+from coterie.machine.processes.fork_client import ForkServer
+from coterie.machine.processes.signals import call_on_interrupt
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_folder import RunRefused

@@ -13,8 +13,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from coterie.machine.fork_client import ForkServer
-from coterie.machine.standby import Standby, can_stand_by
+from coterie.machine.processes.fork_client import ForkServer
+from coterie.machine.processes.standby import Standby, can_stand_by
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
@@ -135,7 +135,7 @@ def stop_split_standby() -> None:
 
 def stop_fork_server() -> None:
     """Free the memory of a server that was started for a run that turns out not to need it."""
-    from coterie.machine.child_process import AdoptedProcess
+    from coterie.machine.processes.child_process import AdoptedProcess
 
     if (server := _running.get()) is not None:
         AdoptedProcess(server.pid).kill()

@@ -25,7 +25,7 @@ def compile_error(grammar: str) -> str:
     """Return why a grammar cannot be compiled, or else ""."""
     import llguidance
 
-    from coterie.machine import file_limit
+    from coterie.machine.limits import file_limit
 
     packages = str(Path(llguidance.__file__).parents[1])
     try:

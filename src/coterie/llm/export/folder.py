@@ -31,8 +31,8 @@ from coterie.llm.export.base_files import with_stop_tokens
 from coterie.llm.export.merge import (
     is_adapted,
 )
-from coterie.machine.torch_device import fork_random_state
-from coterie.machine.torch_modules import base_model
+from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.dependencies.torch_modules import base_model
 
 TOKENIZER_FILES = (
     *("tokenizer_config.json", "tokenizer.json", "tokenizer.model", "vocab.json", "merges.txt"),

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import JobError, quoted
-from coterie.machine.torch_modules import base_model, device_of
+from coterie.machine.dependencies.torch_modules import base_model, device_of
 
 NO_ADAPTER = "This model has no adapter to merge. Remove --merge."
 MERGE_TOLERANCE = 1e-3  # of the largest output

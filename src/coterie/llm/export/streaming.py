@@ -29,7 +29,7 @@ from coterie.data.pretrained.weights_files import (
 from coterie.llm.models.stored_layout import StoredGroup, stored_groups, stored_quantization
 from coterie.llm.quantization.frozen import FrozenWeight, rounded
 from coterie.llm.quantization.quantized_files import packed_weights, unpacked_names
-from coterie.machine.byte_ranges import LocalFile
+from coterie.machine.files.byte_ranges import LocalFile
 
 ReadRows = Callable[[slice | None], Tensor]
 

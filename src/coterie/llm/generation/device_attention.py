@@ -21,8 +21,8 @@ from torch.nn.functional import scaled_dot_product_attention
 
 from coterie.llm.generation.kv_caches import KvCaches
 from coterie.llm.generation.scheduler import Chunk
-from coterie.machine.host_copies import to_device
-from coterie.machine.torch_internals import foreach_copy_
+from coterie.machine.compute.host_copies import to_device
+from coterie.machine.dependencies.torch_internals import foreach_copy_
 
 MAX_PADDED_BYTES = 128 << 20  # of one layer's padded batch; longer sequences form several
 TILE_TOKENS = 512  # the queries of one call with a mask, which has a row for each

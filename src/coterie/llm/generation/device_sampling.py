@@ -29,7 +29,7 @@ from coterie.llm.generation.request import (
     Target,
 )
 from coterie.llm.generation.sampling import MIN_TEMPERATURE, NO_TOKEN, NOT_FINITE, has_penalties
-from coterie.machine.host_copies import to_device
+from coterie.machine.compute.host_copies import to_device
 
 WEIGHT_UNITS = 2.0**38  # A weight is at most 1, so 2**24 of them fit into an int64.
 TO_FRACTION = (1 - 2.0**-24) * 2.0**-63  # turns the magnitude of an int64 into a value below 1

@@ -35,8 +35,8 @@ from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.llm.generation.whole_prompt_logits import whole_prompt_logits
 from coterie.llm.models.description import blocks_of
 from coterie.llm.quantization.gpu_kernels import use_gpu_kernels
-from coterie.machine.torch_device import free_bytes
-from coterie.machine.torch_modules import base_model
+from coterie.machine.compute.torch_device import free_bytes
+from coterie.machine.dependencies.torch_modules import base_model
 
 CACHE_SHARE = 0.25  # of the device's free memory, which several replicas may share
 # A context that the user has chosen may take more. A cache exists twice while it is being copied.

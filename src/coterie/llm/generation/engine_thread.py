@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from coterie.errors import Unavailable
 from coterie.llm.generation.request import Output, Request
-from coterie.machine.openmp import release_workers
+from coterie.machine.dependencies.openmp import release_workers
 
 if TYPE_CHECKING:
     from coterie.llm.generation.base_engine import BaseEngine

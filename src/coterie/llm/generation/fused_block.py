@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from coterie.llm.generation.linear import FastLinear, linear_weights
-from coterie.machine.torch_internals import has_forward_hooks
+from coterie.machine.dependencies.torch_internals import has_forward_hooks
 
 # `FusedBlock` repeats the arithmetic of these classes. All other blocks run their own code.
 BLOCKS = ("LlamaDecoderLayer", "MistralDecoderLayer", "Qwen2DecoderLayer", "Qwen3DecoderLayer")

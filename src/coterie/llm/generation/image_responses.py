@@ -15,7 +15,7 @@ from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 
 from coterie.llm.generation.scheduler import Batch, Change, Chunk, Release
-from coterie.machine.torch_modules import base_model, device_of
+from coterie.machine.dependencies.torch_modules import base_model, device_of
 
 
 class ImageResponses:

@@ -26,7 +26,7 @@ from coterie.llm.generation.adapters import (
 )
 from coterie.llm.kernels.product import Panels, float_panels
 from coterie.llm.quantization.frozen import FrozenWeight, PlainMatrix
-from coterie.machine.torch_internals import float16_product
+from coterie.machine.dependencies.torch_internals import float16_product
 
 Product = Callable[[Tensor], Tensor]
 

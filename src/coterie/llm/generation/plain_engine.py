@@ -18,8 +18,8 @@ from coterie.llm.generation.choose_tokens import choose_tokens
 from coterie.llm.generation.image_responses import ImageResponses
 from coterie.llm.generation.request import Limits
 from coterie.llm.generation.scheduler import Chunk, Sequence
-from coterie.machine.torch_device import free_bytes
-from coterie.machine.torch_modules import base_model
+from coterie.machine.compute.torch_device import free_bytes
+from coterie.machine.dependencies.torch_modules import base_model
 
 # On a CPU, preparing an `Engine` takes longer than it saves on a response of this length.
 MAX_BRIEF_TOKENS = 64

@@ -8,7 +8,7 @@ from coterie.llm.generation.linear import FastLinear, can_pack
 from coterie.llm.generation.runner import ModelPart
 from coterie.llm.quantization.frozen import FrozenWeight
 from coterie.llm.quantization.gpu_kernels import expansion_reason
-from coterie.machine.precision import MIN_WARNED_VALUES
+from coterie.machine.compute.precision import MIN_WARNED_VALUES
 
 MIN_EXPANDED_FRACTION = 0.05  # of the weights; expanding one takes the time of many products
 EXPANDED = "Generation is slow, because quantized weights are expanded for every token. {}"

@@ -33,12 +33,12 @@ from coterie.llm.generation.standard_attention import Attention
 from coterie.llm.kernels.packed_matrix import pack_matrices
 from coterie.llm.models.cache_size import cache_name
 from coterie.llm.models.description import blocks_of, text_model
-from coterie.machine.cpu_quota import limit_threads_to_quota
-from coterie.machine.host_copies import to_device
-from coterie.machine.mapped_files import file_backed, release_mapped_pages
-from coterie.machine.precision import FLOAT16_REMEDY
-from coterie.machine.torch_device import avoid_cudnn_attention, free_bytes
-from coterie.machine.torch_modules import accepts, base_model, device_of
+from coterie.machine.compute.host_copies import to_device
+from coterie.machine.compute.precision import FLOAT16_REMEDY
+from coterie.machine.compute.torch_device import avoid_cudnn_attention, free_bytes
+from coterie.machine.dependencies.torch_modules import accepts, base_model, device_of
+from coterie.machine.files.mapped_files import file_backed, release_mapped_pages
+from coterie.machine.limits.cpu_quota import limit_threads_to_quota
 
 UNCACHED = "This model is slow: every token rereads its whole sequence, because {}."
 NO_CACHE = "the model has no cache that can be kept for each request"

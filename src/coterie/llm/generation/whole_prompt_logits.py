@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.machine.torch_modules import base_model, device_of
+from coterie.machine.dependencies.torch_modules import base_model, device_of
 
 
 def whole_prompt_logits(module: Any, prompt: Sequence[int], max_rows: int) -> Iterator[Tensor]:

@@ -20,7 +20,7 @@ from coterie.data.pretrained.model_cache import (
     writable_models_folder,
 )
 from coterie.errors import JobError, format_size
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 CONVERSION_VERSION = 2  # Increase it when the same file would give another folder.

@@ -29,7 +29,7 @@ from coterie.llm.gguf.tokenizer import build_tokenizer, generation_settings, spe
 from coterie.llm.gguf.weight import Weight
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.quantization.quantized import CONFIG_KEY, GGUF
-from coterie.machine.precision import dtype_name
+from coterie.machine.compute.precision import dtype_name
 
 NOTABLE_GROWTH = 1.2
 # A file that is larger than the memory cannot be mapped, and a process keeps all of them open.

@@ -19,7 +19,7 @@ from torch import Tensor
 from coterie.data.pretrained.gguf_files import MAGIC
 from coterie.data.pretrained.weights_files import TensorInfo, TensorPlace
 from coterie.errors import JobError, quoted
-from coterie.machine.byte_ranges import LocalFile
+from coterie.machine.files.byte_ranges import LocalFile
 
 if TYPE_CHECKING:
     from gguf import GGMLQuantizationType

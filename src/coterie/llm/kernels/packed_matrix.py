@@ -11,8 +11,8 @@ from coterie.data.pretrained.model_cache import cache_folder
 from coterie.llm.kernels.product import Panels, integer_panels
 from coterie.llm.quantization.frozen import FrozenWeight, StoredMatrix, Transposed
 from coterie.llm.quantization.integer_matrix import IntegerMatrix
-from coterie.machine.mapped_files import file_backed, release_mapped_pages
-from coterie.machine.memory_limit import release_freed_memory
+from coterie.machine.compute.memory_limit import release_freed_memory
+from coterie.machine.files.mapped_files import file_backed, release_mapped_pages
 
 RELEASE_BYTES = 32_000_000  # After packing this much, the pages of the originals are given back.
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from coterie.llm.models.description import blocks_of
-from coterie.machine.torch_modules import accepts, base_model, device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import accepts, base_model, device_of, eval_mode
 
 CACHE_NAMES = ("cache", "past_key_values", "cache_params", "state")
 STATE_BYTES = 4  # Recurrent layers keep their state in float32, whatever the weights' precision.

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.machine.torch_modules import base_model
+from coterie.machine.dependencies.torch_modules import base_model
 
 TEXT_CLASS = "AutoModelForCausalLM"
 # The auto classes of transformers that can hold a model which continues a text.

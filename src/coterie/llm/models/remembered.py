@@ -18,7 +18,7 @@ from pydantic import TypeAdapter
 import coterie
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.quantization.quantized import quantization_of
-from coterie.machine.records import digest, read_record, records_folder, write_record
+from coterie.machine.files.records import digest, read_record, records_folder, write_record
 
 LIBRARIES = ("torch", "transformers", "peft")
 SUFFIX = ".probe"

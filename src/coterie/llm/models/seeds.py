@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from coterie.machine.torch_device import fork_random_state, seed_generators
+from coterie.machine.compute.torch_device import fork_random_state, seed_generators
 
 _random_lock = threading.RLock()  # shards in one process share torch's generators
 

@@ -30,8 +30,8 @@ from coterie.llm.quantization.quantized import (
 )
 from coterie.llm.quantization.rounded_cache import Matrices, RoundedCache
 from coterie.llm.quantization.rounding_plan import Rounding, rounding_plan
-from coterie.machine.memory_limit import release_freed_memory
-from coterie.machine.precision import pretrained_dtype
+from coterie.machine.compute.memory_limit import release_freed_memory
+from coterie.machine.compute.precision import pretrained_dtype
 
 
 @dataclass(frozen=True)

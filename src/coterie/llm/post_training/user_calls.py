@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
 
-from coterie.machine.signals import INTERRUPT_INTERVAL_S, Overdue, call_until
+from coterie.machine.processes.signals import INTERRUPT_INTERVAL_S, Overdue, call_until
 
 Call = Callable[[], Any]
 

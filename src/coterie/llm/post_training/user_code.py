@@ -23,7 +23,7 @@ from coterie.errors import JobError, quoted
 from coterie.llm.post_training.built_in_rewards import built_in, is_built_in
 from coterie.llm.post_training.caller_functions import needs_caller, offered
 from coterie.llm.post_training.user_calls import CallRunner, Outcome
-from coterie.machine.signals import Overdue
+from coterie.machine.processes.signals import Overdue
 from coterie.tracebacks import describe_error
 
 RESUME = "Correct the function, and resume the run."

@@ -20,10 +20,10 @@ from typing import IO, Any
 from coterie.errors import JobError, UserCodeError
 from coterie.llm.post_training.user_calls import CallRunner
 from coterie.llm.post_training.user_code import UserCode
-from coterie.machine.child_process import describe_exit, kill_group, start_process
-from coterie.machine.fork_safety import call_in_forked_children
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.standard_streams import take_input, take_output
+from coterie.machine.console.standard_streams import take_input, take_output
+from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
+from coterie.machine.processes.fork_safety import call_in_forked_children
+from coterie.machine.processes.parent_process import die_with_parent
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tracebacks import where_thread_stands
 

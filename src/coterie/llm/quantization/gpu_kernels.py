@@ -28,8 +28,8 @@ from coterie.llm.quantization.frozen import (
 )
 from coterie.llm.quantization.integer_matrix import IntegerMatrix, pack_codes, unpack_codes
 from coterie.llm.quantization.quantized_matrix import JoinedCodes, ScaledCodes
-from coterie.machine.torch_device import device_time_s, is_before_ampere
-from coterie.machine.torch_internals import int4_product
+from coterie.machine.compute.torch_device import device_time_s, is_before_ampere
+from coterie.machine.dependencies.torch_internals import int4_product
 
 Product = Callable[[Tensor], Tensor]
 

@@ -33,8 +33,8 @@ from coterie.errors import CheckpointError
 from coterie.llm.quantization.integer_matrix import IntegerMatrix
 from coterie.llm.quantization.integer_rounding import ROUNDING_VERSION
 from coterie.llm.quantization.rounding_plan import Rounding
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.mapped_files import map_file
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.files.mapped_files import map_file
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 MAX_OTHER_BYTES = 64_000_000_000  # of other models, which also get at most half of the free space

@@ -13,9 +13,9 @@ from coterie.errors import JobError, quoted
 from coterie.llm.models.description import text_model, wrappers_of
 from coterie.llm.training.fused_attention import PLAIN, attend_by_example, make_mask
 from coterie.llm.training.token_tree import TokenTree
-from coterie.machine.precision import FLOAT16_REMEDY, MIN_WARNED_VALUES
-from coterie.machine.torch_device import is_out_of_memory
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.precision import FLOAT16_REMEDY, MIN_WARNED_VALUES
+from coterie.machine.compute.torch_device import is_out_of_memory
+from coterie.machine.dependencies.torch_modules import device_of
 
 # The names of attention implementations in transformers.
 PACKED = "coterie_packed"

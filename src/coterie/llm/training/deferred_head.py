@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from coterie.llm.models.description import blocks_of, head_of
 from coterie.llm.training.attention import probe_tokens, row_arguments
 from coterie.llm.training.chunked_loss import Head
-from coterie.machine.torch_device import is_out_of_memory
-from coterie.machine.torch_modules import accepts, eval_mode
+from coterie.machine.compute.torch_device import is_out_of_memory
+from coterie.machine.dependencies.torch_modules import accepts, eval_mode
 
 TOLERANCE = 0.02  # of the largest logit, for the rounding of one product in 16 bits
 

@@ -24,8 +24,8 @@ from coterie.llm.training.packing import MicroBatch, count_labels, pack
 from coterie.llm.training.row_limiter import RowLimiter
 from coterie.llm.training.step_memory import CPU_TOKENS, GPU_TOKENS, RowLimits, chunk_tokens
 from coterie.llm.training_data.chat_examples import Example, image_files
-from coterie.machine.torch_device import avoid_cudnn_attention, free_bytes
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.compute.torch_device import avoid_cudnn_attention, free_bytes
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.comparison import RecordScores
 
 SAVED_PER_HIDDEN = 32  # the values that a block saves for each token, in units of its hidden size

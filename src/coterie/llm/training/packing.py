@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from coterie.llm.training_data.chat_examples import Example
-from coterie.machine.torch_modules import IGNORED
+from coterie.machine.dependencies.torch_modules import IGNORED
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from coterie.llm.training.packing import MicroBatch
 from coterie.llm.training.step_memory import MIN_CHUNK_TOKENS, RowLimits
-from coterie.machine.less_memory import SampleTooLarge
+from coterie.machine.compute.less_memory import SampleTooLarge
 
 RECOMPUTING = (
     "Memory ran out, so the step was repeated. From now on, the backward pass computes activations "

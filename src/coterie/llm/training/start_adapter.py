@@ -31,7 +31,7 @@ from coterie.llm.models.model import adapter_weights
 from coterie.llm.models.skeleton import weightless_model
 from coterie.llm.training.full_modules import COPY
 from coterie.llm.training.lora_targets import as_patterns
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 
 
 class NotLora(JobError):

@@ -24,7 +24,7 @@ from coterie.data.pretrained.model_cache import (
 )
 from coterie.debug_log import log_fallback
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 
 MAX_CACHE_BYTES = 4_000_000_000
 MAX_WAIT_S = 120.0  # After this, a process does the work itself, in case the other one hangs.

@@ -18,7 +18,7 @@ import orjson
 from pydantic import NonNegativeInt, TypeAdapter
 
 from coterie import __version__
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.monitor.dashboard.digest import IGNORED_KINDS, Digest
 from coterie.runs.folder.find_run import EVENTS_FILE
 

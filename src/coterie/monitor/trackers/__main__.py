@@ -14,8 +14,8 @@ import psutil
 
 from coterie.config.installed import require_package
 from coterie.errors import EXIT_FAILED, quoted
-from coterie.machine.resources import system_memory_bytes
-from coterie.machine.standard_streams import take_input
+from coterie.machine.console.standard_streams import take_input
+from coterie.machine.limits.resources import system_memory_bytes
 from coterie.monitor.trackers.backends import (
     MLflow,
     TensorBoard,

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.monitor.curves import Position, scalars
 from coterie.monitor.settings import read_settings
 from coterie.monitor.trackers.backends import Outcome, Row, TrackedRun, Tracker

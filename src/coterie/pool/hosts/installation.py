@@ -17,7 +17,7 @@ from packaging.requirements import Requirement
 
 import coterie
 from coterie.errors import JobError
-from coterie.machine.identity import machine_id
+from coterie.machine.host.identity import machine_id
 from coterie.pool.hosts import ssh
 from coterie.pool.hosts.records import Host, Hosts
 from coterie.pool.hosts.tunnels import find_tunnel

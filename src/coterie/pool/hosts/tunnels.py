@@ -9,9 +9,14 @@ from dataclasses import dataclass, field
 
 import psutil
 
-from coterie.machine.addresses import MAX_PORT, dialable_host, format_host_port, split_host_port
-from coterie.machine.child_process import last_log_line, start_process
+from coterie.machine.network.addresses import (
+    MAX_PORT,
+    dialable_host,
+    format_host_port,
+    split_host_port,
+)
 from coterie.machine.on_host import CURRENT, MARK, SCRIPT
+from coterie.machine.processes.child_process import last_log_line, start_process
 from coterie.pool.hosts.records import Host, Hosts
 from coterie.pool.hosts.ssh import ssh_command
 from coterie.pool.running_jobs import NUM_PORTS

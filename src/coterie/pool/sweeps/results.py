@@ -11,7 +11,7 @@ from typing import Any
 from coterie.config.best_metric import BestMetric
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import CoterieError, JobError
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
 from coterie.pool.overview import job_row, table_lines
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.sweeps.score_file import read_score_file

@@ -20,7 +20,7 @@ from safetensors import SafetensorError, safe_open
 
 from coterie.config.best_metric import BestMetric
 from coterie.errors import CheckpointError, CoterieError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints.checkpoint import free_path, write_synced
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.folder.find_run import EVENTS_FILE

@@ -24,7 +24,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, cast
 
 from coterie.errors import CheckpointError
-from coterie.machine.atomic_file import replace_file, sync_folder
+from coterie.machine.files.atomic_file import replace_file, sync_folder
 from coterie.runs.checkpoints.draft_file import UploadedFile
 from coterie.runs.checkpoints.file_data import FileData, blocks_of
 from coterie.runs.checkpoints.manifest import (

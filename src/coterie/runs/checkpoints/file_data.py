@@ -11,8 +11,8 @@ from contextlib import ExitStack, suppress
 from itertools import accumulate
 from typing import Protocol, runtime_checkable
 
-from coterie.machine.memory_limit import own_limit_bytes, peak_resident_bytes
-from coterie.machine.resources import memory_available_bytes
+from coterie.machine.compute.memory_limit import own_limit_bytes, peak_resident_bytes
+from coterie.machine.limits.resources import memory_available_bytes
 
 MAX_MEMORY_BYTES = 32 << 20  # Up to this size, a copy stays in memory even if memory is short.
 MAX_MEMORY_FRACTION = 0.25  # The rest is left for the next step, and for other copies.

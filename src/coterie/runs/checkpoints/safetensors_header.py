@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coterie.errors import CheckpointError
-from coterie.machine.byte_ranges import ByteRange, ByteSource, LocalFile
+from coterie.machine.files.byte_ranges import ByteRange, ByteSource, LocalFile
 
 LENGTH_BYTES = 8
 MAX_HEADER_BYTES = 100_000_000  # the limit of the format

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from coterie.machine.atomic_file import start_writing
+from coterie.machine.files.atomic_file import start_writing
 from coterie.runs.checkpoints.file_data import BLOCK_BYTES
 
 STAGING_FOLDER = ".incoming"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from coterie.config.job import Job, dump_job
 from coterie.errors import CoterieError
-from coterie.machine.atomic_file import atomic_write, replace_file
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
+from coterie.machine.files.atomic_file import atomic_write, replace_file
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import exclusive_use

@@ -17,7 +17,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import CheckpointError, CoterieError, JobError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.folder.backup_folder import release_backup

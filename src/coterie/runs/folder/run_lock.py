@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
-from coterie.machine.file_locks import keep_parents_lock, lock, remove_and_unlock
-from coterie.machine.shell_commands import shell_words
+from coterie.machine.console.shell_commands import shell_words
+from coterie.machine.files.file_locks import keep_parents_lock, lock, remove_and_unlock
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.requests import drop_requests
 from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents

@@ -22,7 +22,7 @@ from typing import Literal
 
 import psutil
 
-from coterie.machine.atomic_file import replace_file
+from coterie.machine.files.atomic_file import replace_file
 from coterie.runs.folder.find_run import OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from coterie.machine.import_hooks import after_import
+from coterie.machine.dependencies.import_hooks import after_import
 
 # These methods run before their framework looks for other ranks.
 FIRST_CALLS = (

@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import ModuleType
 
-from coterie.machine.import_hooks import after_import
+from coterie.machine.dependencies.import_hooks import after_import
 from coterie.scripts.adapters import launcher, unsupported
 from coterie.scripts.adapters.keras.imports import on_torch_backend
 from coterie.scripts.adapters.patching import AdaptedScript, current_script

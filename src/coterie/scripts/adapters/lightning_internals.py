@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.machine.file_locks import lock
-from coterie.machine.private_names import require, resolve
+from coterie.machine.dependencies.private_names import require, resolve
+from coterie.machine.files.file_locks import lock
 from coterie.scripts.user_loop.steps.open_step import restore_buffers
 
 Collect = Callable[[Any], list[Any]]

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from coterie.machine.torch_internals import write_count
+from coterie.machine.dependencies.torch_internals import write_count
 from coterie.scripts.user_loop.losses.autograd_graph import is_scaling, walk
 
 

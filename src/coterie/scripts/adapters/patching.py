@@ -19,7 +19,7 @@ import torch
 
 from coterie.config.job import Launcher
 from coterie.errors import JobError
-from coterie.machine.private_names import missing_error
+from coterie.machine.dependencies.private_names import missing_error
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.transport.control.rank_messages import Relaunch
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
-from coterie.machine.import_hooks import after_import
+from coterie.machine.dependencies.import_hooks import after_import
 
 Receiver = Callable[[dict[str, float]], None]
 metrics_receiver: ContextVar[Receiver | None] = ContextVar("metrics_receiver", default=None)

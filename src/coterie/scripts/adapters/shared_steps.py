@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError, TrainingError
-from coterie.machine.torch_internals import BatchNorm
+from coterie.machine.dependencies.torch_internals import BatchNorm
 from coterie.scripts.adapters.counted_loop import CountedLoop
 from coterie.scripts.adapters.patching import RealRanksNeeded
 from coterie.scripts.adapters.script_batches import EpochOrder, Items, ScriptBatches

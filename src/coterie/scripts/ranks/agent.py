@@ -17,7 +17,11 @@ import torch
 from coterie.config.job import Job
 from coterie.config.user_code import shipped_code_advice
 from coterie.errors import EXIT_FAILED, JoinError, quoted
-from coterie.machine.addresses import (
+from coterie.machine.compute.device_speed import measure_flops
+from coterie.machine.compute.devices import visible_gpus
+from coterie.machine.compute.memory_limit import release_freed_memory
+from coterie.machine.compute.torch_device import empty_cache, used_bytes
+from coterie.machine.network.addresses import (
     address_towards,
     dial,
     format_host_port,
@@ -26,10 +30,6 @@ from coterie.machine.addresses import (
     peer_endpoint,
     resolve,
 )
-from coterie.machine.device_speed import measure_flops
-from coterie.machine.devices import visible_gpus
-from coterie.machine.memory_limit import release_freed_memory
-from coterie.machine.torch_device import empty_cache, used_bytes
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.runs.log.event_text import printable
 from coterie.scripts.ranks.backend.choice import COTERIE, choose_backend, describe_backend

@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from coterie.config.job import Job, Launcher
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.machine.import_hooks import after_import
+from coterie.machine.dependencies.import_hooks import after_import
 from coterie.scripts.adapters.frameworks import call_before, on_framework, on_training
 from coterie.scripts.ranks.link import AgentLink
 

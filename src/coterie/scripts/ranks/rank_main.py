@@ -21,18 +21,18 @@ from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.config.installed import install_advice
 from coterie.config.job import Job, parse_job
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
-from coterie.machine.fork_safety import protect_forked_children
-from coterie.machine.open_files import flush_open_files
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.signals import send_signal
-from coterie.machine.standard_streams import take_input
-from coterie.machine.torch_device import (
+from coterie.machine.compute.torch_device import (
     active_accelerator,
     is_machine_error,
     is_out_of_memory,
     peak_bytes,
 )
-from coterie.machine.torch_import import reuse_freed_memory
+from coterie.machine.console.standard_streams import take_input
+from coterie.machine.dependencies.torch_import import reuse_freed_memory
+from coterie.machine.files.open_files import flush_open_files
+from coterie.machine.processes.fork_safety import protect_forked_children
+from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.signals import send_signal
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
 from coterie.scripts.ranks.backend.install import install_backend

@@ -16,9 +16,9 @@ import psutil
 from pydantic import TypeAdapter
 
 from coterie.errors import EXIT_FAILED
-from coterie.machine.child_process import exit_code_if_silent, kill_group, start_process
-from coterie.machine.devices import gpu_environment
-from coterie.machine.signals import SIGABRT
+from coterie.machine.compute.devices import gpu_environment
+from coterie.machine.processes.child_process import exit_code_if_silent, kill_group, start_process
+from coterie.machine.processes.signals import SIGABRT
 from coterie.scripts.ranks.contract import RankSetup
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.transport.control.messages import ScriptOutput

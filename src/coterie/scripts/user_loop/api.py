@@ -22,10 +22,10 @@ from torch.utils.data import DataLoader
 from coterie.config.installed import installed_trackers
 from coterie.errors import CheckpointError, JobError
 from coterie.former_names import with_former_attributes
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.precision import slow_dtype_warning
-from coterie.machine.torch_device import best_device, device_for
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.precision import slow_dtype_warning
+from coterie.machine.compute.torch_device import best_device, device_for
+from coterie.machine.dependencies.torch_modules import device_of
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples, drawn_loader
 from coterie.scripts.user_loop.losses.summed_loss import Reduction

@@ -26,8 +26,8 @@ from coterie.config.best_metric import BestMetric, best_metric_of, highest_loss_
 from coterie.config.job import Job
 from coterie.config.trackers import tracker_names
 from coterie.errors import CoterieError, JobError, TrainingError, quoted
-from coterie.machine.cpu_quota import make_cores_reader
-from coterie.machine.torch_device import fork_random_state, is_machine_error
+from coterie.machine.compute.torch_device import fork_random_state, is_machine_error
+from coterie.machine.limits.cpu_quota import make_cores_reader
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.scripts.user_loop.api import ScriptAgent, T
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder

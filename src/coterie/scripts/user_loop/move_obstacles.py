@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from coterie.agents.group.recovery import is_plain
-from coterie.machine.records import records_folder
+from coterie.machine.files.records import records_folder
 from coterie.runs.folder.written_files import UNWATCHED, WrittenFiles
 from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
 from coterie.scripts.write_watcher import WriteWatcher

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from coterie.errors import JobError
-from coterie.machine.torch_internals import NeedsUnscaledGradients, write_count
+from coterie.machine.dependencies.torch_internals import NeedsUnscaledGradients, write_count
 
 GradientVersions = list[tuple[int, int]]  # of each gradient: its identity, how often it was written
 

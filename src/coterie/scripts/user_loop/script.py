@@ -16,9 +16,9 @@ from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.installed import install_advice
 from coterie.config.user_code import shipped_code_advice
 from coterie.errors import CoterieError, JobError, quoted
-from coterie.machine.lent_agents import OWN_MACHINE_VARIABLE
-from coterie.machine.output_relay import write_all
-from coterie.machine.torch_device import is_machine_error
+from coterie.machine.compute.torch_device import is_machine_error
+from coterie.machine.console.output_relay import write_all
+from coterie.machine.host.lent_agents import OWN_MACHINE_VARIABLE
 from coterie.scripts.adapters.install import adapters_installed
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.scripts.user_loop.main_module import as_main, run_main

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from coterie.config.best_metric import best_metric_of, highest_loss_warning
 from coterie.config.run_names import script_run_name
 from coterie.errors import quoted
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, event_fields, keep_if_better
 from coterie.runs.checkpoints.file_data import copy_parts
 from coterie.runs.folder.find_run import reserve_folder

@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
 from coterie.errors import JobError
-from coterie.machine.torch_internals import uncompiled
+from coterie.machine.dependencies.torch_internals import uncompiled
 from coterie.scripts.user_loop.batches.worker_streams import WorkerStream
 from coterie.scripts.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.scripts.user_loop.losses.summed_loss import Reduction

@@ -12,8 +12,8 @@ import numpy as np
 
 from coterie.debug_log import log_fallback
 from coterie.errors import JobError, quoted
-from coterie.machine.device_failure import has_device_failed
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.device_failure import has_device_failed
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.serving.batch import messages
 from coterie.serving.batch.messages import ModelInfo, Order, Part, count_rows, pack, take, unpack
 from coterie.serving.batch.responder import Responder

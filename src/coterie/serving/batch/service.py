@@ -13,7 +13,7 @@ from pydantic import TypeAdapter
 
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
-from coterie.machine.torch_import import keep_freed_memory, rare_collections
+from coterie.machine.dependencies.torch_import import keep_freed_memory, rare_collections
 from coterie.serving.batch.messages import LOCAL_USE, ModelInfo, Order
 from coterie.serving.batch.predictor import Predictor
 from coterie.serving.loading.open import open_model

@@ -23,9 +23,9 @@ from torch.export import Dim, ExportedProgram
 
 from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.onnx_runtime import import_onnxruntime
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.onnx_runtime import import_onnxruntime
+from coterie.machine.dependencies.torch_modules import device_of
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.signature import Signature
 from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.made_up_inputs import BATCH, Axis, Case, Cases, axis_of, sizes_to_check

@@ -27,7 +27,7 @@ from coterie.llm.export.merge import (
     is_adapted,
     merge_adapter,
 )
-from coterie.machine.torch_internals import uncompiled
+from coterie.machine.dependencies.torch_internals import uncompiled
 from coterie.serving.loading.language_run import load_run_tokenizer
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, is_language_model

@@ -64,7 +64,7 @@ from coterie.llm.models.stored_layout import check_stored
 from coterie.llm.quantization.quantized import check_readable, quantization_of
 from coterie.llm.training.full_modules import COPY
 from coterie.llm.training.lora_targets import with_adapter
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.serving.loading.in_bits import trained_bits
 from coterie.serving.loading.language_run import (
     check_trained,

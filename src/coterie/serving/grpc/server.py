@@ -11,7 +11,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from coterie.errors import JobError, quoted
-from coterie.machine.addresses import format_host_port
+from coterie.machine.network.addresses import format_host_port
 from coterie.serving.grpc.call import Call, UncountedRefusal
 from coterie.serving.grpc.messages import MESSAGES
 from coterie.serving.grpc.methods import METHODS, OPEN_METHODS, WATCH

@@ -360,8 +360,10 @@ def _as_refusal(error: Exception) -> Refusal:
 async def _has_lost_its_gpu(model: ServedModel) -> bool:
     if (module := getattr(model, "module", None)) is None:
         return False
-    from coterie.machine.device_failure import has_device_failed  # A front server has no torch.
-    from coterie.machine.torch_modules import device_of
+    from coterie.machine.compute.device_failure import (
+        has_device_failed,
+    )  # A front server has no torch.
+    from coterie.machine.dependencies.torch_modules import device_of
 
     device = device_of(module)
     return device.type != "cpu" and await asyncio.to_thread(has_device_failed, device)

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from coterie.errors import JobError
-from coterie.machine.addresses import format_host_port
-from coterie.machine.file_limit import allow_many_connections, limit_unsent_bytes
+from coterie.machine.limits.file_limit import allow_many_connections, limit_unsent_bytes
+from coterie.machine.network.addresses import format_host_port
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import orjson
 
-from coterie.machine.keep_awake import note_request
+from coterie.machine.host.keep_awake import note_request
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.response import (
     GENERATION_PATHS,

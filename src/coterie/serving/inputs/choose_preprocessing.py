@@ -22,7 +22,7 @@ from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.samples.arrays import TensorSpec
 from coterie.data.samples.images import ImageTransform, convert_image, decode_image, on_white
 from coterie.errors import JobError, quoted
-from coterie.machine.torch_modules import accepts
+from coterie.machine.dependencies.torch_modules import accepts
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.preprocessing import (

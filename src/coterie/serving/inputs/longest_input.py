@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import JobError
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.serving.inputs.made_up_inputs import DTYPES, make_up_inputs, open_axes
 from coterie.serving.inputs.preprocessing import arrange_inputs
 from coterie.serving.loading.open import OpenedModel

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from coterie.data.samples.arrays import OutputKind, TensorSpec
 from coterie.errors import JobError, quoted
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.inputs.preprocessing import arrange_inputs
 from coterie.serving.models.huggingface import MASK, SEGMENTS, TOKENS

@@ -27,8 +27,8 @@ from coterie.llm.models.stored_layout import stored_quantization
 from coterie.llm.quantization.frozen import rounded
 from coterie.llm.quantization.quantized_files import packed_weights
 from coterie.llm.training.start_adapter import find_adapter
-from coterie.machine.precision import tuned_dtype
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.precision import tuned_dtype
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.runs.signature import Signature
 from coterie.serving.loading.source import Source
 from coterie.training.serialization import find_difference

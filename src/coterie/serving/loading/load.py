@@ -33,8 +33,8 @@ from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.errors import CheckpointError, JobError, quoted
-from coterie.machine.torch_device import best_device, device_for, fork_random_state
-from coterie.machine.torch_internals import COMPILED_PREFIX
+from coterie.machine.compute.torch_device import best_device, device_for, fork_random_state
+from coterie.machine.dependencies.torch_internals import COMPILED_PREFIX
 from coterie.runs.checkpoints.best_weights import logged_scores, read_score
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights

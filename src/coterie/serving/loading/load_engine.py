@@ -15,7 +15,7 @@ from coterie.errors import JobError
 from coterie.llm.chat.image_inputs import vision_of
 from coterie.llm.chat.template_options import Options, bind_options, check_options
 from coterie.llm.generation.engine import Engine, EngineOptions
-from coterie.machine.torch_modules import base_model
+from coterie.machine.dependencies.torch_modules import base_model
 from coterie.runs.checkpoints.stored_weights import BEST
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.serving.loading.language_run import load_run_tokenizer, locate_base, trained_options

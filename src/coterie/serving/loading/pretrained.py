@@ -21,7 +21,7 @@ from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.weight_reader import WeightFormat, load_frozen
 from coterie.llm.quantization.quantized import is_from_gguf, quantization_of
 from coterie.llm.quantization.quantized_model import can_load_compactly, load_quantized
-from coterie.machine.precision import dtype_name, pretrained_dtype
+from coterie.machine.compute.precision import dtype_name, pretrained_dtype
 from coterie.serving.loading.language_run import round_base
 from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, has_pooling

@@ -23,7 +23,7 @@ from coterie.data.samples.arrays import TensorSpec, as_objects
 from coterie.data.samples.audio import decode_audio
 from coterie.data.samples.images import convert_image, decode_image
 from coterie.errors import JobError
-from coterie.machine.torch_modules import base_model, device_of
+from coterie.machine.dependencies.torch_modules import base_model, device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_text
 from coterie.serving.loading.load import say_once
 from coterie.serving.loading.source import Source

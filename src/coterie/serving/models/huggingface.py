@@ -17,7 +17,7 @@ from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.loading import max_positions
 from coterie.data.samples.arrays import TensorSpec, as_objects
 from coterie.errors import JobError
-from coterie.machine.torch_modules import accepts, base_model, device_of
+from coterie.machine.dependencies.torch_modules import accepts, base_model, device_of
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.inputs.preprocessing import Preprocessing, as_text
 from coterie.serving.models.model import NOTICE, Arrays, Batching

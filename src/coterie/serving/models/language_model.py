@@ -33,7 +33,7 @@ from coterie.llm.responses.events import Parsed
 from coterie.llm.responses.markup import CallFormat, Markup
 from coterie.llm.responses.parser import ResponseParser
 from coterie.llm.responses.reader import ResponseReader
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, as_text
 from coterie.serving.models.huggingface import MASK, TOKENS, TextGenerator
 from coterie.serving.models.model import Arrays, Context

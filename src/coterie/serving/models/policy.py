@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 from coterie.config.use_spec import UseSpec
 from coterie.errors import JobError
-from coterie.machine.torch_device import move_tensor
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.torch_device import move_tensor
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.inputs.made_up_inputs import find_outputs
 from coterie.serving.models.observations import as_network_input, flatten

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from coterie.data.samples.arrays import DATATYPES, OutputKind, TensorSpec
 from coterie.errors import JobError
-from coterie.machine.device_failure import checking_ids
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.device_failure import checking_ids
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.preprocessing import Preprocessing
 from coterie.serving.models.model import Arrays, Batching

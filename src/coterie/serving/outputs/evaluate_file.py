@@ -34,8 +34,8 @@ from coterie.errors import JobError
 from coterie.llm.training.loss import mean_loss
 from coterie.llm.training.packing import count_labels
 from coterie.llm.training_data.chat_examples import image_files, tokenize_file
-from coterie.machine.precision import FLOAT16_REMEDY
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.precision import FLOAT16_REMEDY
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.runs.log.event_text import join_some
 from coterie.runs.log.shown_metrics import NAIVE_RMSE
 from coterie.serving.batch.messages import ENCODED, EXAMPLE

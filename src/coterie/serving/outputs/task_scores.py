@@ -23,7 +23,7 @@ from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.training_data.chat_forms import parse_cell
 from coterie.llm.training_data.labelled_records import cell_text, read_labelled, text_pair
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_modules import eval_mode
 from coterie.serving.models.hub_tasks import Detection, Labelling, Ranking, Tagging, Transcription
 from coterie.serving.outputs.scores import Scores
 from coterie.tasks.datasets.data_signature import INPUT

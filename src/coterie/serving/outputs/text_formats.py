@@ -20,7 +20,7 @@ from typing import IO, Any
 import numpy as np
 
 from coterie.errors import JobError, quoted
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.outputs.class_predictions import (
     PREDICTION,

@@ -11,7 +11,7 @@ from typing import Any
 
 import yaml
 
-from coterie.machine.byte_ranges import ByteRange, LocalFile, read_ranges
+from coterie.machine.files.byte_ranges import ByteRange, LocalFile, read_ranges
 from coterie.runs.checkpoints.best_weights import best_file
 from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.signature import SIGNATURE_EVENT

@@ -18,7 +18,7 @@ from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.models.size import model_size
 from coterie.llm.models.skeleton import empty_model
 from coterie.llm.models.stored_layout import check_stored
-from coterie.machine.devices import visible_gpus
+from coterie.machine.compute.devices import visible_gpus
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
 from coterie.runs.checkpoints.safetensors_header import Header

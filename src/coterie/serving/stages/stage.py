@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, fx, nn
 
 from coterie.config.job import parse_job
-from coterie.machine.device_failure import checking_ids
-from coterie.machine.resources import MEMORY_FRACTION
-from coterie.machine.torch_device import device_id, device_time_s, free_bytes
+from coterie.machine.compute.device_failure import checking_ids
+from coterie.machine.compute.torch_device import device_id, device_time_s, free_bytes
+from coterie.machine.limits.resources import MEMORY_FRACTION
 from coterie.runs.signature import Signature
 from coterie.serving.loading.load import read_weights
 from coterie.serving.loading.source import Source

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.llm.generation.linear import FastLinear, LinearWeights, linear_weights, slice_rows
 from coterie.llm.quantization.frozen import FrozenWeight
-from coterie.machine.memory_limit import release_freed_memory
+from coterie.machine.compute.memory_limit import release_freed_memory
 
 ReadRows = Callable[[slice], Tensor]
 

@@ -37,9 +37,9 @@ from coterie.llm.generation.slow_weights import slow_weights
 from coterie.llm.generation.standard_attention import Attention
 from coterie.llm.kernels.packed_matrix import pack_matrices
 from coterie.llm.models.description import text_model
-from coterie.machine.memory_limit import release_freed_memory
-from coterie.machine.precision import FLOAT16_REMEDY
-from coterie.machine.torch_modules import base_model
+from coterie.machine.compute.memory_limit import release_freed_memory
+from coterie.machine.compute.precision import FLOAT16_REMEDY
+from coterie.machine.dependencies.torch_modules import base_model
 from coterie.shards.causal_lm import CausalShard
 from coterie.stages.generation.packed_head import pack_head
 

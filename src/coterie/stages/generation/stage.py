@@ -25,10 +25,10 @@ from coterie.llm.generation.runner import Runner
 from coterie.llm.generation.scheduler import Batch, logit_rows
 from coterie.llm.models.weight_reader import generation_dtype
 from coterie.llm.quantization.gpu_kernels import use_gpu_kernels
-from coterie.machine.host_copies import to_device
-from coterie.machine.mapped_files import release_mapped_pages
-from coterie.machine.memory_limit import release_freed_memory, releasing_above
-from coterie.machine.torch_device import device_free_bytes, empty_cache, used_bytes
+from coterie.machine.compute.host_copies import to_device
+from coterie.machine.compute.memory_limit import release_freed_memory, releasing_above
+from coterie.machine.compute.torch_device import device_free_bytes, empty_cache, used_bytes
+from coterie.machine.files.mapped_files import release_mapped_pages
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
 from coterie.stages.generation.shard_runner import choose_shard_runner

@@ -17,10 +17,10 @@ from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.request import Output, Request, Sampling
 from coterie.llm.models.model import adapter_weights
-from coterie.machine.memory_limit import release_freed_memory
-from coterie.machine.precision import tuned_dtype
-from coterie.machine.torch_device import empty_cache
-from coterie.machine.torch_modules import base_model
+from coterie.machine.compute.memory_limit import release_freed_memory
+from coterie.machine.compute.precision import tuned_dtype
+from coterie.machine.compute.torch_device import empty_cache
+from coterie.machine.dependencies.torch_modules import base_model
 from coterie.model_split import Shard
 from coterie.planner.split.roles import MAX_SEQUENCES
 from coterie.shards.loading import load_shard

@@ -26,7 +26,7 @@ from coterie.llm.training.attention import unpacked_warning
 from coterie.llm.training.packing import count_labels, input_length, pack
 from coterie.llm.training.start_adapter import StartAdapter
 from coterie.llm.training_data.chat_examples import Example
-from coterie.machine.precision import training_dtype
+from coterie.machine.compute.precision import training_dtype
 from coterie.model_split import Shard, Training
 from coterie.runs.log import events
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names

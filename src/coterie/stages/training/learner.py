@@ -18,7 +18,7 @@ from typing import Any, cast
 
 from coterie.errors import CheckpointError, NonFiniteError, TrainingError
 from coterie.llm.models.seeds import named_seed, private_random_state
-from coterie.machine.precision import FLOAT16_REMEDY
+from coterie.machine.compute.precision import FLOAT16_REMEDY
 from coterie.runs.log import events
 from coterie.stages.concurrency import Result, cancel
 from coterie.stages.pool import StageFailed

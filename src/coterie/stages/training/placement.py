@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 
 from coterie.errors import CoterieError
-from coterie.machine.libraries import library_warning, loaded_libraries
+from coterie.machine.dependencies.libraries import library_warning, loaded_libraries
 from coterie.model_split import PlannedStage, SplitPlan, StageMachine, Training
 from coterie.planner.split.less_memory import obeys_limits, with_less_memory
 from coterie.planner.split.memory import SAFETY_FACTOR

@@ -10,7 +10,7 @@ from dataclasses import asdict
 import psutil
 
 from coterie.errors import format_size
-from coterie.machine.memory_limit import peak_resident_bytes
+from coterie.machine.compute.memory_limit import peak_resident_bytes
 from coterie.model_split import Shard, SplitPlan
 from coterie.runs.log import events
 from coterie.runs.log.plan_text import split_strategy

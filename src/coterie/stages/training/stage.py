@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from coterie.config.job import parse_job
 from coterie.errors import Aborted
-from coterie.machine.libraries import loaded_libraries
-from coterie.machine.memory_limit import release_freed_memory, releasing_above
+from coterie.machine.compute.memory_limit import release_freed_memory, releasing_above
+from coterie.machine.dependencies.libraries import loaded_libraries
 from coterie.model_split import Shard
 from coterie.shards.objective import ObjectiveShard
 from coterie.shards.own_model import OwnShard

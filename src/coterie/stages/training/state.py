@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from coterie.machine.memory_limit import release_freed_memory
+from coterie.machine.compute.memory_limit import release_freed_memory
 from coterie.stages.concurrency import Window, run_all
 from coterie.stages.training.calls import RemoteStage
 from coterie.stages.wire import Message

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from pydantic import TypeAdapter
 
 from coterie.errors import CheckpointError, CoterieError, JobError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints.manifest import digest
 from coterie.sync.privacy.accountant import Budget, Releases, spent_epsilon
 

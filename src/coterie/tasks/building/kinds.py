@@ -35,7 +35,7 @@ from coterie.config.task_specs import (
     TaskSpec,
 )
 from coterie.errors import JobError, UserCodeError, quoted
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.tasks.base import HeadTask, IndexedTask, NamedTask
 from coterie.tasks.building.references import (
     import_module,

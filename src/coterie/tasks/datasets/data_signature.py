@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.runs.signature import MAX_NAME_CHARS, MAX_NAMES, InputTensor, Signature
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.fine_tuning import LanguageModel

@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from coterie.errors import JobError
-from coterie.machine.python_random import seed_python_states, write_python_states
+from coterie.machine.dependencies.python_random import seed_python_states, write_python_states
 from coterie.tasks.datasets.columns import Columnar
 from coterie.tasks.datasets.samples import MapStyle, resolve_dataset
 

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 from torch.utils.data import IterableDataset, TensorDataset, default_collate
 
 from coterie.errors import JobError
-from coterie.machine.torch_device import move_tensor
-from coterie.machine.torch_internals import BatchNorm, tree_leaves
-from coterie.machine.torch_modules import device_of as device_of
-from coterie.machine.torch_modules import eval_mode as eval_mode
+from coterie.machine.compute.torch_device import move_tensor
+from coterie.machine.dependencies.torch_internals import BatchNorm, tree_leaves
+from coterie.machine.dependencies.torch_modules import device_of as device_of
+from coterie.machine.dependencies.torch_modules import eval_mode as eval_mode
 from coterie.tasks.datasets.columns import BatchedDataset, Columnar, ColumnDataset
 from coterie.tasks.keras import keep_mask, wrap_keras_model
 

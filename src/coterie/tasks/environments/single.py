@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import CheckpointError, JobError, TrainingError, quoted
-from coterie.machine.signals import Alarm
+from coterie.machine.processes.signals import Alarm
 from coterie.tasks.environments.base import Indices, Outcome
 from coterie.tasks.environments.layouts import Choices, Factors
 from coterie.tasks.environments.spaces import (

@@ -16,8 +16,8 @@ from multiprocessing.connection import Client, Listener
 from typing import Any
 
 from coterie.errors import CoterieError, JobError, quoted
-from coterie.machine.child_process import describe_exit, kill_group, start_process
-from coterie.machine.parent_process import die_with_parent
+from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
+from coterie.machine.processes.parent_process import die_with_parent
 from coterie.tasks.environments.spaces import MASK
 
 KEY_BYTES = 32

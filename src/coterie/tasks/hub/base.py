@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from coterie.config.hub_specs import DetectionSpec, Seq2SeqSpec
 from coterie.errors import JobError
 from coterie.llm.training_data.validation_split import held_out_records
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.verdict import BASE_MODEL
 from coterie.tasks.datasets.samples import read_samples
 from coterie.tasks.hooks import NormClipping, Progress, TrainingHooks

@@ -17,7 +17,7 @@ from coterie.data.files.sources import reading
 from coterie.data.samples.coco import average_precisions, read_coco
 from coterie.data.samples.images import convert_image, decode_image
 from coterie.errors import JobError
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.hub.base import HubTraining, digest
 from coterie.tasks.hub.model import place_of, with_classes

@@ -19,7 +19,7 @@ from coterie.data.pretrained.loading import load_config, load_generation_config,
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.training_data.labelled_records import read_labelled, text_pair
-from coterie.machine.torch_modules import IGNORED, device_of
+from coterie.machine.dependencies.torch_modules import IGNORED, device_of
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.hub.base import HubTraining, digest
 from coterie.tasks.hub.model import place_of

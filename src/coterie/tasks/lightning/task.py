@@ -24,7 +24,7 @@ from torch.utils.data import default_collate
 
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError, quoted
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.datasets.passes import as_map_style
 from coterie.tasks.datasets.samples import Collate, ModelSource, batches, built, gather, to_device

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError
-from coterie.machine.private_names import require
-from coterie.machine.torch_device import has_float64
+from coterie.machine.compute.torch_device import has_float64
+from coterie.machine.dependencies.private_names import require
 from coterie.tasks.hooks import Progress
 from coterie.tasks.lightning.schedules import ModuleSchedules
 

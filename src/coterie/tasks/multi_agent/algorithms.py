@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.base import Indices
 from coterie.tasks.environments.games import (

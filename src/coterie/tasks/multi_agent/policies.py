@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.environments import Spaces, games
 from coterie.tasks.environments.games import Players, kind_of
 from coterie.tasks.environments.layouts import MIN_IMAGE_SIDE

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.multi_task.network import MultiTaskNet
 from coterie.tasks.multi_task.task import MultiTask

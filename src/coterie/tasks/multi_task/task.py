@@ -25,7 +25,7 @@ from coterie.config.task_specs import (
     splits_tasks,
 )
 from coterie.errors import JobError
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import DatasetTask, HeadTask, NamedTask
 from coterie.tasks.datasets.passes import Streamed, Transformed
 from coterie.tasks.datasets.samples import ModelSource, accept_single_sample, built, to_device

@@ -19,7 +19,7 @@ import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.environments import Spaces
 from coterie.tasks.reinforcement.cells import Cell

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from coterie.machine.torch_internals import defer_compiler
+from coterie.machine.dependencies.torch_internals import defer_compiler
 
 
 class Adam(torch.optim.Adam):

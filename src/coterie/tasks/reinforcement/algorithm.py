@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError
 from coterie.former_names import with_former_arguments
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import Act, as_tensor, best_allowed, call_policy, join_masks
 from coterie.tasks.reinforcement.networks import suitable_threads

@@ -21,8 +21,8 @@ from coterie.config.fields import SLUG
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
 from coterie.former_names import with_former_attributes
-from coterie.machine.torch_internals import foreach_mul_, foreach_norm
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_internals import foreach_mul_, foreach_norm
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.collecting import Collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.make import Versioned, describe, is_array_native

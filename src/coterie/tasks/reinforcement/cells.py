@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_modules import eval_mode
 
 STATE_NAMES = ("state", "hidden", "hx")
 

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
-from coterie.machine.torch_internals import foreach_lerp_
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.dependencies.torch_internals import foreach_lerp_
+from coterie.machine.dependencies.torch_modules import eval_mode
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.layouts import MAX_CODE, MAX_PIXEL, Part

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError
 from coterie.former_names import with_former_attributes
-from coterie.machine.torch_device import active_generators, fork_random_state
-from coterie.machine.torch_modules import device_of
+from coterie.machine.compute.torch_device import active_generators, fork_random_state
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.reinforcement.actor_critic import (

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.former_names import with_former_attributes
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import as_tensor
 from coterie.tasks.reinforcement.networks import Scaled, suitable_threads

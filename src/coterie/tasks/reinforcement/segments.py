@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from coterie.machine.torch_modules import device_of
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.environments import Outcome
 from coterie.tasks.reinforcement.actor_critic import ActorCritic, RecurrentActorCritic, Sequences
 from coterie.tasks.reinforcement.masks import as_tensor, join_masks

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from coterie.errors import JobError
 from coterie.former_names import with_former_arguments
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state
 from coterie.tasks.reinforcement.table_task import GivenWalk, Table, TableLearner, TableRule
 
 STEPS_AT_ONCE = 10_000  # limits the memory for random numbers and TD errors

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
-from coterie.machine.torch_device import fork_random_state
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.datasets.samples import (
     Collate,

@@ -10,7 +10,7 @@ from typing import Any
 
 import zmq
 
-from coterie.machine.addresses import borrowed_socket, is_own_address
+from coterie.machine.network.addresses import borrowed_socket, is_own_address
 from coterie.transport.connection import sockets, tcp
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.handshake import Handshake, HandshakeMonitor

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from coterie.machine.addresses import is_loopback, is_wildcard
-from coterie.machine.interfaces import InterfaceAddress, own_addresses, reachable_hosts
+from coterie.machine.network.addresses import is_loopback, is_wildcard
+from coterie.machine.network.interfaces import InterfaceAddress, own_addresses, reachable_hosts
 
 INTERFACES_VARIABLE = "COTERIE_INTERFACES"
 

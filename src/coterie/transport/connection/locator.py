@@ -16,7 +16,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
-from coterie.machine.addresses import (
+from coterie.machine.host.identity import machine_id
+from coterie.machine.network.addresses import (
     dialable_host,
     doctor_advice,
     format_host_port,
@@ -25,9 +26,8 @@ from coterie.machine.addresses import (
     resolve,
     split_host_port,
 )
-from coterie.machine.fork_safety import call_in_forked_children
-from coterie.machine.identity import machine_id
-from coterie.machine.interfaces import reachable_hosts
+from coterie.machine.network.interfaces import reachable_hosts
+from coterie.machine.processes.fork_safety import call_in_forked_children
 from coterie.transport.connection import multicast
 from coterie.transport.connection.probe import Finding, ProbeResponse, look_at, probe
 from coterie.transport.connection.sockets import ClientKey

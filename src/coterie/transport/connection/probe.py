@@ -15,7 +15,12 @@ from pydantic import BaseModel, ValidationError, field_validator
 
 import coterie
 from coterie.errors import JobError
-from coterie.machine.addresses import dialable_host, parse_join_address, route_to, split_host_port
+from coterie.machine.network.addresses import (
+    dialable_host,
+    parse_join_address,
+    route_to,
+    split_host_port,
+)
 from coterie.transport.connection import sockets, tcp
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.handshake import Handshake, HandshakeMonitor

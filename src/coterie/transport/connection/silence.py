@@ -10,7 +10,7 @@ import socket
 import struct
 from typing import NamedTuple
 
-from coterie.machine.interfaces import tcp_info
+from coterie.machine.network.interfaces import tcp_info
 
 PING_S = 1.0  # Both ends ping, so a healthy connection is never idle for longer.
 MIN_SILENCE_S, MAX_SILENCE_S = 3.0, 60.0

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
-from coterie.machine.addresses import split_host_port
+from coterie.machine.network.addresses import split_host_port
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.shutdown import terminate
 from coterie.transport.connection.silence import PING_S

@@ -7,7 +7,12 @@ from typing import Any
 
 import zmq
 
-from coterie.machine.addresses import dialable_host, format_host_port, route_to, split_host_port
+from coterie.machine.network.addresses import (
+    dialable_host,
+    format_host_port,
+    route_to,
+    split_host_port,
+)
 
 
 def connect(sock: zmq.Socket[Any], endpoint: str) -> str:

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from coterie.machine.addresses import dialable_host, endpoint_of, split_host_port
+from coterie.machine.network.addresses import dialable_host, endpoint_of, split_host_port
 from coterie.transport.connection import socks
 from coterie.transport.connection.silence import RUN_SILENCE_S
 from coterie.transport.connection.sockets import LOOPBACK

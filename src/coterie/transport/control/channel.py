@@ -23,8 +23,8 @@ from pydantic import ValidationError
 
 import coterie
 from coterie.errors import JoinError, TrainingError
-from coterie.machine.addresses import address_towards, doctor_advice
-from coterie.machine.identity import machine_id
+from coterie.machine.host.identity import machine_id
+from coterie.machine.network.addresses import address_towards, doctor_advice
 from coterie.runs.folder.liveness import clear_mark, mark_alive
 from coterie.runs.log.event_text import printable
 from coterie.transport.connection.channels import CONTROL

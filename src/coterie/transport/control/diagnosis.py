@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 import coterie
-from coterie.machine.addresses import (
+from coterie.machine.network.addresses import (
     dialable_host,
     format_host_port,
     is_loopback,
@@ -18,7 +18,7 @@ from coterie.machine.addresses import (
     resolve,
     route_to,
 )
-from coterie.machine.interfaces import own_addresses
+from coterie.machine.network.interfaces import own_addresses
 from coterie.runs.log.event_text import printable
 from coterie.transport.connection.handshake import Handshake
 from coterie.transport.connection.probe import ProbeResponse, probe

@@ -13,7 +13,7 @@ import zmq
 
 from coterie.config.text_encoding import decode_text
 from coterie.errors import JoinError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 
 KEY_LENGTH = 40  # the length of a CURVE key in Z85
 

@@ -16,7 +16,7 @@ from pydantic import Field, model_validator
 from coterie.config.best_metric import WantedWeights
 from coterie.config.trackers import TrackerName
 from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block, cut_timed_block
-from coterie.machine.activity_meter import Activity
+from coterie.machine.processes.activity_meter import Activity
 from coterie.runs.comparison import BatchLosses
 from coterie.runs.signature import Signature
 from coterie.transport.control.data_fingerprint import DataFingerprint

@@ -18,7 +18,12 @@ from contextlib import suppress
 from functools import partial
 
 from coterie.errors import JobError
-from coterie.machine.addresses import endpoint_of, listen_on, parse_listen_address, split_host_port
+from coterie.machine.network.addresses import (
+    endpoint_of,
+    listen_on,
+    parse_listen_address,
+    split_host_port,
+)
 from coterie.transport.connection import sockets, socks
 from coterie.transport.connection.channels import CALLS, CONTROL, RELAY, SERVICES, Channel
 from coterie.transport.connection.listen_addresses import ListenAddresses, moved_host

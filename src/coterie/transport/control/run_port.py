@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import zmq
 
-from coterie.machine.addresses import (
+from coterie.machine.network.addresses import (
     borrowed_socket,
     format_host_port,
     is_loopback,

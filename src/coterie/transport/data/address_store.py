@@ -18,7 +18,7 @@ import zmq
 from torch.distributed.distributed_c10d import Store
 
 from coterie.errors import JoinError
-from coterie.machine.addresses import format_host_port
+from coterie.machine.network.addresses import format_host_port
 from coterie.transport.connection import tcp
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.handshake import Handshake, HandshakeMonitor

@@ -18,8 +18,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from coterie.errors import Aborted
-from coterie.machine.interfaces import reachable_hosts
-from coterie.machine.torch_internals import set_group_timeout
+from coterie.machine.dependencies.torch_internals import set_group_timeout
+from coterie.machine.network.interfaces import reachable_hosts
 
 c10d: Any = dist  # torch has no types for the stores and groups used here
 CONNECT_TIMEOUT_S = 30.0  # agents that have failed wait for the others meanwhile

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from typing import Any
 
-from coterie.machine.addresses import host_of
+from coterie.machine.network.addresses import host_of
 from coterie.transport.data.peer_contacts import key_of
 from coterie.transport.data.peer_links import PeerLinks
 from coterie.transport.data.peer_streams import Target, window_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
-from coterie.machine.addresses import format_host_port, split_host_port
+from coterie.machine.network.addresses import format_host_port, split_host_port
 
 KEY_BYTES = 32
 

@@ -22,8 +22,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from coterie.machine.addresses import dialable_host, is_wildcard, resolve
-from coterie.machine.file_limit import allow_many_connections
+from coterie.machine.limits.file_limit import allow_many_connections
+from coterie.machine.network.addresses import dialable_host, is_wildcard, resolve
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.silence import MIN_SILENCE_S
 from coterie.transport.data import peer_link

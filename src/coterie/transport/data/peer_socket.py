@@ -21,14 +21,14 @@ import zmq
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from zmq.utils.monitor import parse_monitor_message
 
-from coterie.machine.addresses import (
+from coterie.machine.network.addresses import (
     borrowed_socket,
     format_host_port,
     is_wildcard,
     resolve,
     split_host_port,
 )
-from coterie.machine.local_sockets import is_listening, local_path, remove_stale_files
+from coterie.machine.network.local_sockets import is_listening, local_path, remove_stale_files
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.silence import PING_S, RUN_SILENCE_S, TcpState, read_tcp_state
 from coterie.transport.connection.sockets import make_socket

@@ -25,10 +25,10 @@ import torch
 from torch import Tensor
 
 from coterie.errors import Aborted, PeerUnreachable
-from coterie.machine.active_wait import wait_actively
-from coterie.machine.addresses import host_of, peer_endpoint
-from coterie.machine.host_copies import copy_from_host, start_copy_to_host, to_device
-from coterie.machine.resources import granted_cores
+from coterie.machine.compute.host_copies import copy_from_host, start_copy_to_host, to_device
+from coterie.machine.limits.resources import granted_cores
+from coterie.machine.network.addresses import host_of, peer_endpoint
+from coterie.machine.processes.active_wait import wait_actively
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
 from coterie.transport.data.address_store import AddressStore, AddressStoreServer

@@ -20,13 +20,13 @@ from contextlib import ExitStack, suppress
 import torch
 from torch import Tensor
 
-from coterie.machine.local_sockets import (
+from coterie.machine.files.open_files import memory_file
+from coterie.machine.network.local_sockets import (
     local_path,
     local_socket,
     receive_descriptor,
     send_descriptor,
 )
-from coterie.machine.open_files import memory_file
 from coterie.transport.data.peer_channel import PeerChannel
 from coterie.transport.data.peer_contacts import KEY_BYTES
 from coterie.transport.data.peer_streams import PeerLost

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coterie.errors import JobError
-from coterie.machine.atomic_file import replace_file
-from coterie.machine.byte_ranges import ByteRange
+from coterie.machine.files.atomic_file import replace_file
+from coterie.machine.files.byte_ranges import ByteRange
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import (
     BLOCK_BYTES,

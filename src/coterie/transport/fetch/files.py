@@ -17,8 +17,8 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, NonNegativeInt, model_validator
 
-from coterie.machine.atomic_file import atomic_write
-from coterie.machine.byte_ranges import ByteRange, read_ranges, split_ranges
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.machine.files.byte_ranges import ByteRange, read_ranges, split_ranges
 from coterie.transport.fetch.endpoint import FetchError
 
 BLOCK_BYTES = 1 << 20

@@ -16,7 +16,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from coterie.errors import format_size
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.written_files import (
     SET_ASIDE,
     Record,

@@ -17,7 +17,7 @@ from pydantic import BaseModel, Field
 
 import coterie
 from coterie.errors import JoinError
-from coterie.machine.addresses import doctor_advice, split_host_port
+from coterie.machine.network.addresses import doctor_advice, split_host_port
 from coterie.transport.control.port_forwarder import PAIRING_SIGNATURE
 from coterie.transport.pairing.assignments import Assignment, DeviceState
 from coterie.transport.pairing.assignments import Hex as Hex

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from contextlib import closing, nullcontext, suppress
 
-from coterie.machine.addresses import split_host_port
+from coterie.machine.network.addresses import split_host_port
 from coterie.transport.connection.listen_addresses import ListenAddresses
 from coterie.transport.connection.multicast import Advertisement
 from coterie.transport.control.port_forwarder import LOOPBACK, PAIRING_PORT_VARIABLE

@@ -15,9 +15,9 @@ from typing import Literal
 from pydantic import BaseModel, Field
 
 from coterie.errors import JoinError
-from coterie.machine.file_locks import lock
-from coterie.machine.gpu_use import YIELD_ABOVE
-from coterie.machine.identity import config_folder, machine_id
+from coterie.machine.compute.gpu_use import YIELD_ABOVE
+from coterie.machine.files.file_locks import lock
+from coterie.machine.host.identity import config_folder, machine_id
 from coterie.transport.control.keys import write_secret
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.exchange import Hex, Identity

@@ -15,7 +15,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, Field
 
-from coterie.machine.open_files import memory_file
+from coterie.machine.files.open_files import memory_file
 
 Certificate = Annotated[str, Field(pattern=r"^([0-9a-f]{2}){1,1024}$")]  # in DER
 # Certificates are pinned, so they never expire. A machine's clock may also be wrong.

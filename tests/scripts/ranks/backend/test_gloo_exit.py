@@ -23,7 +23,7 @@ assert threads <= {thread.id for thread in psutil.Process().threads()}
 """
 AS_REAL_RANK = """
 import torch._dynamo  # A later import would keep the default group in default arguments.
-from coterie.machine.torch_internals import bind_gloo
+from coterie.machine.dependencies.torch_internals import bind_gloo
 bind_gloo("127.0.0.1")
 """
 

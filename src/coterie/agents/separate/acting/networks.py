@@ -17,7 +17,7 @@ from coterie.agents.separate.acting.student import ActingStudent
 from coterie.agents.separate.task_learner import StudentSettings
 from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.experience_sharing import PRIORITY
-from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.reinforcement import DQN, Adam
 from coterie.tasks.reinforcement.episodes import Episodes, play_episodes
 from coterie.tasks.reinforcement.masks import call_policy, masked

@@ -25,8 +25,8 @@ from coterie.data.pretrained.hub.streams import NoRanges, stream
 from coterie.data.pretrained.model_cache import cache_folder
 from coterie.debug_log import log_fallback
 from coterie.errors import format_size
-from coterie.machine.atomic_file import atomic_write, replace_file
-from coterie.machine.keep_awake import keep_awake
+from coterie.machine.files.atomic_file import atomic_write, replace_file
+from coterie.machine.host.keep_awake import keep_awake
 
 COMMIT = re.compile("[0-9a-f]{40}")
 ETAG = re.compile("[0-9a-f]{40}|[0-9a-f]{64}")

@@ -18,8 +18,8 @@ from coterie.llm.generation.choose_tokens import choose_tokens
 from coterie.llm.generation.request import Draw, Limits, Sampled
 from coterie.llm.generation.scheduler import Batch, Chunk, Scheduler, Sequence
 from coterie.llm.generation.whole_model import whole_model_runner
-from coterie.machine.torch_device import free_bytes
-from coterie.machine.torch_modules import base_model
+from coterie.machine.compute.torch_device import free_bytes
+from coterie.machine.dependencies.torch_modules import base_model
 
 CACHE_SHARE = 0.1  # of the device's free memory
 

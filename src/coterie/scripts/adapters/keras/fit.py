@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from coterie.errors import TrainingError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.scripts.adapters.keras.cuts import wrapping
 from coterie.scripts.adapters.keras.state import as_plain
 from coterie.scripts.adapters.keras.steps import KerasSteps, overrides

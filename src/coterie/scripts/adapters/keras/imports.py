@@ -22,7 +22,7 @@ from torch import Tensor
 
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.machine.private_names import resolve
+from coterie.machine.dependencies.private_names import resolve
 from coterie.scripts.adapters.keras.failures import offer_plain_run
 from coterie.scripts.adapters.script_sources import imported_packages, read_modules
 from coterie.scripts.adapters.unsupported import script_place

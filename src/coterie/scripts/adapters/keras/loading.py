@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from coterie.machine.python_random import sharing_python_states
+from coterie.machine.dependencies.python_random import sharing_python_states
 from coterie.scripts.adapters.keras.state import keeping_random
 from coterie.scripts.adapters.keras.steps import overrides
 from coterie.scripts.user_loop.group_agent import GroupAgent

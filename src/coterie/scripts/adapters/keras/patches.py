@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.machine.atomic_file import replace_file
+from coterie.machine.files.atomic_file import replace_file
 from coterie.scripts.adapters.keras.failures import offer_plain_run
 from coterie.scripts.adapters.keras.fit import KerasFit
 from coterie.scripts.adapters.keras.loading import loading_repeatably

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from coterie.machine.python_random import write_python_states
-from coterie.machine.torch_device import active_generators
+from coterie.machine.compute.torch_device import active_generators
+from coterie.machine.dependencies.python_random import write_python_states
 from coterie.tasks.keras import KerasNet, global_seed_state, set_global_seed_state, weight_names
 from coterie.training.serialization import copy_to_cpu
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from coterie.errors import JobError
-from coterie.machine.torch_internals import saved_by
+from coterie.machine.dependencies.torch_internals import saved_by
 from coterie.scripts.adapters.patching import announce_batch_size
 from coterie.scripts.adapters.shared_ddp.accumulation import Accumulation, find_accumulation
 from coterie.scripts.adapters.shared_ddp.batches import AllRanksSampler

@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError
-from coterie.machine.torch_internals import NeedsUnscaledGradients
+from coterie.machine.dependencies.torch_internals import NeedsUnscaledGradients
 from coterie.scripts.user_loop.steps.schedules import find_schedulers
 
 REPLACED_ERROR = (

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, DistributedSampler
 
-from coterie.machine.import_hooks import after_import
+from coterie.machine.dependencies.import_hooks import after_import
 from coterie.scripts.adapters.patching import AdaptedScript, Library
 from coterie.scripts.adapters.shared_ddp.batches import global_loader
 from coterie.scripts.adapters.shared_ddp.loop import DdpLoop

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import Work
 
-from coterie.machine.torch_internals import PrivateGroupMethods, hide_from_compiler
+from coterie.machine.dependencies.torch_internals import PrivateGroupMethods, hide_from_compiler
 from coterie.scripts.ranks.backend.choice import COTERIE
 from coterie.scripts.ranks.backend.reductions import Reduction, sum_sparse
 from coterie.scripts.ranks.backend.session import Session

@@ -13,9 +13,9 @@ from typing import Any
 from urllib.parse import parse_qsl, urlparse
 
 from coterie.errors import JobError
-from coterie.machine import torch_internals
-from coterie.machine.addresses import is_wildcard, local_address, peer_endpoint
-from coterie.machine.file_limit import allow_many_connections
+from coterie.machine.dependencies import torch_internals
+from coterie.machine.limits.file_limit import allow_many_connections
+from coterie.machine.network.addresses import is_wildcard, local_address, peer_endpoint
 from coterie.scripts.ranks.backend.choice import COTERIE, GLOO, NCCL, choose_backend
 from coterie.scripts.ranks.backend.group import CoterieGroup
 from coterie.scripts.ranks.backend.session import Session

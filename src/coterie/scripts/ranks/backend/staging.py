@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.machine.torch_internals import awaited
+from coterie.machine.dependencies.torch_internals import awaited
 
 THREAD_SAFE_DEVICES = ("cpu", "cuda")
 

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from coterie.machine.torch_internals import PrivateWorkMethods, hide_from_compiler
+from coterie.machine.dependencies.torch_internals import PrivateWorkMethods, hide_from_compiler
 from coterie.scripts.ranks.backend.staging import Staging
 
 _own_futures: weakref.WeakSet[Any] = weakref.WeakSet()

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from coterie.machine.libraries import library_warning, loaded_libraries
+from coterie.machine.dependencies.libraries import library_warning, loaded_libraries
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import is_dense
 from coterie.scripts.ranks.restore.observe import Training

@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader
 from coterie.agents.runtime.preemption import exit_without_unwinding
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import CheckpointError
-from coterie.machine.open_files import flush_open_files
-from coterie.machine.torch_internals import has_used_join
+from coterie.machine.dependencies.torch_internals import has_used_join
+from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S, Limits
 from coterie.scripts.ranks.contract import RankLink, RankProgress, SnapshotSettings
 from coterie.scripts.ranks.restore.attendant import MEETING_S, Attendant

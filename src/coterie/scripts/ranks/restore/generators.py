@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from coterie.machine.torch_device import AcceleratorGenerator
+from coterie.machine.compute.torch_device import AcceleratorGenerator
 
 GENERATOR_TYPES = (
     torch.Generator,

@@ -21,8 +21,8 @@ from torch.optim.optimizer import (
 )
 from torch.utils.data import DataLoader
 
-from coterie.machine.patching import patched
-from coterie.machine.torch_internals import never_compiled, uncompiled
+from coterie.machine.dependencies.patching import patched
+from coterie.machine.dependencies.torch_internals import never_compiled, uncompiled
 from coterie.scripts.file_layer import Calls, Policy, intercept
 from coterie.scripts.ranks.restore.capture import digest_of, is_dense
 from coterie.scripts.ranks.restore.loops import count_generators

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from coterie.machine.torch_internals import default_store
+from coterie.machine.dependencies.torch_internals import default_store
 from coterie.training.serialization import pack_state, unpack_state
 
 CANCELLED = "null"

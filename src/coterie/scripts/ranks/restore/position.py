@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler
 
-from coterie.machine.torch_internals import tree_leaves
+from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.scripts.ranks.restore.capture import is_dense, sampled_digest
 from coterie.scripts.ranks.restore.generators import GENERATOR_TYPES, global_generators
 from coterie.scripts.ranks.restore.loops import script_frames

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from coterie.machine.patching import patched
+from coterie.machine.dependencies.patching import patched
 from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
 from coterie.scripts.user_loop.state.script_variables import is_own_frame
 

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from coterie.agents.profiling.tensors import tensors_in
 from coterie.errors import JobError
-from coterie.machine.torch_internals import tree_map
+from coterie.machine.dependencies.torch_internals import tree_map
 from coterie.tasks.datasets.passes import seeded_rng
 
 NUM_BATCHES = 10**9

@@ -22,9 +22,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from coterie.machine.parent_process import die_with_parent
-from coterie.machine.torch_device import active_accelerator
-from coterie.machine.torch_internals import tree_map
+from coterie.machine.compute.torch_device import active_accelerator
+from coterie.machine.dependencies.torch_internals import tree_map
+from coterie.machine.processes.parent_process import die_with_parent
 from coterie.tasks.datasets.passes import Streamed
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.tasks.sharing.receiver import locate

@@ -9,7 +9,7 @@ from itertools import pairwise
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from coterie.machine.torch_internals import BatchNorm
+from coterie.machine.dependencies.torch_internals import BatchNorm
 from coterie.scripts.user_loop.batches.batch_order import BatchOrder
 from coterie.scripts.user_loop.batches.read_ahead import (
     BatchTracer,

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.machine.torch_internals import saved_by
+from coterie.machine.dependencies.torch_internals import saved_by
 
 Node = Any
 MEAN_REDUCTION, SUM_REDUCTION = 1, 2  # as torch's loss functions save them

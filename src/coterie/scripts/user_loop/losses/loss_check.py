@@ -17,8 +17,13 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.machine.torch_internals import BatchNorm, result_dtypes, saved_by, uncompiled
-from coterie.machine.torch_modules import base_model
+from coterie.machine.dependencies.torch_internals import (
+    BatchNorm,
+    result_dtypes,
+    saved_by,
+    uncompiled,
+)
+from coterie.machine.dependencies.torch_modules import base_model
 from coterie.scripts.user_loop.losses import autograd_graph as graph
 from coterie.scripts.user_loop.losses.autograd_graph import Node, StandardLoss
 from coterie.scripts.user_loop.losses.cut_trial import (

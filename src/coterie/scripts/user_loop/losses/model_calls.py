@@ -13,8 +13,13 @@ import torch
 from torch import Tensor, nn
 
 from coterie.agents.profiling.tensors import tensors_in
-from coterie.machine.torch_device import fork_random_state
-from coterie.machine.torch_internals import tree_flatten, tree_unflatten, uncompiled, write_count
+from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.dependencies.torch_internals import (
+    tree_flatten,
+    tree_unflatten,
+    uncompiled,
+    write_count,
+)
 from coterie.scripts.user_loop.losses.autograd_graph import Node
 
 TRAINER_COUNT = "num_items_in_batch"  # Trainer passes it to every model that accepts it

@@ -15,7 +15,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from coterie.machine.torch_internals import saved_by
+from coterie.machine.dependencies.torch_internals import saved_by
 from coterie.scripts.user_loop.losses.autograd_graph import (
     LOSS_SCALING,
     SUM_REDUCTION,

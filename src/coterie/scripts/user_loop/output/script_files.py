@@ -16,7 +16,7 @@ from typing import Any
 
 import psutil
 
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.files.atomic_file import atomic_write
 from coterie.scripts.file_layer import Calls, Policy, intercept
 
 

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 
-from coterie.machine.output_capture import NATIVE, capture_output
+from coterie.machine.console.output_capture import NATIVE, capture_output
 from coterie.scripts.user_loop.output.terminal_lines import TerminalLines
 from coterie.transport.control.messages import ScriptOutput
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import JobError
-from coterie.machine.torch_internals import has_tensor_hooks, write_count
+from coterie.machine.dependencies.torch_internals import has_tensor_hooks, write_count
 from coterie.training.checksums import Checksums
 
 EDIT_AFTER_CLIP_ERROR = (

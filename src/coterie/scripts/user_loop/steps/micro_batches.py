@@ -8,7 +8,7 @@ from itertools import pairwise
 
 from torch import Tensor
 
-from coterie.machine.torch_internals import foreach_mul_
+from coterie.machine.dependencies.torch_internals import foreach_mul_
 from coterie.scripts.user_loop.steps.gradient_edits import rescaling
 
 MIN_WEIGHT = 1e-9  # of a batch that its loss has nothing of

@@ -1,0 +1,1 @@
+"""The devices that compute: their kinds, memory, speed, precision and health."""

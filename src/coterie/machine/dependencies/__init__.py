@@ -1,0 +1,1 @@
+"""Imports, inspects and patches other libraries."""

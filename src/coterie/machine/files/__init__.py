@@ -1,0 +1,1 @@
+"""Writes, reads, maps and locks files."""

@@ -1,0 +1,1 @@
+"""This machine as a whole: its identity, its installation, and when it may be used."""

@@ -1,0 +1,181 @@
+"""Finds and ends the agents that a staying machine has started, with all their descendants.
+
+Each agent records itself, so that `coterie pause` needs no help from the process that started it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+
+import psutil
+
+from coterie.errors import EXIT_TERMINATED, JoinError
+from coterie.machine.files.file_locks import lock
+from coterie.machine.host.pause import describe_pause, lending_folder
+from coterie.machine.processes.parent_process import ProcessWatchdog
+from coterie.machine.processes.signals import send_signal
+
+LOAN_VARIABLE = "COTERIE_LOAN"
+OWN_MACHINE_VARIABLE = "COTERIE_ON_POOL_MACHINE"  # Such an agent reads the data itself.
+UMASK_VARIABLE = "COTERIE_UMASK"  # of the submitter
+OWNER_DEADLINE_S = 5.0  # for an agent to save when the machine's owner wants its device
+CLEAN_UP_S = 1.0  # for the processes that an agent leaves behind
+KILL_TIMEOUT_S = 60.0
+POLL_S = 0.05
+
+
+@dataclass(frozen=True)
+class Loan:
+    """What an agent learns from its lender. Its descendants inherit this as a mark."""
+
+    id: str
+    lender_pid: int
+    folder: str
+    title: str  # such as "the job mnist"
+
+    @property
+    def mark(self) -> str:
+        """The value of `LOAN_VARIABLE`."""
+        return json.dumps(asdict(self))
+
+
+class Family:
+    """An agent and its descendants, including those that have lost their parents."""
+
+    def __init__(self, pid: int, loan: Loan) -> None:
+        self.pid = pid
+        self._mark = loan.mark
+        self._known: set[psutil.Process] = set()
+        self._orphaned_s: float | None = None
+        with suppress(psutil.Error):
+            self._known = {psutil.Process(pid)} if pid else set()
+
+    def members(self) -> list[psutil.Process]:
+        """Search all processes for the members that still hold memory."""
+        for pid in psutil.pids():
+            with suppress(psutil.Error, OSError):
+                process = psutil.Process(pid)
+                # The system shows the fork server's variables for an agent that was forked.
+                if self._is_in_session(pid) or process.environ().get(LOAN_VARIABLE) == self._mark:
+                    self._known.add(process)
+        for process in [*self._known]:
+            with suppress(psutil.Error):
+                if process.ppid() not in {each.pid for each in self._known}:
+                    self._known.update(process.children(recursive=True))
+        self._known = set(filter(_holds_memory, self._known))
+        return [*self._known]
+
+    def kill(self) -> None:
+        """Kill all members, and this process last if it is one of them."""
+        for process in sorted(self.members(), key=lambda each: each.pid == os.getpid()):
+            with suppress(psutil.Error):
+                process.kill()
+
+    def clean_up(self) -> bool:
+        """End what remains after the agent's exit, and return whether nothing remains."""
+        members = self.members()
+        if self._orphaned_s is None:
+            self._orphaned_s = time.monotonic()
+            for process in members:  # The resource tracker ignores this, and frees shared memory.
+                with suppress(psutil.Error):
+                    process.terminate()
+        elif members and time.monotonic() > self._orphaned_s + CLEAN_UP_S:
+            self.kill()
+        return not members
+
+    def _is_in_session(self, pid: int) -> bool:
+        return bool(self.pid) and hasattr(os, "getsid") and os.getsid(pid) == self.pid
+
+
+def _holds_memory(process: psutil.Process) -> bool:
+    """Check for a process that runs, or a zombie whose last threads are still ending."""
+    try:
+        if not process.is_running():
+            return False
+        return process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1
+    except psutil.Error:
+        return False
+
+
+def follow_lender() -> None:
+    """If a lender has started this agent, enter its folder, and end with the lender."""
+    if LOAN_VARIABLE not in os.environ:
+        return
+    loan = Loan(**json.loads(os.environ[LOAN_VARIABLE]))
+    follow_umask()
+    if hasattr(os, "setsid"):
+        with suppress(OSError):  # It already leads a session.
+            os.setsid()
+    with suppress(OSError):  # Without the record, the lender still obeys a pause.
+        path = lending_folder() / f"{loan.id}-{os.getpid()}.agent"
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
+        lock(descriptor, waits=True)  # Unlike a process ID, a lock is never reused.
+        os.write(descriptor, json.dumps([os.getpid(), asdict(loan)]).encode())
+    if describe_pause():  # `coterie pause` may have looked for records a moment ago.
+        raise SystemExit(EXIT_TERMINATED)
+    ProcessWatchdog(loan.lender_pid, grace_s=0.0, end=Family(os.getpid(), loan).kill).start()
+    try:
+        os.chdir(loan.folder)
+    except OSError as error:
+        raise JoinError(f"Cannot start an agent in {loan.folder}: {error.strerror}.") from None
+
+
+def follow_umask() -> None:
+    """Create files with the permissions that a direct run would give them."""
+    if UMASK_VARIABLE in os.environ:
+        os.umask(int(os.environ[UMASK_VARIABLE]))
+
+
+def forget(loan: Loan) -> None:
+    """Delete the records of an agent that has ended."""
+    with suppress(OSError):
+        for path in lending_folder().glob(f"{loan.id}-*.agent"):
+            path.unlink()
+
+
+def stop_lent_agents() -> list[tuple[str, bool]]:
+    """End all lent agents, and return for each what it worked for and whether it was killed."""
+    agents = _recorded_agents()
+    families = {loan: Family(processes[0].pid, loan) for loan, processes in agents.items()}
+    for loan, family in families.items():
+        family.members()  # Some descendants can be found only while their parents live.
+        for process in agents[loan]:
+            send_signal(process.pid, signal.SIGTERM)
+    deadline_s = time.monotonic() + OWNER_DEADLINE_S
+    was_killed = dict.fromkeys(families, False)
+    while families:
+        time.sleep(POLL_S)
+        for loan, family in [*families.items()]:
+            if not any(map(_holds_memory, agents[loan])):
+                if family.clean_up():
+                    del families[loan]
+            elif time.monotonic() > deadline_s:
+                was_killed[loan] = True
+                family.kill()
+        if families and time.monotonic() > deadline_s + KILL_TIMEOUT_S:
+            pids = ", ".join(str(p.pid) for each in families.values() for p in each.members())
+            raise JoinError(
+                f"This machine is paused, but the system cannot end these processes: {pids}. Check "
+                "the GPU's driver and the network file systems, or restart the machine."
+            )
+    return [(loan.title, is_killed) for loan, is_killed in was_killed.items()]
+
+
+def _recorded_agents() -> dict[Loan, list[psutil.Process]]:
+    """Return the agents of each loan, which has several if a run has got several GPUs."""
+    agents: dict[Loan, list[psutil.Process]] = {}
+    for path in lending_folder().glob("*.agent"):
+        with suppress(OSError, ValueError, psutil.Error):
+            with path.open("rb") as file:
+                if not lock(file.fileno(), is_shared=True):
+                    pid, fields = json.load(file)
+                    process = psutil.Process(pid)
+                    agents.setdefault(Loan(**fields), []).append(process)
+                    continue
+            path.unlink()
+    return agents

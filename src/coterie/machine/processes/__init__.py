@@ -1,0 +1,1 @@
+"""Starts, forks, watches, signals and ends processes."""
