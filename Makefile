@@ -6,14 +6,15 @@
 #   test-gpu          tests on an emulated GPU, which needs g++
 #   test-smoke        the tests of Ray, clients, trackers and Flower that CI runs
 #   check             formatting, types, imports, doctests and the manual
-#   test-all          every test, in parts that are skipped if they have passed on this commit
+#   test-all          every test, in parts that are skipped if they have passed on this code
+#   release           build a release, if every part has passed on its code
 
 PYTHON ?= $(shell sh .ci/choose-python || echo python3)
 WORKERS ?= 2
 VENV ?= .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.stamp
-SOURCES := src tests docs/conf.py docs/generate.py $(wildcard examples) $(wildcard benchmarks)
+SOURCES := src tests docs/conf.py docs/generate.py .ci/parts $(wildcard examples) $(wildcard benchmarks)
 # Without cached bytecode, each target compiles all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_ADDOPTS := --durations=15 --durations-min=1 $(PYTEST_ADDOPTS)
@@ -37,13 +38,18 @@ END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
 # Each part takes less than 30 minutes. `make test-all PARTS="ray oldest"` runs only some of them.
 LONG_CORE := 1 2 3 4 5
 LONG_LIBRARIES := 1 2 3 4
-PARTS ?= check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
+ALL_PARTS := check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
 	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients applications ray flower containers wine arm \
 	grpc kubernetes unity simulators oldest newest
+PARTS ?= $(ALL_PARTS)
+
+# Each suite also spends so many CPU seconds on costly tests. `CHOOSE=` leaves those out.
+CHOOSE = --choose $(1)
 
 .PHONY: demo setup libraries environments emulated-gpu test test-quick test-core test-libraries
 .PHONY: test-gpu test-long-gpu test-smoke test-trackers test-ray test-oldest test-newest test-check
-.PHONY: test-all list-parts check lint types arrows doctests fmt clean bench bench-ray
+.PHONY: test-all list-parts list-results release
+.PHONY: check lint types arrows doctests fmt clean bench bench-ray
 
 demo: $(READY)
 	$(BIN)/coterie demo
@@ -54,7 +60,7 @@ test: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick $(END_HANGS)
 
 test-core: $(READY)
-	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci --rotate
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci $(call CHOOSE,350)
 
 # These tests run one at a time, because some of them need idle cores.
 test-long-core-%: $(READY)
@@ -73,10 +79,21 @@ test-oldest test-newest: test-%:
 	PYTHON=$(PYTHON) .ci/versions $*
 
 test-all:
-	@.ci/parts $(PARTS)
+	@$(PYTHON) .ci/parts run $(PARTS)
 
 list-parts:
-	@echo $(PARTS)
+	@echo $(ALL_PARTS)
+
+list-results:
+	@$(PYTHON) .ci/parts verify $(ALL_PARTS)
+
+# The docs and the version may have changed since the parts passed, so their checks run again.
+release:
+	@$(PYTHON) .ci/parts release $(ALL_PARTS)
+	$(MAKE) check test
+	$(BIN)/python $(PYTEST) tests/test_docs.py tests/architecture $(PARALLEL) --tier ci --tier long
+	rm -rf build/release && git clone --quiet . build/release
+	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist build/release
 
 # Optional libraries get their own environments, so that the other tests run without them.
 # Each environment also sees the packages of .venv, which saves installing torch again.
@@ -93,11 +110,11 @@ INSTALL_LIBRARIES := $(LIBRARIES)/bin/python -m pip install --quiet --no-build-i
 WITH_LIBRARIES := KERAS_BACKEND=torch HF_HUB_OFFLINE=1 $(LIBRARIES)/bin/python $(PYTEST)
 libraries: $(LIBRARIES)/.stamp
 test-libraries: libraries
-	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier quick --tier ci --rotate
+	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier quick --tier ci $(call CHOOSE,250)
 test-long-libraries-%: libraries
 	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier long --part $*/$(words $(LONG_LIBRARIES))
 test-gpu: libraries
-	$(WITH_LIBRARIES) tests/gpu $(BY_FILE) --tier quick --tier ci --rotate
+	$(WITH_LIBRARIES) tests/gpu $(BY_FILE) --tier quick --tier ci $(call CHOOSE,50)
 test-long-gpu: libraries
 	$(WITH_LIBRARIES) tests/gpu $(BY_FILE) --tier long
 # The tests compile the device when they need it. CI does so earlier, while a core is free.

@@ -55,7 +55,12 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "coterie"))
 
 gc.set_threshold(50_000)  # With the default, garbage collection takes a tenth of the time.
 
-pytest_plugins = ["tests.support.coordinator_harness", "tests.support.costs", "tests.support.tiers"]
+pytest_plugins = [
+    "tests.support.coordinator_harness",
+    "tests.support.costs",
+    "tests.support.history",
+    "tests.support.tiers",
+]
 SOURCES = Path(__file__).parents[1] / "src"
 
 # Samples come from a slow disk: devices are then worth adding up, however few cores there are.

@@ -1,4 +1,4 @@
-# Runs the parts of `make test-all` side by side. A part that has passed on a commit is skipped.
+# Runs the parts of `make test-all` side by side. A part that has passed on this code is skipped.
 name: all
 
 on:
@@ -39,10 +39,12 @@ jobs:
       - if: matrix.part != 'newest'
         uses: actions/cache@v5
         with:
-          path: build/passed
+          path: .ci/passed/${{ matrix.part }}
           key: passed-${{ matrix.part }}-${{ github.sha }}
+      - if: matrix.part == 'newest'
+        run: rm -f .ci/passed/newest
       - uses: ./.github/actions/prepare
-      - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables
+      - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables openssh-server
       - if: matrix.part == 'containers'
         run: sudo apt-get install -y podman runc catatonit netavark aardvark-dns iptables mmdebstrap debian-archive-keyring
       - if: matrix.part == 'wine'

@@ -249,7 +249,8 @@ def test_submitting_a_job_does_not_import_torch() -> None:
 def test_the_changelog_has_this_version() -> None:
     newest = re.search(r"^## \[(.+?)\]", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
     assert newest is not None
-    assert newest[1] == project()["version"]
+    version = project()["version"]
+    assert newest[1] == ("Unreleased" if ".dev" in version else version)
 
 
 def test_every_core_dependency_is_pinned() -> None:

@@ -5,15 +5,19 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from collections import Counter
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support import tiers
+from tests.support import records, tiers
 from tests.support.costs import REFERENCE_S, costs_of
-from tests.support.tiers import ROOT, Case, assign_tiers, divide, has_turn
+from tests.support.reach import marking
+from tests.support.records import ROOT, Case
+from tests.support.selection import Candidate, choose
+from tests.support.tiers import assign_tiers, divide
 
 needs_make = pytest.mark.skipif(not shutil.which("make"), reason="needs make")
 MARKERS = st.frozensets(st.sampled_from(["long", "smoke", "processes"]))
@@ -22,12 +26,11 @@ CASES = st.lists(st.builds(Case, NAMES, MARKERS), unique_by=lambda case: case.na
 
 
 @given(CASES, st.data())
-def test_ci_runs_each_smoke_test_and_something_of_each_file(cases, data):
+def test_ci_runs_each_smoke_test(cases, data):
     costs_s = {case.key: data.draw(st.floats(0, 100)) for case in cases}
     assigned = assign_tiers(cases, costs_s)
     in_ci = {case for case in cases if assigned[case] in ("quick", "ci")}
     assert {case for case in cases if "smoke" in case.markers} <= in_ci
-    assert {case.file for case in cases if "long" not in case.markers} <= {c.file for c in in_ci}
     assert not any(assigned[case] == "quick" for case in cases if "processes" in case.markers)
 
 
@@ -38,11 +41,48 @@ def test_the_cases_of_a_function_fill_the_tiers_in_their_order():
     assert (assigned.count("quick"), assigned[2], assigned[-1]) == (2, "ci", "long")
 
 
-def test_commits_take_turns_with_the_costly_tests():
-    cases = [Case(f"a.py::test_a[{number}]") for number in range(50)]
-    turns = [{case for case in cases if has_turn(case, str(commit))} for commit in range(200)]
-    assert set().union(*turns) == set(cases)
-    assert max(map(len, turns)) < len(cases) / 4
+def test_the_change_comes_first_and_then_the_oldest_pass():
+    common = [Candidate(f"common-{n}", 1, frozenset({"errors.py"}), 50 + n) for n in range(9)]
+    rare = Candidate("rare", 2, frozenset({"errors.py", "lora.py"}), 99)
+    others = [Candidate("new", 1, passed_s=9), Candidate("old", 1, passed_s=1), Candidate("big", 5)]
+    assert choose([*common, *others, rare], 4) == {"rare", "common-0", "old"}
+
+
+def test_every_case_gets_its_turn_although_others_always_run_the_change():
+    passed_s = dict.fromkeys(map(str, range(20)), 0)
+    for now_s in range(1, 21):
+        cases = [
+            Candidate(name, 1, frozenset({"a.py"} if int(name) < 10 else ()), last_s)
+            for name, last_s in passed_s.items()
+        ]
+        chosen = choose(cases, 4)
+        assert len(chosen) == 4
+        passed_s |= dict.fromkeys(chosen, now_s)
+    assert all(passed_s.values())
+
+
+@pytest.mark.processes
+def test_a_file_counts_if_a_crashed_child_ran_it_but_not_if_it_was_only_imported(tmp_path):
+    (tmp_path / "shop").mkdir()
+    for name in "__init__", "called", "imported":
+        (tmp_path / f"shop/{name}.py").write_text("import os\ndef end(): os._exit(1)\n")
+    child = "from shop import called, imported; called.end()"
+    parent = (
+        "import shop, subprocess, sys; from tests.support.reach import take_files;"
+        f"subprocess.run([sys.executable, '-c', {child!r}]); print(take_files(), take_files())"
+    )
+    variables = os.environ | {"PYTHONPATH": str(tmp_path)}
+    with marking(tmp_path / "shop", tmp_path):
+        output = subprocess.check_output([sys.executable, "-c", parent], cwd=ROOT, env=variables)
+    assert output.strip() == b"{'shop/called.py'} set()"
+    assert not [*tmp_path.rglob("*.pyc")]
+
+
+def test_the_records_name_existing_source_files():
+    sources, reach = records.read_reach()
+    missing = [name for name in sources if not (ROOT / name).exists()]
+    assert reach
+    assert len(missing) < len(sources) / 50, "Rename the moved files in tests/reach.tsv."
 
 
 def test_parts_cost_about_the_same():
@@ -95,40 +135,8 @@ def test_the_parts_run_every_tier_of_every_file():
 def test_the_recorded_costs_leave_a_third_of_each_part_for_waiting(suite, num_workers):
     num_parts = make("list-parts").stdout.count(f"long-{suite}")
     long_s = Counter()
-    for key, (_, total_s) in tiers.read_records().items():
+    for key, (_, total_s) in records.read_costs().items():
         folder = key.split("/")[1]
         is_long = key.endswith(" long") or total_s > tiers.CI_ALLOWANCE_S
         long_s[folder if folder in ("libraries", "gpu") else "core"] += total_s * is_long
     assert 0 < long_s[suite] / num_workers / num_parts < 20 * 60, "Add a part in the Makefile."
-
-
-@needs_make
-@pytest.mark.processes
-def test_a_part_is_repeated_unless_it_has_passed_on_this_commit(tmp_path):
-    def git(*words):
-        identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
-        subprocess.run(["git", *identity, *words], cwd=tmp_path, check=True, capture_output=True)
-
-    def run_parts():
-        done = make("test-all", folder=tmp_path)
-        assert done.returncode != 0
-        assert "bad FAILED" in done.stdout
-        return re.findall(r"ran (\w+)", done.stdout)
-
-    (tmp_path / ".ci").mkdir()
-    shutil.copy(ROOT / ".ci/parts", tmp_path / ".ci")
-    (tmp_path / ".gitignore").write_text("build\n")
-    (tmp_path / "Makefile").write_text(
-        "test-all:\n\t.ci/parts bad good\n"
-        "test-bad:\n\t@echo ran bad; false\n"
-        "test-good:\n\t@echo ran good\n"
-    )
-    git("init")
-    git("add", ".")
-    git("commit", "-m", "first")
-    assert [run_parts(), run_parts()] == [["bad", "good"], ["bad"]]
-    (tmp_path / "change").touch()
-    assert run_parts() == ["bad", "good"]
-    git("add", ".")
-    git("commit", "-m", "second")
-    assert [run_parts(), run_parts()] == [["bad", "good"], ["bad"]]

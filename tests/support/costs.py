@@ -63,6 +63,19 @@ def costs_of(log):
     }
 
 
+def files_of(log):
+    """Return the source files that each test in a log, or one of its fixtures, has executed."""
+    lines = [json.loads(line) for line in Path(log).read_text("utf-8").splitlines()]
+    files = defaultdict(set)
+    for line in lines:
+        files[line.get("name")].update(line.get("files", ()))
+    return {
+        line["name"]: files[line["name"]].union(*(files[name] for name in line["fixtures"]))
+        for line in lines
+        if line["kind"] == "test"
+    }
+
+
 class Recorder:
     def __init__(self, log):
         self._log = log

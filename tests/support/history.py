@@ -1,0 +1,146 @@
+"""A pytest plugin that remembers when each case last passed on this machine, and on which code.
+
+The history lies in the user's cache, so that a fresh clone has it too. If `.ci/parts` sets
+TESTED_CODE, cases that have passed on that code and on their present file are not repeated.
+"""
+
+import functools
+import hashlib
+import os
+import sqlite3
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+ENVIRONMENT = Path(sys.prefix).name
+SCHEMA = """
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;
+CREATE TABLE IF NOT EXISTS passes (
+    environment, name, revision, passed_s, code, PRIMARY KEY (environment, name)
+);
+"""
+
+
+class Pass(NamedTuple):
+    revision: str
+    passed_s: float
+
+
+def git(*words):
+    """Return the output of a command, which is empty if there is no git or no such revision."""
+    try:
+        done = subprocess.run(["git", *words], cwd=ROOT, capture_output=True, encoding="utf-8")
+    except OSError:
+        return ""
+    return done.stdout.strip() if done.returncode == 0 else ""
+
+
+@functools.cache
+def changed_since(revision):
+    """Return the files that differ from a revision. An unknown one means the last release."""
+    if not git("rev-parse", "--verify", f"{revision}^{{commit}}"):
+        revision = git("log", "-1", "--format=%H~", "-G^version = ", "--", "pyproject.toml")
+    return frozenset(git("diff", "--name-only", "--no-renames", revision, "--").splitlines())
+
+
+class History:
+    def __init__(self, config):
+        default = Path.home() / ".cache" / "coterie-tests" / "history.sqlite"
+        path = Path(os.environ.get("TEST_HISTORY") or default)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self._database = sqlite3.connect(path, timeout=60, isolation_level=None)
+        self._is_worker = hasattr(config, "workerinput")
+        if not self._is_worker:
+            self._database.executescript(SCHEMA)
+        self._root = config.rootpath
+        self._revision = git("rev-parse", "HEAD")
+        # Neither a test's own pytest nor its `make` may skip anything.
+        self._code = os.environ.pop("TESTED_CODE", "")
+        self._file_digests = {}
+        self._passing = set()
+        self._has_passes = False
+        # All workers must choose the same cases, even if another run writes meanwhile.
+        if self._is_worker:
+            self._code, self._rows = config.workerinput["history"]
+        else:
+            query = "SELECT name, revision, passed_s, code FROM passes WHERE environment = ?"
+            self._rows = self._database.execute(query, [ENVIRONMENT]).fetchall()
+
+    def passes(self):
+        return {name: Pass(revision, passed_s) for name, revision, passed_s, _ in self._rows}
+
+    def _code_of(self, name):
+        file = name.partition("::")[0]
+        if file not in self._file_digests:
+            self._file_digests[file] = hashlib.sha256((self._root / file).read_bytes()).hexdigest()
+        return f"{self._code} {self._file_digests[file][:16]}"
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_configure_node(self, node):
+        node.workerinput["history"] = self._code, self._rows
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node):
+        self._has_passes |= getattr(node, "workeroutput", {}).get("has_passes", False)
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, config, items):
+        if not self._code:
+            return
+        codes = {name: code for name, _, _, code in self._rows}
+        passed = {item for item in items if codes.get(item.nodeid) == self._code_of(item.nodeid)}
+        config.hook.pytest_deselected(items=[*passed])
+        items[:] = [item for item in items if item not in passed]
+        self._has_passes = bool(passed)
+        if self._is_worker:
+            config.workeroutput["has_passes"] = self._has_passes
+
+    def pytest_runtest_logreport(self, report):
+        if self._is_worker:
+            return
+        name = report.nodeid
+        if report.failed:
+            self._passing.discard(name)
+            forget = "DELETE FROM passes WHERE environment = ? AND name = ?"
+            self._database.execute(forget, [ENVIRONMENT, name])
+        elif report.when == "call" and report.passed:
+            self._passing.add(name)
+        elif report.when == "teardown" and name in self._passing:
+            self._has_passes = True
+            code = self._code_of(name) if self._code else None
+            self._database.execute(
+                "INSERT INTO passes VALUES (?, ?, ?, ?, ?) ON CONFLICT (environment, name) DO "
+                "UPDATE SET revision = excluded.revision, passed_s = excluded.passed_s, "
+                "code = coalesce(excluded.code, code)",
+                [ENVIRONMENT, name, self._revision, time.time(), code],
+            )
+
+    def pytest_sessionfinish(self, session, exitstatus):
+        self._database.close()
+        success, no_tests = pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED
+        if self._code and not self._is_worker and exitstatus in (success, no_tests):
+            session.exitstatus = success if self._has_passes else no_tests
+            if not self._has_passes:
+                print("\nEvery test was skipped. CONTRIBUTING.md lists what this part needs.")
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--choose",
+        type=float,
+        default=0,
+        metavar="SECONDS",
+        help="add costly tests for this CPU time, by the change and then by their last pass",
+    )
+
+
+def pytest_configure(config):
+    is_shared = "history" in getattr(config, "workerinput", {})
+    if config.option.choose or os.environ.get("TESTED_CODE") or is_shared:
+        config.pluginmanager.register(History(config), "last-passes")
