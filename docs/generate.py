@@ -24,6 +24,7 @@ from pydantic.fields import FieldInfo
 import coterie
 from coterie import cli, former_names
 from coterie.cli.help_screen import parameter_sections, parameter_term, shown_default
+from coterie.cli.pool.submit import REFUSED_OPTIONS
 from coterie.config.cluster import Cluster
 from coterie.config.fields import CallableRef
 from coterie.config.guest_data import GuestDataFile
@@ -204,6 +205,76 @@ def guest_keys() -> Iterator[str]:
     yield from keys(GuestDataFile)
 
 
+# -- Environment variables -------------------------------------------------------------------------
+
+# tests/test_docs.py compares these names with those in the source.
+VARIABLES = {
+    "Devices and processes": {
+        "COTERIE_DEVICE": "The device of every command, such as `cpu`, also with `join --stay`.",
+        "COTERIE_PRECISION": "The [precision](../guides/machines.md#precision) of language models "
+        "on this machine: `float32`, `bfloat16` or `float16`.",
+        "COTERIE_KERNEL": "The CPU's kernel for [quantised weights]"
+        "(../guides/quantized-models.md): `int8`, `float32` or `portable`.",
+        "COTERIE_FORK": "With `off`, local agents on Linux are not forked from a process that has "
+        "imported PyTorch.",
+        "COTERIE_KEEP_AWAKE": "With `off`, a working machine may sleep.",
+        "COTERIE_LOG": "With `debug`, commands and agents log why they fell back to a slower path.",
+        "COTERIE_HEALTH_FILE": "The file by which `coterie health` sees that a command responds.",
+    },
+    "Networks": {
+        "COTERIE_DISCOVERY": "With `off`, Coterie neither advertises nor searches for runs with "
+        "multicast DNS.",
+        "COTERIE_MODELS_FROM": "With `hub`, a joined machine downloads models itself. The run can "
+        "then use its Hub token for any model.",
+        "COTERIE_DASHBOARD_HOST": "The address on which the dashboard listens.",
+        "COTERIE_DASHBOARD_PORT": "The dashboard's port.",
+        "COTERIE_DASHBOARD_TOKEN": "The dashboard's access token.",
+        "COTERIE_DASHBOARD_TOKEN_FILE": "A file with the dashboard's access token.",
+        "COTERIE_HOST": "The address on which the coordinator of a Slurm job listens.",
+        "COTERIE_PORT": "The port on which the coordinator of a Slurm job listens.",
+    },
+    "Folders": {
+        "COTERIE_POOL": "The folder of the queue, which must be on a local disk. The default is "
+        "`~/.config/coterie/pool`.",
+        "COTERIE_WORKSPACES": "Another place than `~/.config/coterie` for workspaces and their "
+        "caches. Set it for `submit` and `join`.",
+        "COTERIE_MEASUREMENTS": "The folder in which measurements are kept for later runs, or "
+        "`off`. The default is `~/.cache/coterie/measurements`.",
+        "XDG_CONFIG_HOME": "The folder to use in place of `~/.config`.",
+        "XDG_CACHE_HOME": "The folder to use in place of `~/.cache`.",
+    },
+    "Notifications": {
+        "COTERIE_JOB_ID": "The ID of the job for which `coterie pool --notify` runs its command.",
+        "COTERIE_JOB_NAME": "The job's name.",
+        "COTERIE_JOB_STATE": "The state in which the job has ended.",
+        "COTERIE_JOB_REASON": "The reason why the job has ended.",
+        "COTERIE_JOB_FOLDER": "The job's run folder.",
+        "COTERIE_JOB_SWEEP": "The job's sweep, if it has one.",
+    },
+    "Other libraries": {
+        "HF_TOKEN": "The token for private and gated repositories on the Hugging Face Hub. A "
+        "mirror receives it too.",
+        "HF_ENDPOINT": "The URL of a mirror of the Hub. Set it on every machine that downloads.",
+        "HF_HOME": "The folder of the Hub's cache, and of received and converted models.",
+        "HF_ASSETS_CACHE": "A separate folder for received and converted models.",
+        "TORCH_CUDNN_SDPA_DEPRIORITIZED": "With `0`, text models keep cuDNN's attention. Coterie "
+        "otherwise switches it off, because it builds a plan for each new length.",
+        "PYTORCH_ENABLE_MPS_FALLBACK": "Commands set it on macOS, so that missing operators run "
+        "on the CPU.",
+        "OMP_WAIT_POLICY": "It defaults to `PASSIVE` on an overloaded machine.",
+        "THP_MEM_ALLOC_ENABLE": "Commands may set it, so that PyTorch uses huge pages.",
+    },
+}
+
+
+def environment() -> Iterator[str]:
+    yield "# Environment variables"
+    yield "Any other variable that starts with `COTERIE_` is internal."
+    for heading, variables in VARIABLES.items():
+        yield f"## {heading}"
+        yield "\n".join(entry(name, "", text) for name, text in variables.items())
+
+
 # -- Recipes, events, metrics, restrictions and former names ---------------------------------------
 
 
@@ -259,6 +330,18 @@ def event_kinds() -> Iterator[str]:
         )
 
 
+SERVER_METRICS = {
+    "Requests": "`requests_total` by HTTP `code`, and the histogram `request_seconds`",
+    "Tokens": "`prompt_tokens_total`, `cached_tokens_total`, `generated_tokens_total`, "
+    "`drafted_tokens_total`, `accepted_tokens_total`",
+    "Generation": "`waiting_requests`, `running_requests`, and the histogram `first_token_seconds`",
+    "The model": "`batches_total`, `rows_total`, `model_seconds_total`, `waiting_rows`, and "
+    "`model_info` with the `version` of the weights",
+    "Replicas": "`retries_total`, and `replica_answers_total` and `replica_open` for each "
+    "`replica`",
+}
+
+
 def metrics() -> Iterator[str]:
     yield "# Prometheus metrics"
     yield (
@@ -266,6 +349,25 @@ def metrics() -> Iterator[str]:
         "`/metrics`. All have the label `run`, and those of agents also have the label `agent`."
     )
     yield "\n".join(entry(f"coterie_{name}", "", text) for name, text in METRICS.items())
+    yield "## Servers"
+    yield (
+        "The metrics of [`coterie serve`](../guides/serving.md#metrics) also start with "
+        "`coterie_`, and have the label `model`. Several adapters share one label."
+    )
+    yield table(("Subject", "Metrics"), SERVER_METRICS.items())
+    yield (
+        "The model's metrics do not count generated text, and are missing if there are several "
+        "replicas or others may join. With replicas, the metrics of tokens do not count "
+        "`:predict` or `infer`."
+    )
+
+
+POOL_RESTRICTIONS = (
+    f"{', '.join(f'`{each}`' for each in sorted(REFUSED_OPTIONS))}. Remove the option.",
+    "federations. Start them with `coterie federate`.",
+    "servers with several adapters, `--model`, `--use` or `--engine ray`. Run them directly.",
+    "servers, commands, `pause`, `--input` or `--env` on Ray. Start the pool without Ray.",
+)
 
 
 def support() -> Iterator[str]:
@@ -274,10 +376,12 @@ def support() -> Iterator[str]:
         "Coterie reports an error for the combinations below, or a warning for those that are "
         "marked as ignored. A script that shared batches do not support starts again with "
         "[real ranks](../guides/script-modes.md) if it has not taken a step yet. Limits that "
-        "depend on the model or the request are in the guides to "
-        "[split models](../guides/large-models.md), [exports](../guides/using-models.md), "
-        "[integrations](../guides/integrations.md) and [the OpenAI API](../guides/chat.md)."
+        "depend on the model or the request are in the guides, in "
+        "[Limits and special cases](limits.md), and in "
+        "[Special cases in scripts](script-limits.md)."
     )
+    yield "## Jobs in a pool"
+    yield "\n".join(f"- **Not supported:** {text}" for text in POOL_RESTRICTIONS)
     for kind, rows in itertools.groupby(RESTRICTIONS.values(), lambda row: row.kind):
         yield f"## {kind}"
         yield "\n".join(
@@ -313,6 +417,7 @@ PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "job-keys.md": job_keys,
     "cluster-keys.md": cluster_keys,
     "guest-keys.md": guest_keys,
+    "environment.md": environment,
     "recipes.md": recipes,
     "events.md": event_kinds,
     "metrics.md": metrics,

@@ -30,6 +30,13 @@ from tests.support.manual import BLOCK, DOCS, EXAMPLES, ROOT, SOURCES, blocks, i
 PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
 OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "pip", "python", "sbatch", "sky"}
 OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "ollama", "ssh", "systemctl"}
+MAX_WORDS = 58_000
+# Coterie's processes pass these to each other. MODULES is a constant.
+INTERNAL_VARIABLES = """
+    AGENT_IDENTITY BACKUP_MODELS BEGAN_S FOLDER FOUND_DEVICES INTERFACES KEPT_TABLES LENT_GPU LINK
+    LOAN MEMORY_BYTES MODULES ON_POOL_MACHINE PAIRING_PORT RELAUNCH_FILE RELAUNCH_KEY RUN_ADDRESSES
+    SECRETS UMASK VISIT WITHHOLDS_MODELS
+"""
 MINIMAL_JOB = {
     "name": "x",
     "task": {"model": "mine:net", "train": "mine:train", "test": "mine:test"},
@@ -118,6 +125,20 @@ def test_the_reference_is_up_to_date():
     }
 
 
+def test_the_reference_lists_the_variables_of_the_source():
+    name = re.compile(r"COTERIE_(DASHBOARD|[A-Z_]+)")  # The dashboard's names are composed.
+    files = [*SOURCES.rglob("*.py"), *SOURCES.rglob("*.sh")]
+    used = {each for path in files for each in name.findall(path.read_text("utf-8"))}
+    listed = name.findall((DOCS / "reference" / "environment.md").read_text("utf-8"))
+    assert used - set(INTERNAL_VARIABLES.split()) == set(listed)
+
+
+def test_the_manual_is_short():
+    pages = set(DOCS.rglob("*.md")) - set(DOCS.glob("reference/*.md"))
+    num_words = sum(len(page.read_text("utf-8").split()) for page in pages)
+    assert num_words <= MAX_WORDS, "Cut topics or repetition from the manual."
+
+
 # -- Commands, files and snippets ------------------------------------------------------------------
 
 
@@ -202,6 +223,16 @@ def test_weights_and_events_are_read_as_the_guide_says(monkeypatch):
     names = {"model": nn.Sequential(nn.Linear(64, 8), nn.ReLU(), nn.Linear(8, 10))}
     exec(blocks(DOCS / "guides" / "runs.md", "python")[0], names)
     assert names["losses"]
+
+
+def test_the_loops_of_the_guides_train():
+    names = {}
+    script = blocks(DOCS / "guides" / "training-loop.md", "python")[0]
+    exec(script, names)
+    assert names["model"].weight.item() == pytest.approx(2, abs=0.1)
+    loop = blocks(DOCS / "guides" / "script-state.md", "python")[0]
+    exec(script.partition("for epoch")[0] + loop, names)
+    assert len(names["progress"]["weights"]) == 5
 
 
 # -- Tutorials -------------------------------------------------------------------------------------
