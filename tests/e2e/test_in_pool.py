@@ -198,6 +198,7 @@ def test_an_interrupted_script_keeps_its_variables_and_its_folder(desk, tmp_path
     assert not [each for each in moves.logged("warning") if "resume" in each["text"]]
 
 
+@pytest.mark.smoke
 def test_the_files_of_a_script_that_moves_end_in_one_folder(desk):
     moves = Moves(desk)
     run = moves.start_script(SHARED)
