@@ -182,6 +182,6 @@ def test_the_text_of_an_error_stays_in_the_clients_log(caplog):
 
 
 @pytest.mark.skipif(HAS_FLOWER, reason="Flower is installed")
-def test_the_missing_extra_is_named():
-    with pytest.raises(JobError, match=r"coterie\[flower\]"):
+def test_the_missing_package_is_named():
+    with pytest.raises(JobError, match=r"pip install .flwr"):
         flower.client_app()

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.optim import Optimizer
 
+from coterie.config.installed import install_command
 from coterie.errors import CoterieError, JobError, TrainingError
 from coterie.launch.train import train
 from coterie.machine.compute.torch_device import fork_random_state
@@ -32,7 +33,7 @@ try:
     from sklearn.utils.validation import check_is_fitted, check_random_state, validate_data
 except ImportError as error:
     raise CoterieError(
-        "coterie.sklearn needs scikit-learn. Install it with: pip install 'coterie[demo]'"
+        f"coterie.sklearn needs scikit-learn. Install it with: {install_command('sklearn')}"
     ) from error
 
 PREDICT_BATCH_SIZE = 4096

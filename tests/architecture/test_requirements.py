@@ -62,3 +62,22 @@ def test_the_selection_for_other_versions_names_existing_tests():
         for name in names:
             text = (ROOT / path).read_text("utf-8")
             assert re.search(rf"\b(def|class) {name}\b", text), selected
+
+
+def test_nothing_installs_coterie_by_name():
+    """That name on PyPI is not ours. A folder, a wheel or `coterie @ URL` is safe."""
+    with_extras = r"coterie\[[^]]*\](?! ?@)"
+    in_command = (
+        r"\b(pip[3x]?|uv|uv tool) (install|add) ([^\s`&;#]+ )*['\"]?coterie(?![-\w./[]| ?@)"
+    )
+    paths = [*ROOT.glob("Containerfile*"), *ROOT.glob("README*")]
+    for folder in ("src/coterie", "examples", "docs"):
+        suffixes = (".py", ".md", ".yaml", ".sh", ".html", ".ipynb", ".txt")
+        paths += [path for path in (ROOT / folder).rglob("*") if path.suffix in suffixes]
+    found = [
+        f"{path.relative_to(ROOT)}: {line.strip()}"
+        for path in paths
+        for line in path.read_text("utf-8").splitlines()
+        if "coterie" in line and re.search(f"{with_extras}|{in_command}", line)
+    ]
+    assert found == []

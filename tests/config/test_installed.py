@@ -48,10 +48,10 @@ def test_guarded_imports_are_not_needed(tmp_path: Path) -> None:
     check_installed(job(tmp_path))
 
 
-def test_an_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_package_to_install_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(installed.sys, "modules", {})
     monkeypatch.setattr(installed.importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(JobError, match=r"scikit-learn is not .*pip install 'coterie\[demo\]'"):
+    with pytest.raises(JobError, match=r"scikit-learn is not .*pip install .scikit-learn>="):
         check_installed(job(tmp_path, "coterie.tasks.digits:model"))
 
 
@@ -67,3 +67,18 @@ def test_code_that_extends_the_import_path_may_import_from_there(check, line, tm
 def test_a_script_is_not_refused_for_its_imports(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(CODE)
     check_installed(script_job(tmp_path / "train.py", [], {"agents": 2}))
+
+
+@pytest.mark.parametrize(
+    ("package", "expected"),
+    [("peft", '"peft>=1" "absent>=2"'), ("wandb", '"wandb>=3"'), ("timm", "timm")],
+)
+def test_one_command_installs_all_that_a_feature_lacks(monkeypatch, package, expected):
+    extras = {
+        "llm": ["coterie[serve]", "numpy>=1", "peft>=1"],
+        "serve": ["absent>=2"],
+        "track": ["another-tracker>=1", "wandb>=3"],
+    }
+    required = [f"{each}; extra == '{extra}'" for extra in extras for each in extras[extra]]
+    monkeypatch.setattr(installed.importlib.metadata, "requires", lambda name: required)
+    assert installed.install_command(package) == f"pip install {expected}"

@@ -179,8 +179,8 @@ def test_a_refusal_before_the_plan_ends_the_run(harness):
     h = harness(2)
     h.connect("a")
     h.send_hello("b")
-    h.send("b", messages.JobRefused(reason="expected sklearn, found none; install coterie[demo]"))
-    assert h.run.failure == "b: expected sklearn, found none; install coterie[demo]"
+    h.send("b", messages.JobRefused(reason="expected sklearn, found none; install scikit-learn"))
+    assert h.run.failure == "b: expected sklearn, found none; install scikit-learn"
     assert h.messages_of(messages.Stop, to="a")[0].at_once
 
 

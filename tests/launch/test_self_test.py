@@ -62,7 +62,7 @@ def test_a_check_that_needs_an_extra_is_skipped_with_the_remedy(monkeypatch) -> 
     result = CliRunner().invoke(app, ["doctor", "--self-test"])
     assert result.exit_code == 0
     assert "skipped" in result.output
-    assert "pip install 'coterie[llm]'" in result.output
+    assert 'pip install "transformers>=' in " ".join(result.output.split())
 
 
 def test_wrong_and_missing_kernels_fail_the_checks_that_use_them() -> None:

@@ -59,8 +59,8 @@ def test_a_few_steps_reduce_the_loss() -> None:
     assert losses[-1] < losses[0] / 2
 
 
-def test_without_scikit_learn_one_line_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_scikit_learn_one_line_names_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
     digits._split.cache_clear()
     monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
-    with pytest.raises(JobError, match=r"coterie\[demo\]"):
+    with pytest.raises(JobError, match=r"pip install .scikit-learn"):
         digits.train_set()

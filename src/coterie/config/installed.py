@@ -8,7 +8,9 @@ import importlib.metadata
 import importlib.util
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from coterie.config.hub_specs import HubSpec
 from coterie.config.job import Job
@@ -16,6 +18,9 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.trackers import TRACKERS, tracker_names
 from coterie.config.user_code import called_names, changes_imports, read_sources
 from coterie.errors import JobError
+
+if TYPE_CHECKING:
+    from packaging.requirements import Requirement
 
 # For each import name: the name on PyPI, and the extra of Coterie that installs it.
 EXTRAS: dict[str, tuple[str, str]] = {
@@ -46,6 +51,8 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "matplotlib": ("matplotlib", "plots"),
     "peft": ("peft", "llm"),
     "bitsandbytes": ("bitsandbytes", "quantize"),
+    "onnxruntime": ("onnxruntime", "onnx"),
+    "onnxscript": ("onnxscript", "onnx"),
     "openpyxl": ("openpyxl", "tables"),
     "optuna": ("optuna", "sweeps"),
     "orjson": ("orjson", "serve"),
@@ -58,6 +65,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "uvicorn": ("uvicorn", "serve"),
     **{name: (name, "track") for name in TRACKERS},
 }
+INDEPENDENT_EXTRAS = ("libraries", "tasks", "track")  # Each of their packages works alone.
 TASK_EXTRAS = {"images": ["PIL"], "reinforcement": ["gymnasium"], "seq2seq": ["sacrebleu"]}
 REPLICA_PACKAGES = ("orjson", "prometheus_client")
 HUB_MODEL_EXTRAS = ("transformers", "av", "gguf", "jsonschema", "llguidance", "llvmlite")
@@ -88,14 +96,43 @@ def installed_trackers(given: object) -> list[str]:
 def require_package(package: str, user: str, extra: str = "", remedy: str = "") -> None:
     """Raise JobError if a package is not installed. `user` names what needs it.
 
-    `extra` is the extra to recommend if several of them install the package.
+    `extra` is the extra whose packages to recommend, if several of them include this package.
     """
     if _is_installed(package):
         return
-    name, usual_extra = EXTRAS.get(package, (package, ""))
-    wanted = f"'coterie[{extra or usual_extra}]'" if extra or usual_extra else name
-    remedy = remedy or f"Install it with: pip install {wanted}"
+    name, _ = EXTRAS.get(package, (package, ""))
+    remedy = remedy or f"Install it with: {install_command(package, extra)}"
     raise JobError(f"The package {name} is not installed, but {user} needs it. {remedy}")
+
+
+def install_command(package: str, extra: str = "") -> str:
+    """Return the command that installs a package, and the other missing ones of its extra.
+
+    It never names Coterie itself, because that name on PyPI is not ours.
+    """
+    name, usual_extra = EXTRAS.get(package, (package, ""))
+    extra = extra or usual_extra
+    wanted = {name: name}
+    for each in _requirements_of(extra):
+        is_missing = each.extras or not any(importlib.metadata.distributions(name=each.name))
+        if each.name == name or (is_missing and extra not in INDEPENDENT_EXTRAS):
+            wanted[each.name] = f'"{each}"'  # cmd.exe does not accept single quotes.
+    return f"pip install {' '.join(wanted.values())}"
+
+
+def _requirements_of(extra: str) -> Iterator[Requirement]:
+    from packaging.requirements import Requirement
+
+    with suppress(importlib.metadata.PackageNotFoundError):
+        for each in map(Requirement, importlib.metadata.requires("coterie") or ()):
+            if not (each.marker and each.marker.evaluate({"extra": extra})):
+                continue
+            each.marker = None
+            if each.name == "coterie":
+                for included in sorted(each.extras):
+                    yield from _requirements_of(included)
+            else:
+                yield each
 
 
 def _is_installed(package: str) -> bool:
@@ -107,7 +144,7 @@ def _is_installed(package: str) -> bool:
 def install_advice(module: str) -> str:
     """Say how to get a module that a user imports. Anyone may own the package of that name."""
     if module in EXTRAS:
-        return f"Install it with: pip install 'coterie[{EXTRAS[module][1]}]'"
+        return f"Install it with: {install_command(module)}"
     advice = (
         "If the module is yours, add the folder that contains it to PYTHONPATH. Otherwise, install "
         f"the library that provides it for {sys.executable}."

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from coterie.config.installed import install_command
 from coterie.errors import JobError
 from coterie.tasks.multi_task.tables import Table
 
@@ -162,7 +163,7 @@ def _split() -> tuple[TensorDataset, TensorDataset]:
         from sklearn.datasets import load_digits
     except ImportError:
         raise JobError(
-            "The digits dataset needs scikit-learn. Install it with: pip install 'coterie[demo]'"
+            f"The digits dataset needs scikit-learn. Install it with: {install_command('sklearn')}"
         ) from None
     digits = load_digits()
     # RandomState never changes its stream, so the split is equal in all versions of numpy.

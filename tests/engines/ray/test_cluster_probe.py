@@ -139,5 +139,5 @@ def test_a_cluster_that_is_started_here_gets_all_agents_or_is_refused(
 
 def test_without_ray_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_probe, "find_spec", lambda name: None)
-    with pytest.raises(JobError, match=r"not installed\. Run pip install 'coterie\[ray\]'"):
+    with pytest.raises(JobError, match=r"not installed\. Run pip install .ray\[data,serve\]"):
         resolve_ray_job(job())

@@ -135,13 +135,13 @@ def test_a_taken_port_is_refused_before_the_model_loads():
 
 
 @pytest.mark.parametrize("hidden", [["grpc"], ["google", "google.protobuf"]])
-def test_a_missing_package_names_the_extra(monkeypatch, hidden):
+def test_a_missing_package_is_named(monkeypatch, hidden):
     for name in hidden:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setattr(sys, "path", [])
     monkeypatch.setattr("coterie.cli.models.serve.PACKAGES", ())
     check_serve_options(ServeOptions(), 1)
-    with pytest.raises(JobError, match=r"coterie\[grpc\]"):
+    with pytest.raises(JobError, match=r"pip install .?(grpcio|protobuf)"):
         check_serve_options(ServeOptions(grpc_port=0), 1)
 
 

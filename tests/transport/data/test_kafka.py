@@ -16,7 +16,7 @@ MAX_ATTEMPTS = 600  # each waits a little in the library
 @pytest.fixture
 def broker() -> Iterator[str]:
     """The mock broker of librdkafka, on a port of this machine."""
-    library = pytest.importorskip("confluent_kafka", reason="needs coterie[kafka]")
+    library = pytest.importorskip("confluent_kafka", reason="needs confluent-kafka")
     mock = library.Producer({"test.mock.num.brokers": 1, "log_level": 2})
     [found] = mock.list_topics("updates", timeout=10).brokers.values()
     yield f"kafka://{found.host}:{found.port}/updates"
@@ -50,7 +50,7 @@ def test_updates_reach_others_through_a_broker(broker: str) -> None:
 
 @pytest.mark.processes
 def test_an_unreachable_broker_raises_without_waiting() -> None:
-    pytest.importorskip("confluent_kafka", reason="needs coterie[kafka]")
+    pytest.importorskip("confluent_kafka", reason="needs confluent-kafka")
     ann = KafkaTopic("kafka://127.0.0.1:9/updates", "ann")
 
     def refused() -> str:
@@ -68,7 +68,7 @@ def test_a_missing_library_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     import sys
 
     monkeypatch.setitem(sys.modules, "confluent_kafka", None)
-    with pytest.raises(JobError, match="pip install 'coterie\\[kafka\\]'"):
+    with pytest.raises(JobError, match='pip install "confluent-kafka'):
         kafka._import_kafka()
 
 

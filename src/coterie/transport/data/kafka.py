@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from coterie.config.installed import install_command
 from coterie.errors import JobError, JoinError, KnowledgeUpdateError
 
 URL_PREFIX = "kafka://"
@@ -109,7 +110,7 @@ def _import_kafka() -> Any:
         import confluent_kafka
     except ImportError:
         raise JobError(
-            "Kafka needs the package confluent-kafka. Run pip install 'coterie[kafka]', or "
-            "remove knowledge.store from the job."
+            f"Kafka needs the package confluent-kafka. Run {install_command('confluent_kafka')}, "
+            "or remove knowledge.store from the job."
         ) from None
     return confluent_kafka
