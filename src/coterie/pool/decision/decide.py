@@ -47,6 +47,37 @@ class Cost(NamedTuple):
     tie_break: float = 0.0
 
 
+class Urgency(NamedTuple):
+    """The place of a job in the queue. The lowest value gets its devices first."""
+
+    tier: Tier
+    negative_priority: int = 0
+    follows_servers: bool = False
+    left_s: float = 0.0
+    tie_break: int = 0
+
+
+class Offer(NamedTuple):
+    """A device that a job could take. It prefers the cheapest, and then the fastest."""
+
+    cost: Cost
+    negative_speed: float
+
+
+class Dispensability(NamedTuple):
+    """How readily a job gives up one of its devices."""
+
+    is_left_idle: bool
+    negative_speed: float
+    name: str
+
+
+class Move(NamedTuple):
+    estimated_gain: float
+    taker: Forecast
+    returned: str = ""  # the device that the taker gives up in exchange
+
+
 def decide(jobs: Sequence[Demand], devices: Sequence[Device]) -> Decision:
     """Return the devices of each job. Deciding again on that result changes nothing."""
     division = _Division(jobs, devices)
@@ -118,16 +149,22 @@ class _Division:
     def _is_pinned(self, job: Forecast) -> bool:
         return job in self.running and (job.job.is_server or not job.can_resume)
 
-    def _urgency(self, job: Forecast) -> tuple[float, ...]:
+    def _urgency(self, job: Forecast) -> Urgency:
         if self._is_pinned(job):
-            return (Tier.PINNED, job.job.id)
+            return Urgency(Tier.PINNED, tie_break=job.job.id)
         if job in self.turns:
-            return (Tier.HAS_TURN, self.turns.index(job))
+            return Urgency(Tier.HAS_TURN, tie_break=self.turns.index(job))
         left_s = job.left_s
         if job in self.running:
             left_s = left_s / (MARGIN * job.doubt) - 2 * job.start_s
             left_s = left_s if job.is_measured else -MAX_HORIZON_S
-        return (Tier.BY_PRIORITY, -job.job.priority, not job.job.is_server, left_s, job.job.id)
+        return Urgency(
+            Tier.BY_PRIORITY,
+            negative_priority=-job.job.priority,
+            follows_servers=not job.job.is_server,
+            left_s=left_s,
+            tie_break=job.job.id,
+        )
 
     def _find_turns(self) -> list[Forecast]:
         """Return the jobs that go first for a while, because they have waited for too long."""
@@ -158,7 +195,9 @@ class _Division:
         if self._is_fixed(job):
             return list(names)
         declined = job.job.measured.declined
-        ordered = sorted(names, key=lambda n: (declined.get(n) in names, -job.speeds[n], n))
+        ordered = sorted(
+            names, key=lambda n: Dispensability(declined.get(n) in names, -job.speeds[n], n)
+        )
         return _fewest(job, ordered) or ordered
 
     def _release_spare(self, job: Forecast) -> None:
@@ -222,7 +261,7 @@ class _Division:
             and job.can_use(self.devices[name])
             and (cost := self._cost_of_taking(name, job)) is not None
         }
-        others = sorted(costs, key=lambda name: (costs[name], -job.speeds[name]))
+        others = sorted(costs, key=lambda name: Offer(costs[name], -job.speeds[name]))
         for name in _fewest(job, own + others):
             self._give(name, job)
 
@@ -259,7 +298,9 @@ class _Division:
             }
             if not costs:
                 return
-            self._give(min(costs, key=lambda name: (costs[name], -server.speeds[name])), server)
+            self._give(
+                min(costs, key=lambda name: Offer(costs[name], -server.speeds[name])), server
+            )
 
     def _yields(self, holder: Forecast, job: Forecast, name: str) -> bool:
         """Return whether a job gives up a device only so that another one gets faster."""
@@ -292,9 +333,9 @@ class _Division:
                 continue
             holder = self.holders.get(name)
             moves = self._promising_moves(name, takers, movable)
-            values = [self._value_of_move(name, *move) for move in moves]
+            values = [self._value_of_move(name, move.taker, move.returned) for move in moves]
             if max(values, default=0.0) > 0:
-                job, returned = moves[values.index(max(values))]
+                _, job, returned = moves[values.index(max(values))]
                 self._give(name, job)
                 movable.discard(name)
                 if returned:
@@ -302,7 +343,7 @@ class _Division:
 
     def _promising_moves(
         self, name: str, takers: Sequence[Forecast], movable: Collection[str]
-    ) -> list[tuple[Forecast, str]]:
+    ) -> list[Move]:
         """Return the jobs that could gain most from a device, and what they would return for it."""
         holder = self.holders.get(name)
         price = 0.0  # the holder's weighted loss for each unit of speed
@@ -321,16 +362,16 @@ class _Division:
             surplus = self.weights[job] - price
             may_add = len(names) < job.max_devices
             if may_add and (can_spare or (holder and self._yields(holder, job, name))):
-                moves.append((surplus * speed * job.gain(name), job, ""))
+                moves.append(Move(surplus * speed * job.gain(name), job))
             slowest = min(names, key=job.speeds.__getitem__)
             may_return = slowest in movable or not (holder or job.is_measured)
             is_upgrade = may_return and speed > MARGIN * job.speeds[slowest]
             if is_upgrade and (holder or not may_add):
-                moves.append((surplus * (speed - job.speeds[slowest]), job, slowest))
-        moves = [move for move in moves if move[1].can_use(self.devices[name])]
+                moves.append(Move(surplus * (speed - job.speeds[slowest]), job, slowest))
+        moves = [move for move in moves if move.taker.can_use(self.devices[name])]
         if holder is not None:
-            moves = sorted(moves, key=lambda move: -move[0])[:MAX_MOVES]
-        return [move[1:] for move in moves]
+            moves = sorted(moves, key=lambda move: -move.estimated_gain)[:MAX_MOVES]
+        return moves
 
     def _value_of_move(self, name: str, job: Forecast, returned: str) -> float:
         """Return the weighted work that is gained if a job takes a device, and may return one."""

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie.config.best_metric import BestMetric
 from coterie.config.yaml_io import read_yaml
@@ -36,6 +36,14 @@ class Scores:
     @property
     def has_diverged(self) -> bool:
         return bool(self.history) and math.isnan(self.history[-1])
+
+
+class Standing(NamedTuple):
+    """The place of a trial in its sweep. The lowest value ranks first."""
+
+    is_unranked: bool
+    lacks_score: bool
+    loss: float
 
 
 def metric_of(trial: Entry) -> BestMetric:
@@ -116,7 +124,9 @@ def ranking(trials: Sequence[Entry]) -> dict[str, Any]:
     best = metric_of(trials[0])
     sign = 1 if best.is_lower_better else -1
     rows = [_row(each, read_scores(each, best)) for each in trials]
-    rows.sort(key=lambda r: (r["state"] != "done", r["score"] is None, sign * (r["score"] or 0)))
+    rows.sort(
+        key=lambda r: Standing(r["state"] != "done", r["score"] is None, sign * (r["score"] or 0))
+    )
     rows = [row | {"rank": n if row["state"] == "done" else None} for n, row in enumerate(rows, 1)]
     return {
         "sweep": trials[0].submission.sweep,
