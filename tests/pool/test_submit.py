@@ -225,3 +225,16 @@ def test_python_submits_commands_and_jobs(project):
         coterie.submit("train", "job.yaml", "--bogus")
     with pytest.raises(coterie.JobError, match="module:function"):
         coterie.submit("finetune", "model", "data.jsonl", "--reward", len)
+
+
+@pytest.mark.parametrize("words", ["export trained --to onnx", "run shop.py {outside}"])
+def test_a_job_that_must_stay_here_is_refused_for_other_machines(project, tmp_path_factory, words):
+    (outside := tmp_path_factory.mktemp("outside") / "data.csv").write_text("1")
+    words = [word.format(outside=outside) for word in words.split()]
+    command("submit", "train", "job.yaml", "--set", "name=trained")
+    Queue().set_fact("devices", [{"name": n, "is_own": n == "desk"} for n in ("desk", "laptop")])
+    before = {*Path("runs").iterdir()}
+    assert "remove --on" in command("submit", "--on", "laptop", *words, code=2)["error"]
+    assert {*Path("runs").iterdir()} == before
+    command("submit", "--on", "laptop", "--on", "desk", *words)
+    command("submit", "--on", "laptop", "train", "job.yaml")

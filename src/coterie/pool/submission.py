@@ -34,7 +34,7 @@ from coterie.runs.log.event_log import WARNING_PREFIX, count_events
 from coterie.runs.log.event_text import printable
 from coterie.transport.fetch.shared_folder import name_files
 from coterie.workspaces.roles import CODE, is_code
-from coterie.workspaces.tree import SNAPSHOT_NAME
+from coterie.workspaces.tree import SNAPSHOT_NAME, path_of
 
 
 @dataclass(frozen=True)
@@ -49,6 +49,7 @@ class Request:
     is_command: bool = False
     is_resumable: bool = False
     obstacle: str = ""  # why the job stays on this machine
+    excludes_home: bool = False  # whether --on names only other machines
     awaits_jobs: bool = False  # which may have yet to write its data
     consent: Consent = field(default_factory=Consent)
     on_frozen: Callable[[Job, Frozen], object] = lambda job, frozen: None
@@ -61,6 +62,13 @@ class Request:
         if self.obstacle:
             frozen = replace(
                 frozen, plan=frozen.plan.model_copy(update={"obstacle": self.obstacle})
+            )
+        if self.excludes_home and frozen.plan.obstacle:
+            if frozen.plan.snapshot:
+                shutil.rmtree(path_of(frozen.plan.snapshot), ignore_errors=True)
+            raise JobError(
+                "This job can run only on the pool's own machine, which --on excludes. "
+                f"{frozen.plan.obstacle} To run it here, remove --on."
             )
         self.on_frozen(jobs[0], frozen)
         return frozen.with_extras([*task_extras(jobs[0])])

@@ -337,10 +337,15 @@ def _request(
         score_file=options.score_file,
         is_command=is_command,
         is_resumable=options.resumable,
+        excludes_home=bool(options.on) and _own_names(queue).isdisjoint(options.on or ()),
         awaits_jobs=bool(options.after),
         consent=consent,
         on_frozen=lambda job, frozen: offered.extend(describe_offer(job, frozen)),
     )
+
+
+def _own_names(queue: Queue) -> set[str]:
+    return {device["name"] for device in queue.devices() if device["is_own"]}
 
 
 def _check_machines(queue: Queue, names: Sequence[str]) -> None:
