@@ -36,7 +36,8 @@ def test_a_prompt_without_a_reward_is_skipped_and_counted(root, threads):
     steps = events_of(result, "responses")
     num_prompts = sum(each["skipped"] for each in steps) // GRPO["group_size"]
     assert (result.exit_code, num_prompts >= 3) == (0, True)
-    assert f"Skipped {num_prompts} of 6 prompts" in events_of(result, "warning")[-1]["text"]
+    warnings = " ".join(each["text"] for each in events_of(result, "warning"))
+    assert f"Skipped {num_prompts} of 6 prompts" in warnings
     judged = next(each for each in steps if each["reward"])
     assert judged["rewards"] == dict.fromkeys(["reward_odd", "reward_odd_2"], 2 * judged["reward"])
     with pytest.raises(JobError, match="can neither run nor queue it"):

@@ -228,7 +228,10 @@ def test_equal_rewards_and_cut_responses_are_reported_before_the_first_step(root
 @pytest.mark.parametrize("reward", ["falling", "same"])
 def test_a_run_that_does_not_improve_the_model_says_so(root, threads, reward):
     task = {"grpo": GRPO | {"rewards": [f"rewards.py:{reward}"]}, "validation": 0.3}
-    (entry,) = train(root, task, until={"steps": 1}).summary["baseline"]
+    result = train(root, task, until={"steps": 1})
+    warnings = " ".join(each["text"] for each in events_of(result, "warning"))
+    assert ("The base model has a better `reward`" in warnings) == (reward == "falling")
+    (entry,) = result.summary["baseline"]
     assert "no better than the base model: its `reward`" in entry["warning"]
 
 

@@ -100,9 +100,11 @@ def test_a_second_answer_is_reported(notes):
     assert "not used for training: output." in notes("grpo", {"output": "B"})
 
 
-def test_a_pair_has_no_single_response(notes):
-    with pytest.raises(JobError, match="which a pair does not have"):
-        notes("dpo", {"reply": "C"}, columns={"response": "reply"})
+@pytest.mark.parametrize("role", ["response", "text"])
+def test_a_pair_has_no_single_response(notes, role):
+    said = notes("dpo", {"reply": "C"}, columns={role: "reply"})
+    assert "which a pair does not have" in said
+    assert "not used for training: reply." in said
 
 
 def test_the_length_limit_does_not_silently_shorten_responses(notes):

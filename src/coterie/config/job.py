@@ -26,6 +26,7 @@ from coterie.config.fields import (
     omitted_if_none,
     with_short_form,
 )
+from coterie.config.former_jobs import current_path, hash_federated_ids
 from coterie.config.knowledge import KnowledgeSettings, check_separate, check_zero_priority
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
@@ -524,8 +525,9 @@ def load_job(path: str | Path, overrides: Sequence[str] = ()) -> Job:
     path = Path(path)
     if path.suffix == ".py":
         raise JobError(f"{path} is a script, not a job file. Start it with: coterie run {path}")
-    data = read_mapping(path, "job")
+    data = read_mapping(current_path(path), "job")
     data = with_overrides(data, overrides)
+    hash_federated_ids(data)
     data["root"] = str((path.parent / str(data.get("root") or ".")).resolve())
     return parse_job(data, " with --set ".join((str(path), *overrides)))
 

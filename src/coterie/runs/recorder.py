@@ -366,7 +366,7 @@ class RunRecorder:
         is_ok = not failure and reason != INTERRUPTED
         if summary is not None:
             if is_ok and self._job and self._job.task:
-                summary.baseline = [*compare_with_baselines(self._job, self.folder)]
+                summary.baseline = [*compare_with_baselines(self._job, self.folder, self.warn)]
             weights = weights_summary(self._job, self.folder, saved) if self._job else {}
             path = str(saved) if saved else None
             results = self.log(

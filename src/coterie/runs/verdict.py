@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +27,13 @@ REMEDIES = {
 }
 
 
-def compare_with_baselines(job: Job, run: Path) -> Iterator[dict[str, Any]]:
-    """Yield an entry of the summary's `baseline` for each task that has one."""
+def compare_with_baselines(
+    job: Job, run: Path, warn: Callable[[str], None] | None = None
+) -> Iterator[dict[str, Any]]:
+    """Yield an entry of the summary's `baseline` for each task that has one.
+
+    `warn` is called if a base model beats its fine-tuning, since programs watch for that event.
+    """
     assert job.task is not None
     students = job.task.students if isinstance(job.task, SeparateSpec) else {}
     baselines: dict[str, BaselineScores] = {}
@@ -55,6 +61,11 @@ def compare_with_baselines(job: Job, run: Path) -> Iterator[dict[str, Any]]:
             for metric in [each for each in wanted if each in values and each in metrics][:1]:
                 score = BestScore(metric, metrics[metric], wanted[metric], {}, 0, 0)
                 value = (min if score.is_lower_better else max)(values[metric])
+                if warn and name == BASE_MODEL and replace(score, value=value).beats(score.value):
+                    warn(
+                        f"The base model has a better `{metric}` ({value:.4g}) than the trained "
+                        "model."
+                    )
                 entry = {"task": task, "name": name, "metric": metric, "value": value}
                 yield entry | {"warning": _warning(job, task, name, score, value)}
 

@@ -56,12 +56,13 @@ def test_small_data_files_reach_the_coordinator_and_the_agents(tmp_path):
         ("parts", "parts/a.txt", 1 << 20),
     ],
 )
-def test_other_data_is_refused_with_options_that_work(tmp_path, name, file, num_bytes):
+def test_other_data_gets_a_warning_with_options_that_work(tmp_path, name, file, num_bytes):
     (folder := tmp_path / "job").mkdir()
     job = table_job(folder, {file: bytes(num_bytes)})
-    done = run_deploy("kubernetes", job, "--out", tmp_path / "out", f"--set=task.train={name}")
-    said = " ".join(done.output.split())
-    assert (done.exit_code, (tmp_path / "out").exists()) == (2, False)
+    options = f"--set=task.train={name}", "--memory=1Gi"
+    done = run_deploy("kubernetes", job, "--out", tmp_path / "out", *options)
+    assert done.exit_code == 0
+    (said,) = [line for line in done.output.splitlines() if "unless your image" in line]
     assert f"`task.train` names {name}" in said
     assert "--code image" in said
     objects = generate(tmp_path / "out", job, said.rpartition(": ")[2].replace("CLAIM", "sets"))

@@ -76,9 +76,7 @@ def write_deployment(
     if isinstance(work, Training) and options.code == "files":
         try:
             data = _read_data(work.job)
-        except _DataDoesNotFitError as error:
-            if not options.image:  # The user's own image may have the data.
-                raise
+        except _DataDoesNotFitError as error:  # The user's image may have the data, under any name.
             work = replace(work, data_problem=str(error))
     settings = _settings(replace(options, name=name, image=image), {**sources, **data}, needs)
 

@@ -17,11 +17,10 @@ from coterie.cli.output import (
     RunsFolder,
     command_output,
     complete_run,
-    find_run,
     runs_in,
 )
 from coterie.errors import JobError
-from coterie.runs.folder.find_run import is_run
+from coterie.runs.folder.find_run import find_run, is_run
 from coterie.runs.log.shown_metrics import shown_metrics
 
 app = typer.Typer(cls=Group, invoke_without_command=True)

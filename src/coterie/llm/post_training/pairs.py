@@ -14,7 +14,6 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import DataSource, reading
 from coterie.data.progress import progress
-from coterie.errors import JobError
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate
 from coterie.llm.chat.template_options import Options, check_options
 from coterie.llm.post_training.pair_forms import pair_headers, parse_pair, split_rejected
@@ -75,13 +74,16 @@ def load_pairs(
     Raises:
         JobError: If a file cannot be read, or has a bad record.
     """
-    if roles := spec.columns.keys() & {"response", "text"}:
-        raise JobError(
-            f"--columns names the part `{min(roles)}`, which a pair does not have. Name its "
-            "responses with chosen=NAME,rejected=NAME."
-        )
+    ignored = spec.columns.keys() & {"response", "text"}
+    columns = {role: name for role, name in spec.columns.items() if role not in ignored}
+    spec = spec.model_copy(update={"columns": columns})
     headers = pair_headers(spec.chat_options)
     reader = RecordReader[list[Parsed]](spec, root, headers, has_vision, evaluated)
+    for role in sorted(ignored):
+        reader.notes.append(
+            f"--columns names the part `{role}`, which a pair does not have, so it is ignored. "
+            "Name the responses with chosen=NAME,rejected=NAME."
+        )
 
     def flattened(file: DataFile, records: list[list[Parsed]]) -> tuple[DataFile, list[Parsed]]:
         several = [pairs[0][0].place for pairs in records if len(pairs) > 1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -37,6 +38,21 @@ def find_run(run: str, runs: Path, is_suggested: Callable[[Path], bool] = bool) 
         f"The newest runs there are {newest}." if newest else "There are no runs there. Set --runs."
     )
     raise JobError(f"{run!r} is neither a run folder nor the name of a run in {runs}. {hint}")
+
+
+def current_name(run: str, runs: Path) -> str:
+    """Translate the name or path that a run would have had before 0.13, if nothing else has it.
+
+    Commands that delete or stop a run must not use this.
+    """
+    from coterie.config.former_jobs import current_path
+
+    if os.path.lexists(run) or not run:
+        return run
+    path = Path(run)
+    if path.name == run:
+        return current_path(runs / run).name
+    return run if (found := current_path(path)) == path else str(found)
 
 
 def is_run(run: str, runs: Path) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Annotated, Any, NotRequired
 
@@ -17,7 +17,7 @@ from pydantic import Field, TypeAdapter, ValidationError, with_config
 from typing_extensions import TypedDict
 
 from coterie.config.validation import quoted_value
-from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec, as_objects
 from coterie.serving.http.body import Body
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import (
@@ -130,6 +130,7 @@ class InferPlan:
     outputs: tuple[_Output, ...]
     binary_bytes: int
     is_all_binary: bool  # If true, the response's JSON depends only on types and shapes.
+    categories: frozenset[str] = frozenset()  # the inputs that are categorical columns
 
     def arrays(self, body: Body, start: int) -> dict[str, Array]:
         """Return the inputs, reading binary ones from `start` in the body."""
@@ -144,8 +145,17 @@ class InferPlan:
             if (array := each.array) is None:
                 place = start + each.start, start + each.stop
                 array = array_from_binary(body, place, each.spec.datatype, each.shape, each.field)
+            if each.spec.name in self.categories and each.spec.datatype != "BYTES":
+                array = _as_categories(array, each.field)
             arrays[each.spec.name] = array
         return arrays
+
+
+def _as_categories(numbers: Array, field: str) -> Array:
+    """Write numbers as the cells of a table, in which NaN is a missing value."""
+    if numbers.dtype.kind == "f" and (abs(numbers) >= 2**53).any():
+        raise Refusal(400, f"{field} has an ID that FP64 may have rounded. Send it as BYTES.")
+    return as_objects("" if math.isnan(n) else str(n).removesuffix(".0") for n in numbers.tolist())
 
 
 class OpenInference:
@@ -153,6 +163,8 @@ class OpenInference:
 
     def __init__(self, model: ServedModel, outputs: Sequence[TensorSpec] = ()) -> None:
         self._forms = input_forms(model)
+        columns = getattr(getattr(model, "preprocessing", None), "encoding", ())
+        self._categories = frozenset(each.name for each in columns if each.kind == "category")
         self._outputs = {spec.name: spec for spec in outputs or model.outputs}
         self._class_names = model.class_names
         self._head = {"model_name": model.name, "model_version": model.version}
@@ -260,7 +272,7 @@ class OpenInference:
         name = request.get("id", "")
         wanted = self._wanted(request)
         is_all_binary = not name and all(each.is_binary and not each.num_classes for each in wanted)
-        return InferPlan(name, tuple(inputs), wanted, end, is_all_binary)
+        return InferPlan(name, tuple(inputs), wanted, end, is_all_binary, self._categories)
 
     def _input(
         self, given: InferInput, specs: dict[str, TensorSpec], field: str, start: int
@@ -273,6 +285,8 @@ class OpenInference:
                 f"{field}.name must be {_listed(specs, ' or ')}, not "
                 f"{quoted_value(given['name'])}.",
             )
+        if spec.name in self._categories and given["datatype"] in ("FP64", "INT32", "INT64"):
+            spec = replace(spec, datatype=given["datatype"])
         if given["datatype"] != spec.datatype:
             raise Refusal(
                 400,
