@@ -18,6 +18,7 @@ import pytest
 from coterie.former_modules import MODULES as FORMER_MODULES
 from tests.support.source_tree import MODULES, ROOT, SRC, dotted, imports, nodes, tree
 
+pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 MAX_FUNCTION_LINES = 80
 MAX_ARGUMENTS = 7
 

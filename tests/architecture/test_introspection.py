@@ -10,6 +10,7 @@ import pytest
 from tests.support.source_tree import MODULES, dotted, imports, nodes, tree
 
 # A name with a dot is a module's function. Other names are modules or attributes.
+pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 SIGNS = {
     "source": {"ast", "linecache", "tokenize", "inspect.getsource", "inspect.getsourcelines"},
     "bytecode": {"dis", "co_names", "co_varnames", "co_consts", "co_code"},

@@ -18,6 +18,7 @@ from coterie.config.cluster import Cluster
 from coterie.config.job import Job
 from coterie.config.use_spec import UseSpec
 
+pytestmark = pytest.mark.smoke  # No record shows which files these tests read.
 SOURCES = Path(__file__).resolve().parents[2] / "src" / "coterie"
 FILLED_IN = "\ufffc"  # stands for the expressions of an f-string
 FORMAT_NAMES = ("coterie checkpoint", "coterie secure")  # these strings label stored data

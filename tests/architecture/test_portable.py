@@ -83,6 +83,7 @@ def unportable_names(root):
     return found
 
 
+@pytest.mark.smoke
 def test_only_the_portable_layer_uses_what_windows_lacks():
     words = POSIX_MODULES | LACKING | DIFFERENT | STARTERS | METHODS | ARGUMENTS
     words |= {f"from {module} import" for module in POSIX_NAMES}

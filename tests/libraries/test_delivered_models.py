@@ -42,7 +42,8 @@ def test_text_with_a_pretrained_encoder():
     write_rows("note", "city", "answer")
     options = "--model base --epochs 8 --set optimizer.with.lr=0.01"
     summary = train(f"train rows.csv --label answer --validation held.csv {options}")
-    check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES))
+    refused = {"huggingface": "no class for the head"}
+    check_row("rows", best_metrics(summary), Rows("held.csv", "answer", CLASSES), refused=refused)
 
 
 def test_images_with_a_pretrained_model():

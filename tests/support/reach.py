@@ -18,10 +18,13 @@ CHECKED_HASH_FLAGS = (0b11).to_bytes(4, "little")  # PEP 552
 PROLOGUE = """
 import builtins, mmap, os
 builtins.__reach_files__ = {names!r}
+class Marks(mmap.mmap):
+    def __reduce__(self):  # dill pickles the builtins.
+        return bytearray, ({size},)
 try:
     with open(os.path.join({folder!r}, os.environ.get("PYTEST_XDIST_WORKER", "main")), "a+b") as f:
         f.truncate({size})
-        builtins.__reach__ = mmap.mmap(f.fileno(), {size})
+        builtins.__reach__ = Marks(f.fileno(), {size})
 except OSError:
     builtins.__reach__ = bytearray({size})
 """

@@ -335,7 +335,7 @@ class Job(JobSection):
     whereas NCCL and knowledge updates on Kafka never are."""
     share_data: Flag | None = None
     """Whether to send samples to agents on other machines that lack the data. By default, samples
-    are sent only if the run is started with `--invite`."""
+    are sent only in a pool, or if the run is started with `--invite`."""
     data_cache: Size | None = None
     """The memory in which an agent keeps the samples that it has received, such as `4GB`. The
     default is a tenth of its free memory, but at most 1 GiB."""

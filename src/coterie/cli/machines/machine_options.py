@@ -54,7 +54,8 @@ class MachineOptions:
         bool | None,
         typer.Option(
             "--share-data/--no-share-data",
-            help="Send samples to agents that lack the data. This is the default with `--invite`.",
+            help="Send samples to agents that lack the data. This is the default with `--invite` "
+            "and in a pool.",
             show_default=False,
         ),
     ] = None

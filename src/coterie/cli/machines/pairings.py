@@ -21,7 +21,7 @@ def pairings(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """List or revoke the pairings of machines that stay.
+    """List or revoke the pairings of this machine.
 
     `coterie join --stay` pairs a machine with the owner of a run. Either side can revoke that.
 

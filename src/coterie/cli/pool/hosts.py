@@ -5,20 +5,75 @@ from __future__ import annotations
 import ipaddress
 import shlex
 from contextlib import suppress
-from typing import Annotated
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated
 from urllib.parse import urlsplit
 
 import typer
 
 import coterie
 from coterie.cli.machines.machine_options import YieldAbove
+from coterie.cli.option_groups import expand_options
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import JobError
 from coterie.machine.compute.gpu_use import YIELD_ABOVE, check_share
 
+if TYPE_CHECKING:
+    from coterie.pool.hosts.records import Host
+
 STILL_BILLED = "The machine is billed until you shut it down."
 
 
+@dataclass(frozen=True)
+class HostOptions:
+    """The options of `pool add`."""
+
+    name: Annotated[
+        str,
+        typer.Option("--name", metavar="NAME", help="Its name in the pool. Defaults to the host."),
+    ] = ""
+    python: Annotated[
+        str, typer.Option(metavar="PATH", help="The interpreter with PyTorch on that machine.")
+    ] = ""
+    folder: Annotated[
+        str,
+        typer.Option(
+            metavar="PATH",
+            help="Where to keep the installation and the jobs' files on that machine. Defaults to "
+            "`~/.local/share/coterie`.",
+        ),
+    ] = ""
+    env: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=VALUE", help="A variable for that machine. Can be repeated."),
+    ] = None
+    memory: Annotated[
+        str, typer.Option(metavar="SIZE", help="Lend at most this much memory, such as `8GB`.")
+    ] = ""
+    threads: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="The number of threads of each agent.")
+    ] = None
+    pause_when: Annotated[
+        str, typer.Option(metavar="COMMAND", help="Pause while this shell command succeeds there.")
+    ] = ""
+    yield_above: YieldAbove = YIELD_ABOVE
+    rented: Annotated[
+        bool, typer.Option("--rented", help="Use it only for jobs that name it with `--on`.")
+    ] = False
+    when_idle: Annotated[
+        str,
+        typer.Option(
+            metavar="COMMAND",
+            help="Run this shell command there once the machine has had no job or no tunnel for "
+            "`--idle-minutes`.",
+        ),
+    ] = ""
+    idle_minutes: Annotated[
+        float, typer.Option(metavar="N", min=0.1, help="The time until `--when-idle` runs.")
+    ] = 15
+
+
+@expand_options(HostOptions)
 def add(
     destination: Annotated[
         str,
@@ -27,49 +82,7 @@ def add(
             help="The machine as `ssh` takes it: an alias, `USER@HOST` or `ssh://USER@HOST:PORT`.",
         ),
     ],
-    name: Annotated[
-        str,
-        typer.Option("--name", metavar="NAME", help="Its name in the pool. Defaults to the host."),
-    ] = "",
-    python: Annotated[
-        str, typer.Option(metavar="PATH", help="The interpreter with PyTorch on that machine.")
-    ] = "",
-    folder: Annotated[
-        str,
-        typer.Option(
-            metavar="PATH",
-            help="Where to keep the installation and the jobs' files on that machine. Defaults to "
-            "`~/.local/share/coterie`.",
-        ),
-    ] = "",
-    env: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NAME=VALUE", help="A variable for that machine. Can be repeated."),
-    ] = None,
-    memory: Annotated[
-        str, typer.Option(metavar="SIZE", help="Lend at most this much memory, such as `8GB`.")
-    ] = "",
-    threads: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="The number of threads of each agent.")
-    ] = None,
-    pause_when: Annotated[
-        str, typer.Option(metavar="COMMAND", help="Pause while this shell command succeeds there.")
-    ] = "",
-    yield_above: YieldAbove = YIELD_ABOVE,
-    rented: Annotated[
-        bool, typer.Option("--rented", help="Use it only for jobs that name it with `--on`.")
-    ] = False,
-    when_idle: Annotated[
-        str,
-        typer.Option(
-            metavar="COMMAND",
-            help="Run this shell command there once the machine has had no job or no tunnel for "
-            "`--idle-minutes`.",
-        ),
-    ] = "",
-    idle_minutes: Annotated[
-        float, typer.Option(metavar="N", min=0.1, help="The time until `--when-idle` runs.")
-    ] = 15,
+    options: HostOptions,
     as_json: AsJson = False,
 ) -> None:
     """Install Coterie on a machine through SSH, and add it to the pool.
@@ -80,33 +93,10 @@ def add(
         coterie pool add cloud --rented --when-idle 'sudo poweroff'
     """
     with command_output(as_json) as write_output:
-        from coterie.machine.compute.memory_limit import parse_size
         from coterie.pool.hosts import installation
-        from coterie.pool.hosts.records import Host
         from coterie.pool.queue import Queue
-        from coterie.transport.control.admission import to_agent_name
 
-        if name and to_agent_name(name) != name:
-            raise JobError("A machine's name has up to 64 letters, digits, dots and hyphens.")
-        if not all(each.find("=") > 0 for each in env or ()):
-            raise JobError("--env needs a name and a value, as in --env CUDA_VISIBLE_DEVICES=0.")
-        check_share(yield_above)
-        if memory:
-            parse_size(memory)
-        limits = {"memory": memory, "threads": threads}
-        wanted = Host(
-            name=name or to_agent_name(_host_name(destination)),
-            destination=destination,
-            python=python,
-            folder=folder,
-            is_rented=rented,
-            when_idle=when_idle,
-            idle_s=60 * idle_minutes,
-            pause_when=pause_when,
-            yield_above=yield_above,
-            arguments=[f"--{option}={value}" for option, value in limits.items() if value],
-            variables=dict(each.split("=", 1) for each in env or ()),
-        )
+        wanted = _wanted_host(destination, options)
         try:
             installation.check_pool(queue := Queue())
             host = installation.complete(queue, wanted)
@@ -114,16 +104,44 @@ def add(
             host = installation.install(queue, host)
             labels = [each["label"] for each in installation.await_devices(queue, host)]
         except JobError as error:
-            raise JobError(f"{error}\n{STILL_BILLED}" if rented else str(error)) from None
+            raise JobError(f"{error}\n{STILL_BILLED}" if options.rented else str(error)) from None
         lines = [f"{host.name} has joined the pool with {', '.join(labels)}, using {host.python}."]
-        if rented:
+        if options.rented:
             lines.append(f"To use it, run: coterie submit --on {host.name} COMMAND")
         else:
             program = shlex.quote(f"{host.folder}/coterie")
             lines.append(f"To take it back for a while, run this there: {program} pause")
-        if rented and not when_idle:
+        if options.rented and not options.when_idle:
             lines.append(f"{STILL_BILLED} --when-idle can do that for you.")
         write_output({"name": host.name, "folder": host.folder, "devices": labels}, lines)
+
+
+def _wanted_host(destination: str, options: HostOptions) -> Host:
+    from coterie.machine.compute.memory_limit import parse_size
+    from coterie.pool.hosts.records import Host
+    from coterie.transport.control.admission import to_agent_name
+
+    if options.name and to_agent_name(options.name) != options.name:
+        raise JobError("A machine's name has up to 64 letters, digits, dots and hyphens.")
+    if not all(each.find("=") > 0 for each in options.env or ()):
+        raise JobError("--env needs a name and a value, as in --env CUDA_VISIBLE_DEVICES=0.")
+    check_share(options.yield_above)
+    if options.memory:
+        parse_size(options.memory)
+    limits = {"memory": options.memory, "threads": options.threads}
+    return Host(
+        name=options.name or to_agent_name(_host_name(destination)),
+        destination=destination,
+        python=options.python,
+        folder=options.folder,
+        is_rented=options.rented,
+        when_idle=options.when_idle,
+        idle_s=60 * options.idle_minutes,
+        pause_when=options.pause_when,
+        yield_above=options.yield_above,
+        arguments=[f"--{option}={value}" for option, value in limits.items() if value],
+        variables=dict(each.split("=", 1) for each in options.env or ()),
+    )
 
 
 def _host_name(destination: str) -> str:

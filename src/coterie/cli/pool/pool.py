@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,6 +15,7 @@ import typer
 
 from coterie.cli.help_screen import Command, Group
 from coterie.cli.machines.machine_options import YieldAbove
+from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, ENGINE_KINDS, AsJson, command_output
 from coterie.cli.pool import hosts
 from coterie.errors import EXIT_FAILED, JobError
@@ -30,10 +32,10 @@ for command in (hosts.add, hosts.upgrade, hosts.remove):
     app.command(cls=Command)(command)
 
 
-@app.callback()
-@outliving_terminal()
-def pool(
-    context: typer.Context,
+@dataclass(frozen=True)
+class PoolOptions:
+    """The options of `pool`."""
+
     listen: Annotated[
         str,
         typer.Option(
@@ -41,25 +43,25 @@ def pool(
             help="The address to which machines connect. Runs use the 64 ports after it. With "
             "`127.0.0.1:7391`, the pool has only this machine and those of `pool add`.",
         ),
-    ] = "*:7391",
-    yield_above: YieldAbove = YIELD_ABOVE,
+    ] = "*:7391"
+    yield_above: YieldAbove = YIELD_ABOVE
     engine: Annotated[
         str,
         typer.Option(
             metavar="local|ray",
             help="Run jobs on this machine and those that join, or on the nodes of a Ray cluster.",
         ),
-    ] = "local",
+    ] = "local"
     ray_address: Annotated[
         str,
         typer.Option(
             metavar="HOST:PORT",
             help="The address of the Ray cluster. Defaults to that of this machine.",
         ),
-    ] = "",
+    ] = ""
     dashboard: Annotated[
         bool, typer.Option("--dashboard", help="Show the queue and its runs in a browser.")
-    ] = False,
+    ] = False
     notify: Annotated[
         str,
         typer.Option(
@@ -67,7 +69,15 @@ def pool(
             help="A shell command to run whenever a job ends. It finds the job in variables such "
             "as `COTERIE_JOB_NAME` and `COTERIE_JOB_STATE`.",
         ),
-    ] = "",
+    ] = ""
+
+
+@app.callback()
+@outliving_terminal()
+@expand_options(PoolOptions)
+def pool(
+    context: typer.Context,
+    options: PoolOptions,
     as_json: AsJson = False,
 ) -> None:
     """Run the queued jobs on this machine and on those that join.
@@ -88,29 +98,31 @@ def pool(
         from coterie.pool.queue import Queue
 
         def on_ready(endpoint: str) -> None:
-            stack.enter_context(notifying(queue, notify))
-            address = reachable_endpoint(endpoint) if engine == "local" else endpoint
-            place = "at" if engine == "local" else "on the Ray cluster at"
+            stack.enter_context(notifying(queue, options.notify))
+            address = reachable_endpoint(endpoint) if options.engine == "local" else endpoint
+            place = "at" if options.engine == "local" else "on the Ray cluster at"
             line = f"The pool is running {place} {address}. Add jobs with: coterie submit"
             write_output({"endpoint": address, "folder": str(queue.folder)}, [line])
 
         def tell(text: str) -> None:
             write_output(None, [text])
 
-        _check_engine(engine, ray_address, yield_above)
+        _check_engine(options.engine, options.ray_address, options.yield_above)
         queue = Queue()
-        if dashboard:
+        if options.dashboard:
             tell(f"Dashboard: {stack.enter_context(_serving_dashboard(queue))}")
         is_stopped = threading.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: is_stopped.set())
-        if engine == "ray":
+        if options.engine == "ray":
             from coterie.pool.on_ray import run_ray_pool
 
-            run_ray_pool(queue, ray_address or "auto", listen, tell, on_ready, is_stopped)
+            run_ray_pool(
+                queue, options.ray_address or "auto", options.listen, tell, on_ready, is_stopped
+            )
         else:
             try:
-                run_pool(queue, listen, tell, on_ready, is_stopped, yield_above)
+                run_pool(queue, options.listen, tell, on_ready, is_stopped, options.yield_above)
             except AddressMissing as error:  # With this exit code, a service tries again.
                 write_output({"error": print_error(str(error))}, [])
                 raise typer.Exit(EXIT_FAILED) from None
