@@ -14,6 +14,9 @@ With `--server`, `coterie serve` and llama.cpp's server respond over HTTP instea
 eight clients includes their prompts. The resident memory of both is then read after all requests.
 Coterie's libraries are measured in a process that only imports them, and llama.cpp's are the pages
 of its shared objects.
+
+`--accuracy` needs no llama.cpp. It scores the texts with the engine of `coterie serve`, and
+compares each prediction with that of Transformers in float32. `COTERIE_KERNEL` chooses the kernel.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ import argparse
 import json
 import math
 import multiprocessing
+import os
 import subprocess
 import sys
 import time
@@ -32,6 +36,7 @@ from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import psutil
@@ -88,6 +93,25 @@ class Coterie:
         while not (outputs := self._engine.step()):
             pass
         return [each.logprob for each in outputs[0][1].prompt_logprobs[1 - len(prompt) :]]
+
+    def logits(self, prompt: list[int]) -> Any:
+        """Return the logits that score a prompt, of which a response has only the largest."""
+        import torch
+
+        from coterie.llm.generation.choose_tokens import choose_tokens
+
+        rows = []
+
+        def record(draws: list[Any]) -> Any:
+            rows.extend(logits_V.clone() for logits_V, _ in draws)
+            return choose_tokens(draws)
+
+        with mock.patch("coterie.llm.generation.engine.choose_tokens", record):
+            reported_T = torch.tensor(self.logprobs(prompt))
+        logits_TV = torch.stack(rows[: len(reported_T)]).float()
+        recorded_T = logits_TV.log_softmax(1)[range(len(reported_T)), prompt[1:]]
+        torch.testing.assert_close(recorded_T, reported_T, atol=1e-3, rtol=0)
+        return logits_TV
 
 
 class LlamaCpp:
@@ -271,6 +295,44 @@ def measure_servers(bits: int, windows: Prompts, args: argparse.Namespace) -> It
     )
 
 
+def compare_predictions(logits_TV: Any, exact_TV: Any, targets: list[int]) -> list[float]:
+    """Return the KL divergence from the exact logits, the top-token agreement and both losses."""
+    own_TV, exact_TV = logits_TV.double().log_softmax(1), exact_TV.double().log_softmax(1)
+    divergence_T = (exact_TV.exp() * (exact_TV - own_TV)).sum(1)
+    agrees_T = own_TV.argmax(1) == exact_TV.argmax(1)
+    losses = [-each[range(len(targets)), targets] for each in (own_TV, exact_TV)]
+    return [float(each.double().mean()) for each in (divergence_T, agrees_T, *losses)]
+
+
+def measure_accuracy(args: argparse.Namespace) -> Iterator[Row]:
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    windows = read_windows(args.model, args.texts)[: args.windows]
+    reference = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
+    with torch.inference_mode():
+        exact = [reference(torch.tensor([each])).logits[0, :-1] for each in windows]
+    del reference
+    for bits in args.bits:
+        progress(f"{args.model} in {bits} bits")
+        side = Coterie(args.model, bits)
+        scores = [
+            compare_predictions(side.logits(window), exact_TV, window[1:])
+            for window, exact_TV in zip(windows, exact, strict=True)
+        ]
+        divergence, agreement, loss, exact_loss = np.mean(scores, 0)
+        yield {
+            "model": Path(args.model).name,
+            "bits": bits,
+            "figure": f"accuracy, {os.environ.get('COTERIE_KERNEL') or 'default'} kernel",
+            "tokens": sum(map(len, exact)),
+            "KL divergence": divergence,
+            "same top token, %": 100 * agreement,
+            "perplexity": math.exp(loss),
+            "perplexity in float32": math.exp(exact_loss),
+        }
+
+
 def read_windows(model: str, paths: list[Path]) -> Prompts:
     """Cut texts into prompts, and take one from each text in turn."""
     from transformers import AutoTokenizer
@@ -286,6 +348,7 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct")
     parser.add_argument("--gguf", help="the peer's files, as in model-{}.gguf")
     parser.add_argument("--server", help="the path of llama-server, to compare the servers")
+    parser.add_argument("--accuracy", action="store_true", help="compare with float32 instead")
     parser.add_argument("--same-file", action="store_true", help="let Coterie open them as well")
     parser.add_argument("--texts", nargs="+", type=Path, help="for prompts and perplexity")
     parser.add_argument("--bits", nargs="+", type=int, choices=FORMATS, default=[*FORMATS])
@@ -293,13 +356,16 @@ def main() -> None:
     parser.add_argument("--windows", type=int, default=12, help="of 256 tokens, for perplexity")
     parser.add_argument("--repeats", type=int, default=3)
     args = parser.parse_args()
-    if not args.show and not (args.gguf and args.texts):
-        parser.error("Name the files with --gguf and --texts.")
+    if not args.show and not (args.texts and (args.gguf or args.accuracy)):
+        parser.error("Name the texts with --texts, and pass either --gguf or --accuracy.")
     results = Results(args, [])
-    compare = measure_servers if args.server else measure
-    for bits in [] if args.show else args.bits:
-        results.add(compare(bits, read_windows(args.model, args.texts), args))
-    print_table("Coterie and llama.cpp", results.measured, by="model bits figure")
+    if args.accuracy and not args.show:
+        results.add(measure_accuracy(args))
+    elif not args.show:
+        compare = measure_servers if args.server else measure
+        for bits in args.bits:
+            results.add(compare(bits, read_windows(args.model, args.texts), args))
+    print_table("Quantised models", results.measured, by="model bits figure")
 
 
 if __name__ == "__main__":
