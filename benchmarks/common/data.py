@@ -5,6 +5,8 @@ from pathlib import Path
 
 from benchmarks import ROOT
 
+GSM8K = "https://github.com/openai/grade-school-math/raw/master/grade_school_math/data/train.jsonl"
+
 
 def data_file(name: str, source: str) -> Path:
     """Find a file in $COTERIE_DATA, which is `data/` in the repository by default."""

@@ -10,18 +10,22 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
+import resource
+import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import gymnasium
+import numpy as np
 import torch
 
+from benchmarks import ROOT
 from benchmarks.common.report import Results, make_parser, print_table, progress, select
-from benchmarks.reinforcement.solve import run_module
-from benchmarks.reinforcement.stopping_rule import mean_return
 
 ROLLOUT_STEPS = 2048  # the default of both libraries
 TEST_SEED = 10_000_000
@@ -39,6 +43,36 @@ TASKS = {
     "inverted-pendulum": Task("InvertedPendulum-v5", 12, 10),
     "connect-four": Task("benchmarks.reinforcement.simulators:ConnectFour-v0", 6, 300),
 }
+
+
+def run_module(*words: str) -> dict[str, Any]:
+    """Run a module, and return its last line of JSON with its CPU and wall time."""
+    began_s, before_s = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    command, variables = [sys.executable, "-m", *words], {**os.environ, "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=variables, cwd=ROOT)
+    if done.returncode:
+        raise SystemExit(done.returncode)
+    cpu_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before_s
+    costs = {"process_cpu_s": cpu_s, "process_s": time.monotonic() - began_s}
+    return {**json.loads(done.stdout.splitlines()[-1]), **costs}
+
+
+def mean_return(name: str, act: Callable[[np.ndarray], np.ndarray], num: int, seed: int) -> float:
+    """Return the mean return of the first episode in each of `num` environments."""
+    environments: Any = gymnasium.make_vec(name, num)
+    observations, _ = environments.reset(seed=seed)
+    returns, playing = np.zeros(num), np.ones(num, dtype=bool)
+    while playing.any():
+        actions = act(observations)
+        if hasattr(environments, "envs"):  # skip environments whose episode has ended
+            for i in np.flatnonzero(playing):
+                observations[i], reward, *ends, _ = environments.envs[i].step(actions[i])
+                returns[i], playing[i] = returns[i] + reward, not any(ends)
+        else:
+            observations, rewards, terminated, truncated, _ = environments.step(actions)
+            returns += playing * rewards
+            playing &= ~(terminated | truncated)
+    return float(returns.mean())
 
 
 def learn_with_sb3(task: Task, seed: int) -> None:

@@ -16,10 +16,9 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.common.data import data_file
+from benchmarks.common.data import GSM8K, data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from benchmarks.common.shakespeare import SOURCE
-from benchmarks.training.language_model import GSM8K
 
 PREDICT = (sys.executable, "-m", "coterie.cli", "predict")
 PEER = (sys.executable, "-P", Path(__file__).with_name("peers") / "batch.py")

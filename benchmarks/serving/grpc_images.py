@@ -20,8 +20,8 @@ import numpy as np
 from benchmarks.common.ranks import free_port
 from benchmarks.common.report import Row, make_parser, print_table
 from benchmarks.serving.load import http_request, send_load
+from benchmarks.serving.servers import Server, our_server, running, train
 from benchmarks.serving.serving_task import SHAPES
-from benchmarks.serving.throughput import Server, our_server, running, train
 from coterie.serving.grpc.messages import MESSAGES
 
 NUM_CLIENTS = 2

@@ -14,9 +14,8 @@ from PIL import Image
 from sklearn.datasets import load_sample_images
 
 import coterie
-from benchmarks.common.data import data_file
+from benchmarks.common.data import GSM8K, data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
-from benchmarks.training.language_model import GSM8K
 from coterie.serving.http.app import ServingApp
 from coterie.serving.loading.open import open_model
 

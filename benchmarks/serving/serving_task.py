@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-SHAPES = {"mlp": (784,), "cnn": (1, 28, 28), "camera": (3, 128, 128), "mobilenet": (3, 224, 224)}
+SHAPES = {"mlp": (784,), "cnn": (1, 28, 28), "mobilenet": (3, 224, 224)}
 
 
 def mlp():
@@ -26,13 +26,6 @@ def cnn():
         nn.Flatten(),
         nn.Linear(64 * 7 * 7, 10),
     )
-
-
-def camera():
-    """Build a CNN whose cheap first layer shrinks a 197 kB frame to 4 kB."""
-    body = [each for _ in range(6) for each in (nn.Conv2d(64, 64, 3, padding=1), nn.ReLU())]
-    stem = nn.Conv2d(3, 16, 16, stride=16), nn.Conv2d(16, 64, 1), nn.Upsample(48)
-    return nn.Sequential(*stem, *body, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
 
 
 def mobilenet():

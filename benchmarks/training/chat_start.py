@@ -29,8 +29,7 @@ DATA = "chats.jsonl"
 
 
 def write_chats(path: Path, num_chats: int, num_turns: int) -> None:
-    from benchmarks.common.data import data_file
-    from benchmarks.training.language_model import GSM8K
+    from benchmarks.common.data import GSM8K, data_file
 
     with data_file("gsm8k/train.jsonl", GSM8K).open() as lines:
         problems, rng = [*map(json.loads, lines)], random.Random(0)

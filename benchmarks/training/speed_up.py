@@ -21,11 +21,10 @@ from itertools import product
 from pathlib import Path
 from statistics import median
 
-from benchmarks.common.data import data_file
+from benchmarks.common.data import GSM8K, data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, ratio, select
 from benchmarks.common.shakespeare import SOURCE
 from benchmarks.testbed import Host, IsolatedBed, Program, isolated_bed
-from benchmarks.training.language_model import GSM8K
 from coterie.runs.log.event_log import read
 
 

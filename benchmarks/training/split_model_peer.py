@@ -1,4 +1,4 @@
-"""One host of a baseline for split training: the whole model alone, or a rank of FSDP2.
+"""One host of the baseline for split training, which trains the whole model alone.
 
 It prints a line when it is ready, waits for a line, and then prints the seconds of each step.
 """
@@ -7,29 +7,15 @@ from __future__ import annotations
 
 import argparse
 import time
-from datetime import timedelta
-from typing import Any
 
 import torch
-import torch.distributed as dist
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.tasks.fine_tuning import LanguageModel
 
 
-def shard_with_fsdp(model: Any) -> None:
-    dist.init_process_group("gloo", timeout=timedelta(hours=1))
-    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
-    for block in model.get_base_model().model.layers:
-        fully_shard(block, mesh=mesh)
-    fully_shard(model, mesh=mesh)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("arm", choices=("alone", "fsdp2"))
     parser.add_argument("task", type=LanguageModelSpec.model_validate_json)
     parser.add_argument("batch", type=int)
     parser.add_argument("steps", type=int)
@@ -46,8 +32,6 @@ def main() -> None:
     model.set_attn_implementation("sdpa")
     backward(tokens_BT[:1, :8])  # warms up
     model.zero_grad()
-    if args.arm == "fsdp2":
-        shard_with_fsdp(model)
     optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad])
     print("ready", flush=True)
     input()
@@ -59,7 +43,6 @@ def main() -> None:
         optimizer.zero_grad()
         steps_s.append(time.perf_counter() - began_s)
     print(steps_s, flush=True)
-    input()  # The other ranks may still need this one's connections.
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import multiprocessing
 import os
-import re
 import subprocess
 import sys
 import time
@@ -25,7 +24,7 @@ from coterie.runs.log.event_log import follow
 COORDINATOR = "coordinator"
 ENV = {"HF_HUB_OFFLINE": "1"}  # Hosts have no internet access, and share the cache.
 PRELOADED = [
-    *("benchmarks.training.language_model", "coterie.shards.check", "torch._dynamo"),
+    *("coterie.tasks.fine_tuning", "coterie.shards.check", "torch._dynamo"),
     *("transformers.conversion_mapping", "transformers.models.auto.tokenization_auto"),
     *("peft", "transformers.models.llama.modeling_llama", "coterie.cli"),
     *(
@@ -42,7 +41,7 @@ class RunFailed(RuntimeError):
 
 
 class Commands:
-    """Starts named commands of Coterie, and records the peak resident memory of each.
+    """Starts named commands of Coterie.
 
     With a testbed, a command runs on the host of its name, or else on the first one. Without one,
     it is forked from a process that has already imported the libraries.
@@ -51,7 +50,6 @@ class Commands:
     def __init__(self, folder: Path, bed: Bed | None = None, num_local: int = 0) -> None:
         self.folder, self.bed = folder, bed
         self.num_local = num_local  # the coordinator's own agents, beside those that join
-        self.peak_bytes: dict[str, int] = {}
         self._programs: dict[str, Any] = {}
 
     def start(self, name: str, *arguments: object) -> None:
@@ -111,10 +109,6 @@ class Commands:
         for name, program in programs.items():
             if _exit_code(program) and name in self._programs:
                 raise self.failure(f"{name} ended with the code {_exit_code(program)}.")
-            # Listing processes takes a fifth of a core, which would disturb a measurement of speed.
-            if self.bed is not None and any(host.memory_bytes for host in self.bed.hosts.values()):
-                peaks = map(_peak_bytes, _processes(program))
-                self.peak_bytes[name] = max([self.peak_bytes.get(name, 0), *peaks])
         if time.monotonic() > limit_s:
             raise self.failure(f"{awaited} took over {TIMEOUT_S:g} s.")
         return _exit_code(programs[awaited]) == 0
@@ -152,10 +146,3 @@ def _processes(program: Any) -> list[psutil.Process]:
         if program is not None and _exit_code(program) is None:
             return [parent := psutil.Process(program.pid), *parent.children(recursive=True)]
     return []
-
-
-def _peak_bytes(process: psutil.Process) -> int:
-    with suppress(OSError):
-        if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text()):
-            return int(found[1]) * 1024
-    return 0

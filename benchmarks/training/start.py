@@ -25,11 +25,11 @@ from typing import Any
 
 import yaml
 
-from benchmarks.common.data import data_file
+from benchmarks.common.data import GSM8K, data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
-from benchmarks.training.language_model import GSM8K, MODELS
 from coterie.runs.log.event_log import follow, read
 
+MODELS = {size: f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M")}
 TASK = Path(__file__).with_name("scripts") / "short_run.py"
 PLAIN_COMMANDS = TASK.with_name("plain_commands.py")
 ONLINE = "--validation held_out_chats.jsonl --max-new-tokens 16"

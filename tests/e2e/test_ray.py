@@ -9,7 +9,6 @@ import os
 import signal
 import tempfile
 import time
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +18,12 @@ import pytest
 
 from coterie.runs.log.audit import audit
 from tests.support import batch_jobs
+from tests.support.ray_guard import starts_ray
 from tests.support.served_run import infer, make_run, save_weights
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed"),
+    starts_ray,
 ]
 NUM_TRAIN, NUM_TEST, NUM_PARTS = 600, 100, 3
 MODULE = """

@@ -16,6 +16,7 @@ import pytest
 from coterie.data.files.sources import DataSource
 from coterie.data.tables.records import read_all_columns
 from coterie.errors import JobError
+from tests.support.ray_guard import starts_ray
 
 NEEDED = {
     "Spark": find_spec("pyspark"),
@@ -113,7 +114,7 @@ def spark(desk: Any, monkeypatch: pytest.MonkeyPatch) -> Path:
     return conf
 
 
-@pytest.mark.skipif(not find_spec("ray"), reason="not installed: Ray")
+@starts_ray
 def test_rows_that_spark_wrote_are_learned_once_each(desk: Any, spark: Path) -> None:
     (script,) = re.findall(r"```python\n(from pyspark.*?)```", PAGE.read_text(), re.DOTALL)
     (desk.folder / "prepare.py").write_text(script.replace("/data/train", f"{desk.folder}/train"))

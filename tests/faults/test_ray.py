@@ -5,21 +5,22 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from benchmarks.faults.ray_bed import SHORT, RayBed, ray_bed
 from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.hosts import Host
 from benchmarks.testbed.links import why_unshaped
 from coterie.runs.log.audit import audit
+from tests.support.ray_bed import SHORT, RayBed, ray_bed
+from tests.support.ray_guard import starts_ray, why_no_ray
 
-WHY = "Ray is not installed" if find_spec("ray") is None else why_unshaped()
+WHY = why_no_ray() or why_unshaped()
 pytestmark = [
     pytest.mark.processes,
+    starts_ray,
     pytest.mark.skipif(bool(WHY), reason=f"no cluster can be laid here: {WHY}"),
 ]
 HEAD, ANN, BOB = "head", "ann", "bob"

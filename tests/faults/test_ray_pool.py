@@ -9,7 +9,6 @@ import sys
 import tempfile
 import time
 from contextlib import suppress
-from importlib.util import find_spec
 from pathlib import Path
 
 import psutil
@@ -19,11 +18,12 @@ from coterie.pool.queue import Queue
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
 from tests.support import batch_jobs
+from tests.support.ray_guard import starts_ray
 
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.long,
-    pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed"),
+    starts_ray,
 ]
 PATIENCE_S = 400
 

@@ -2,17 +2,17 @@
 
 import secrets
 import tempfile
-from importlib.util import find_spec
 
 import pytest
 
-from benchmarks.faults.ray_bed import PORT, STORE_BYTES
 from tests.support.private_network import private_network
+from tests.support.ray_bed import PORT, STORE_BYTES
+from tests.support.ray_guard import starts_ray
 from tests.support.split_runs import await_event, check_undisturbed, kill_coordinator, write_job
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(find_spec("ray") is None, reason="Ray is not installed"),
+    starts_ray,
 ]
 
 

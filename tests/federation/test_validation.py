@@ -4,10 +4,10 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.federated.bad_replies import BAD_REPLIES, spoil
 from coterie.config.federation import Rule
 from coterie.federation.messages import FROM_GUEST, decode, encode
 from coterie.federation.shared_values import from_bytes, to_bytes
+from tests.support.bad_replies import BAD_REPLIES, spoil
 from tests.support.federations import SmallFederation, samples
 
 SIX = {f"guest-{number}": samples(8, number) for number in range(6)}  # Krum needs five

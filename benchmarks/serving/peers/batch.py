@@ -16,6 +16,7 @@ def sentence_transformers(model: str, data: str, out: str) -> None:
 
 def daft(model: str, data: str, out: str) -> None:
     os.environ["DO_NOT_TRACK"] = "1"
+    os.environ["DAFT_RUNNER"] = "native"  # The other runner starts Ray.
     import daft
     import numpy as np
     from daft.functions import embed_text

@@ -53,7 +53,7 @@ def transfer_s(strategy: str, members: Cohort, layout: Layout = MEGABYTES) -> fl
 def test_all_reduce_on_four_slow_hosts_takes_as_long_as_measured(
     megabits: float, measured_s: float
 ) -> None:
-    """Steps of 4.1 MB, measured in benchmarks/results/slow_links.json at 95.6 % of the link."""
+    """Steps of 4.1 MB, measured by benchmarks.sync.slow_links at 95.6 % of the link."""
     layout, slow = Layout(("w",), ((1_026_497,),)), 0.956 * megabits * 1e6 / 8
     assert transfer_s("all-reduce", cohort(slow, slow), layout) == pytest.approx(
         measured_s, rel=0.03

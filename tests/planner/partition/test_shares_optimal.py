@@ -10,7 +10,7 @@ import pytest
 from coterie.planner.partition.batch_shares import exact_shares, step_s
 from tests.support.oracles.shares import instance, optimum
 
-NUM_INSTANCES = 200  # benchmarks/planner/oracles.py has the thousand
+NUM_INSTANCES = 200
 
 
 @pytest.mark.parametrize("first", range(0, NUM_INSTANCES, 100))

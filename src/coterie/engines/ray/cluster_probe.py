@@ -265,7 +265,7 @@ def check_replies(
 
 
 def with_token_auth(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment with Ray's telemetry off, and tokens on by default.
+    """Return the environment with Ray's usage statistics off, and tokens on by default.
 
     >>> with_token_auth({"RAY_AUTH_MODE": "disabled"})["RAY_AUTH_MODE"]
     'disabled'

@@ -14,7 +14,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import datetime
 from pathlib import Path
 
 import psutil
@@ -65,7 +64,6 @@ class RayBed:
     head: str
     folder: Path
     tuning: Mapping[str, str] = field(default_factory=dict)
-    begun_s: dict[str, float] = field(default_factory=dict)  # the latest start of each host
     seen: list[tuple[float, frozenset[str]]] = field(default_factory=list)  # (time, live nodes)
 
     @property
@@ -94,7 +92,6 @@ class RayBed:
             argv += [f"--temp-dir={self.folder / 't'}"]
         else:
             argv += [f"--address={self.address}"]
-        self.begun_s[host] = time.time()
         with (self.folder / f"{host}.log").open("a") as words:
             started = self.bed.run(host, argv, self.env, stdout=words, stderr=words)
         return psutil.Process(started.pid)
@@ -140,17 +137,6 @@ class RayBed:
                 raise TimeoutError(f"The Ray node on {host} did not start: {self.words()}")
             took_s[host] = came_s - began_s
         return took_s
-
-    def started_s(self, host: str) -> float:
-        """Read from a host's log how long `ray start` took."""
-        log, until_s = self.folder / f"{host}.log", time.monotonic() + NODES_S
-        while "Ray runtime started" not in (told := log.read_text()):
-            if time.monotonic() > until_s:
-                raise TimeoutError(f"`ray start` did not finish on {host}: {told[-500:]}")
-            time.sleep(POLL_S)
-        stamp = next(line for line in told.splitlines() if "Ray runtime started" in line)
-        done = datetime.strptime(stamp[:23], "%Y-%m-%d %H:%M:%S,%f")
-        return done.timestamp() - self.begun_s[host]
 
     def words(self) -> str:
         return "\n".join(log.read_text()[-1000:] for log in self.folder.glob("*.log"))
