@@ -1,4 +1,4 @@
-"""Run the benchmarks whose figures the README shows, and draw its chart. Needs root.
+"""Run the main benchmarks of training, and draw the manual's chart. Needs root.
 
 The other libraries run in the same run. Coterie uses `auto`, except that all libraries use
 all-reduce when agents are killed. The folder gets one result file for each benchmark, and the

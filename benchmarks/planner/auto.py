@@ -10,8 +10,7 @@ A setting, or cell, combines a model, a pattern of host speeds and a bandwidth. 
   simulate  Repeat the fastest fixed strategy of each setting in virtual time.
 
 `over_best` and `over_single` divide the time of `auto` by that of the best fixed strategy and of
-the
-fastest host. `ddp_over` divides DDP's extrapolated time by that of `auto`.
+the fastest host. `ddp_over` divides DDP's extrapolated time by that of `auto`.
 """
 
 from __future__ import annotations

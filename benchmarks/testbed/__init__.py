@@ -1,6 +1,6 @@
 """Emulates unequal hosts on one machine, for benchmarks and tests.
 
-`testbed` limits the cores, memory and bandwidth of hosts that share this machine's files.
+`testbed` limits the cores and bandwidth of hosts that share this machine's files.
 `isolated_bed` makes them separate machines, and adds delay, loss, NAT and everyday faults.
 """
 

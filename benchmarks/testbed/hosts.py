@@ -36,8 +36,7 @@ from benchmarks.testbed.links import (
     subnet,
     why_unshaped,
 )
-from benchmarks.testbed.memory import limit_memory
-from benchmarks.testbed.shares import GroupShare, Share, group_parents, make_shares
+from benchmarks.testbed.shares import Share, group_parents, make_shares
 from coterie.machine.limits.throttle import can_throttle
 
 Target = int | IO[Any] | None
@@ -47,7 +46,7 @@ QUEUE_S = 0.2
 
 @dataclass(frozen=True)
 class Host:
-    """A host's cores, its link rate in each direction, and its memory. None means no limit.
+    """A host's cores and its link rate in each direction. None means no limit.
 
     The other fields need an isolated testbed, and apply in each direction. A packet takes `delay_s`
     and up to `jitter_s` more, and is lost with the probability `loss`. It is dropped if it would
@@ -60,7 +59,6 @@ class Host:
     name: str
     cores: float | None = None
     mbit: float | None = None
-    memory_bytes: int | None = None
     delay_s: float = 0.0
     jitter_s: float = 0.0
     loss: float = 0.0
@@ -80,7 +78,7 @@ class Host:
 
     @property
     def needs_isolation(self) -> bool:
-        return self != Host(self.name, self.cores, self.mbit, self.memory_bytes)
+        return self != Host(self.name, self.cores, self.mbit)
 
 
 class Bed:
@@ -97,7 +95,6 @@ class Bed:
         self.address = address(links.subnet, None)
         self._enforced = enforced
         self._shares: dict[str, Share] = {}
-        self._memory_prefixes: dict[str, list[str]] = {}
         self._running: list[subprocess.Popen[str]] = []
 
     @property
@@ -112,10 +109,6 @@ class Bed:
         self._shares = make_shares(
             self.name, {host.name: host.cores for host in self.hosts.values()}, self._enforced
         )
-        for name, share in self._shares.items():
-            if num_bytes := self.hosts[name].memory_bytes:
-                group = share.group if isinstance(share, GroupShare) else None
-                self._memory_prefixes[name] = limit_memory(group, num_bytes)
         self.links.build({host.name: host.mbit for host in self.hosts.values()})
 
     def address_of(self, host: str) -> str:
@@ -203,8 +196,7 @@ class Bed:
             program.wait(leftovers.PATIENCE_S)
 
     def _enter(self, host: str) -> list[str]:
-        share, memory = self._shares[host], self._memory_prefixes.get(host, ())
-        return [*share.enter(), *memory, *self.links.enter(host)]
+        return [*self._shares[host].enter(), *self.links.enter(host)]
 
     def _environment(self, host: str) -> dict[str, str]:
         known = {

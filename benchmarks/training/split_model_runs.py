@@ -47,9 +47,8 @@ class Commands:
     it is forked from a process that has already imported the libraries.
     """
 
-    def __init__(self, folder: Path, bed: Bed | None = None, num_local: int = 0) -> None:
+    def __init__(self, folder: Path, bed: Bed | None = None) -> None:
         self.folder, self.bed = folder, bed
-        self.num_local = num_local  # the coordinator's own agents, beside those that join
         self._programs: dict[str, Any] = {}
 
     def start(self, name: str, *arguments: object) -> None:
@@ -69,16 +68,15 @@ class Commands:
         self, job: Mapping[str, Any], agents: Sequence[str], *options: object
     ) -> Generator[Row, None, None]:
         """Train on agents that join, or else on one device, and yield the events as they occur."""
-        run, memory_bytes = self.folder / job["name"], job.get("agents", {}).get("memory")
+        run = self.folder / job["name"]
         placement: dict[str, Any] = {"agents": 1}
         if agents:
             address = self.bed.address_of(next(iter(self.bed.hosts))) if self.bed else "127.0.0.1"
-            remote = {"remote": len(agents), "join_timeout_s": TIMEOUT_S, "memory": memory_bytes}
-            placement = {"agents": {**remote, "local": self.num_local}, "listen": f"{address}:0"}
+            remote = {"remote": len(agents), "join_timeout_s": TIMEOUT_S}
+            placement = {"agents": {**remote, "local": 0}, "listen": f"{address}:0"}
         (path := self.folder / "job.yaml").write_text(yaml.safe_dump({**job, **placement}))
         self.start(COORDINATOR, "train", path, "--runs", self.folder, "--plain", *options)
         joining = ["--key", run / "join.key", "--root", job["root"], "--threads", 1]
-        joining += ["--memory", f"{memory_bytes // 10**6}MB"] if memory_bytes else []
         limit_s = time.monotonic() + TIMEOUT_S
         try:
             for event in follow(

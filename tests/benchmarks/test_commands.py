@@ -45,6 +45,10 @@ def test_the_readme_lists_every_benchmark() -> None:
     }
 
 
+def test_the_manual_cites_every_benchmark_and_no_other() -> None:
+    assert set(re.findall(r"benchmarks[./]([a-z_]+(?:\.(?!py\b)\w+)?)", MANUAL)) == {*NAMES}
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_help(name: str, run: Run, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stop:
