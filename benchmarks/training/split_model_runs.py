@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import multiprocessing
 import os
-import re
 import subprocess
 import sys
 import time
@@ -25,7 +24,7 @@ from coterie.runs.log.event_log import follow
 COORDINATOR = "coordinator"
 ENV = {"HF_HUB_OFFLINE": "1"}  # Hosts have no internet access, and share the cache.
 PRELOADED = [
-    *("benchmarks.training.language_model", "coterie.shards.check", "torch._dynamo"),
+    *("coterie.tasks.fine_tuning", "coterie.shards.check", "torch._dynamo"),
     *("transformers.conversion_mapping", "transformers.models.auto.tokenization_auto"),
     *("peft", "transformers.models.llama.modeling_llama", "coterie.cli"),
     *(
@@ -42,16 +41,14 @@ class RunFailed(RuntimeError):
 
 
 class Commands:
-    """Starts named commands of Coterie, and records the peak resident memory of each.
+    """Starts named commands of Coterie.
 
     With a testbed, a command runs on the host of its name, or else on the first one. Without one,
     it is forked from a process that has already imported the libraries.
     """
 
-    def __init__(self, folder: Path, bed: Bed | None = None, num_local: int = 0) -> None:
+    def __init__(self, folder: Path, bed: Bed | None = None) -> None:
         self.folder, self.bed = folder, bed
-        self.num_local = num_local  # the coordinator's own agents, beside those that join
-        self.peak_bytes: dict[str, int] = {}
         self._programs: dict[str, Any] = {}
 
     def start(self, name: str, *arguments: object) -> None:
@@ -71,16 +68,15 @@ class Commands:
         self, job: Mapping[str, Any], agents: Sequence[str], *options: object
     ) -> Generator[Row, None, None]:
         """Train on agents that join, or else on one device, and yield the events as they occur."""
-        run, memory_bytes = self.folder / job["name"], job.get("agents", {}).get("memory")
+        run = self.folder / job["name"]
         placement: dict[str, Any] = {"agents": 1}
         if agents:
             address = self.bed.address_of(next(iter(self.bed.hosts))) if self.bed else "127.0.0.1"
-            remote = {"remote": len(agents), "join_timeout_s": TIMEOUT_S, "memory": memory_bytes}
-            placement = {"agents": {**remote, "local": self.num_local}, "listen": f"{address}:0"}
+            remote = {"remote": len(agents), "join_timeout_s": TIMEOUT_S}
+            placement = {"agents": {**remote, "local": 0}, "listen": f"{address}:0"}
         (path := self.folder / "job.yaml").write_text(yaml.safe_dump({**job, **placement}))
         self.start(COORDINATOR, "train", path, "--runs", self.folder, "--plain", *options)
         joining = ["--key", run / "join.key", "--root", job["root"], "--threads", 1]
-        joining += ["--memory", f"{memory_bytes // 10**6}MB"] if memory_bytes else []
         limit_s = time.monotonic() + TIMEOUT_S
         try:
             for event in follow(
@@ -111,10 +107,6 @@ class Commands:
         for name, program in programs.items():
             if _exit_code(program) and name in self._programs:
                 raise self.failure(f"{name} ended with the code {_exit_code(program)}.")
-            # Listing processes takes a fifth of a core, which would disturb a measurement of speed.
-            if self.bed is not None and any(host.memory_bytes for host in self.bed.hosts.values()):
-                peaks = map(_peak_bytes, _processes(program))
-                self.peak_bytes[name] = max([self.peak_bytes.get(name, 0), *peaks])
         if time.monotonic() > limit_s:
             raise self.failure(f"{awaited} took over {TIMEOUT_S:g} s.")
         return _exit_code(programs[awaited]) == 0
@@ -152,10 +144,3 @@ def _processes(program: Any) -> list[psutil.Process]:
         if program is not None and _exit_code(program) is None:
             return [parent := psutil.Process(program.pid), *parent.children(recursive=True)]
     return []
-
-
-def _peak_bytes(process: psutil.Process) -> int:
-    with suppress(OSError):
-        if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text()):
-            return int(found[1]) * 1024
-    return 0
