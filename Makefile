@@ -49,7 +49,7 @@ CHOOSE = --choose $(1)
 .PHONY: demo setup libraries environments emulated-gpu test test-quick test-core test-libraries
 .PHONY: test-gpu test-long-gpu test-smoke test-trackers test-ray test-oldest test-newest test-check
 .PHONY: test-all list-parts list-results release
-.PHONY: check lint types arrows doctests fmt clean bench bench-ray
+.PHONY: check lint types arrows doctests fmt clean bench
 
 demo: $(READY)
 	$(BIN)/coterie demo
@@ -185,16 +185,14 @@ $(RAY_VENV)/.stamp: $(READY)
 	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[ray]"
 	touch $@
 
-# Flower pins other versions of uvicorn and Ray, so only the pin of torch applies here.
+# Flower pins other versions of uvicorn and other libraries, so only the pin of torch applies here.
 FLOWER_VENV ?= .venv-flower
-.PHONY: test-flower bench-flower
+.PHONY: test-flower
 test-flower: $(FLOWER_VENV)/.stamp
 	$(FLOWER_VENV)/bin/python $(PYTEST) tests/test_flower.py
-bench-flower: $(FLOWER_VENV)/.stamp
-	$(FLOWER_VENV)/bin/python -m benchmarks.federated.flower $(ARGS)
 $(FLOWER_VENV)/.stamp: $(READY)
 	$(call extend_venv,$(FLOWER_VENV))
-	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" -e ".[flower]"
+	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr==1.42.0" -e ".[flower]"
 	touch $@
 
 # The network namespace needs root. It keeps ML-Agents from downloading its registry.
@@ -268,7 +266,7 @@ arrows: $(READY)
 doctests: $(READY)
 	$(BIN)/python -m pytest -q --doctest-modules --doctest-glob="*.md" src $(PAGES)
 
-# Run one of the benchmarks in benchmarks/README.md, as in `make bench B=sync.codecs`.
+# Run one of the benchmarks in benchmarks/README.md, as in `make bench B=training.unequal`.
 bench: $(READY)
 	$(BIN)/python -m benchmarks.$(or $(B),bench_overhead) $(ARGS)
 
@@ -281,10 +279,6 @@ $(TORCHFT_VENV)/.stamp: $(READY) benchmarks/requirements-torchft.txt
 	$(call extend_venv,$(TORCHFT_VENV))
 	$(TORCHFT_VENV)/bin/python -m pip install --quiet -r benchmarks/requirements-torchft.txt
 	touch $@
-
-# Ray and Flower need their own environments.
-bench-ray: $(RAY_VENV)/.stamp
-	$(RAY_VENV)/bin/python -m benchmarks.faults.ray_nodes $(ARGS)
 
 fmt: $(READY)
 	$(BIN)/ruff check --fix $(SOURCES)
