@@ -90,7 +90,7 @@ class TestSeveral:
                 {"tasks": {"clusters": {"modle": "m:f"}}},
                 "'modle' in `task.tasks.clusters`. Did you mean 'model'",
             ),
-            ({"tasks": {"digit": {**CLUSTERS}}}, "`task.tasks.digit.kind` must be"),
+            ({"tasks": {"digit": {**CLUSTERS}}}, "task.tasks.digit: The `kind` of an entry"),
             ({"trunc": "m:f"}, "key 'trunc' in `task`. Did you mean 'trunk'?"),
             ({"balance": {"digit": -1}}, "task.balance"),
             ({"test": None}, "The key `task.tasks.digit.test` is missing"),
@@ -100,3 +100,11 @@ class TestSeveral:
         with pytest.raises(JobError) as refusal:
             job_with({**SEVERAL, **changes}, {"steps": 9})
         assert words in str(refusal.value)
+
+
+@pytest.mark.parametrize("parent", [{"kind": "separate"}, {"trunk": "nets:trunk"}])
+@pytest.mark.parametrize("kind", ["table", "images", "supervized"])
+def test_an_unsupported_kind_in_tasks_is_named_before_its_keys(parent: Any, kind: str) -> None:
+    tasks = {"prices": {"kind": kind, "train": "prices.csv", "target": "price"}}
+    with pytest.raises(JobError, match=rf"task\.tasks\.prices: .* supervised.* not '{kind}'"):
+        job_with({**parent, "tasks": tasks}, {"steps": 1})

@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Annotated, Any, Literal, get_args
 
 from pydantic import (
+    BeforeValidator,
     Discriminator,
     Field,
     GetJsonSchemaHandler,
@@ -217,15 +218,30 @@ class PrototypesSpec(_SampledTaskSection):
         return ("accuracy",)
 
 
-def _head_kind(found: Any) -> str:
-    """Choose the class that validates a head. `TaskSpec` then refuses unsupported kinds."""
-    kind = found.get("kind") if isinstance(found, Mapping) else getattr(found, "kind", None)
-    return "prototypes" if kind == "prototypes" else "supervised"
+def _entry_kind(found: Any) -> Any:
+    if isinstance(found, Mapping):
+        return found.get("kind", "supervised")
+    return getattr(found, "kind", "supervised")
+
+
+def _only_kinds(*kinds: str) -> BeforeValidator:
+    """Refuse other kinds in `tasks`, before their keys would be reported as unknown."""
+
+    def check(found: object) -> object:
+        if (kind := _entry_kind(found)) not in kinds:
+            raise JobError(
+                f"The `kind` of an entry of `tasks` must be one of {', '.join(kinds)}, not "
+                f"{quoted_value(kind)}. Use one of these, or train this task in a job of its own."
+            )
+        return found
+
+    return BeforeValidator(check)
 
 
 HeadSpec = Annotated[
     Annotated[TaskSpec, Tag("supervised")] | Annotated[PrototypesSpec, Tag("prototypes")],
-    Discriminator(_head_kind),
+    Discriminator(_entry_kind),
+    _only_kinds("supervised", "prototypes"),
 ]
 
 
@@ -331,16 +347,12 @@ class SeparateReinforcement(_SeparateTaskSection, ReinforcementSpec):
     """A reinforcement learning task among separate tasks, with its own environment."""
 
 
-def _separate_kind(found: Any) -> str:
-    kind = found.get("kind") if isinstance(found, Mapping) else getattr(found, "kind", None)
-    return "reinforcement" if kind == "reinforcement" else _head_kind(found)
-
-
 SeparateTaskSpec = Annotated[
     Annotated[SeparateTask, Tag("supervised")]
     | Annotated[SeparatePrototypes, Tag("prototypes")]
     | Annotated[SeparateReinforcement, Tag("reinforcement")],
-    Discriminator(_separate_kind),
+    Discriminator(_entry_kind),
+    _only_kinds("supervised", "prototypes", "reinforcement"),
 ]
 
 

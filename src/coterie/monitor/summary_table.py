@@ -15,6 +15,7 @@ from coterie.runs.log.event_text import (
     metrics_of,
     number_of,
     numbers_of,
+    task_of_best,
     text_of,
     texts_of,
 )
@@ -135,9 +136,7 @@ def load_lines(summary: Event) -> list[str]:
 def _first_task(summary: Event) -> str:
     """Return the name of the first separate task with best weights, or "" for other runs."""
     best = summary.get("best")
-    first = best[0] if isinstance(best, list) and best else {}
-    name = Path(text_of(first, "path")).stem
-    return name.removeprefix("best-") if name.startswith("best-") else ""
+    return task_of_best(best[0]) if isinstance(best, list) and best else ""
 
 
 _VALUE_TEXTS: Mapping[str, Callable[[float], str]] = {

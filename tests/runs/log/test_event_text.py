@@ -72,3 +72,18 @@ def test_missing_fields_are_blanks_not_errors(kind: str) -> None:
 )
 def test_durations_round_into_the_next_unit(seconds: float, words: str) -> None:
     assert format_duration(seconds) == words
+
+
+@pytest.mark.parametrize(
+    ("path", "prefix"),
+    [
+        ("runs/a/best-old-greek.safetensors", "old-greek: "),
+        (r"C:\runs\a\best-greek.safetensors", "greek: "),
+        ("runs/best-run/best.safetensors", ""),
+    ],
+)
+def test_the_best_weights_of_a_separate_task_are_shown_with_its_name(
+    path: str, prefix: str
+) -> None:
+    event = {"kind": "best", "path": path, "metric": "accuracy", "value": 0.5, "step": 3}
+    assert describe_event(event).text == f"{prefix}accuracy 0.5 at step 3"

@@ -295,6 +295,12 @@ def describe_best(best: Event) -> str:
     return score if step is None else f"{score} at step {format_number(step)}"
 
 
+def task_of_best(best: Event) -> str:
+    """Return the separate task that these best weights belong to, or "" in other runs."""
+    found = re.search(r"best-([^/\\]+)\.safetensors$", text_of(best, "path"))
+    return found[1] if found else ""
+
+
 def describe_version(version: str) -> str:
     """Describe the version of weights, which is their step or else their modification time.
 
@@ -415,7 +421,7 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "fault": lambda e: f"{text_of(e, 'action')} {text_of(e, 'member')}".strip(),
     "pause": lambda e: f"{text_of(e, 'member')} {format_duration(number_of(e, 'seconds'))}".strip(),
     "checkpoint": _format_checkpoint,
-    "best": describe_best,
+    "best": lambda event: ": ".join(filter(None, (task_of_best(event), describe_best(event)))),
     "sample": _format_sample,
     "scores": _format_first_scores,
     "offence": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
