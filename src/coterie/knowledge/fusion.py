@@ -178,7 +178,7 @@ class ParameterFusion:
     def teach(self, teacher: Student) -> KnowledgeUpdate:
         """Create an update with the teacher's shared parameters."""
         shared = self._shared_layout(teacher)
-        views = teacher.layout.views(teacher.vector().float())
+        views = teacher.layout.views(self._contribution(teacher).float())
         arrays = {name: views[name] for name in shared.names}
         return create_update(teacher, self.name, arrays)
 
@@ -201,24 +201,42 @@ class ParameterFusion:
         """Return the student's new parameters as a change."""
         assert not isinstance(self.alpha, float | int | Mapping)
         shared = self._shared_layout(student)
-        local_params_N = student.vector()
-        own_K = _flatten(student.layout.views(local_params_N), shared)
+        own_K = _flatten(student.layout.views(self._contribution(student)), shared)
         rows = [own_K, *(_flatten(update.arrays, shared).to(own_K) for update in updates)]
         counts = [float(student.num_samples), *weights]
         try:
             mean_K = self.law(rows, counts if any(counts) else [1.0] * len(rows))
         except CoterieError as error:
             raise KnowledgeUpdateError(f"The parameters cannot be combined: {error}") from error
-        mean_N = local_params_N.clone()
+        mean_N = student.vector().clone()
         for name, part in shared.views(mean_K).items():
             student.layout.views(mean_N)[name].copy_(part)
         return ParameterChange(self.alpha.towards(mean_N, student))
+
+    def _contribution(self, student: Student) -> Tensor:
+        return student.vector()
 
     def _shared_layout(self, student: Student) -> Layout:
         try:
             return student.layout.select(self.part)
         except CoterieError as error:
             raise KnowledgeUpdateError(f"{student.name}: {error}") from error
+
+
+@dataclass(frozen=True, kw_only=True)
+class OuterStepFusion(ParameterFusion):
+    """Parameter fusion with an outer step size, which makes up for stale updates.
+
+    Students do not wait for each other. If the other updates in a mean of n are one interval old,
+    the group advances at 1 / (2 − 1/n) of its speed, so each student scales its progress by that
+    divisor. Outer momentum would diverge under the same delay.
+    """
+
+    start_N: Tensor  # the student's parameters after its last exchange
+    group_size: int
+
+    def _contribution(self, student: Student) -> Tensor:
+        return self.start_N.lerp(student.vector(), 2 - 1 / self.group_size)
 
 
 def visited_mean(values: Sequence[Tensor], visits: Sequence[Tensor]) -> Tensor:

@@ -47,7 +47,7 @@ from coterie.knowledge.exchange import (
     UpdateAccepted,
     UpdateStoreFailed,
 )
-from coterie.knowledge.fusion import ParameterFusion
+from coterie.knowledge.fusion import OuterStepFusion, ParameterFusion
 from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.compute.torch_device import device_time_s
@@ -397,6 +397,10 @@ class SeparateAgent:
             self.update_store, student.published_bytes, (PROBE_METHOD, ModelProbe.fusion.name)
         )
         events = study.meet(store) if study.kin else study.learn(())  # forgets earlier ones
+        if student.shares_model:
+            size = 1 + sum(isinstance(event, UpdateAccepted) for event in events)
+            fusion = OuterStepFusion(part="*", start_N=student.vector(), group_size=size)
+            study.currencies[fusion.name] = fusion
         return [
             *probe_messages,
             *(message for event in events for message in self._event_messages(slot, event)),
