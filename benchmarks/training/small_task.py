@@ -75,6 +75,8 @@ def with_coterie(version: int, data: dict[str, TensorDataset], steps: int, seed:
             runs=runs,
             show=lambda _: None,
         )
+        if result.summary["steps"] < steps:
+            raise SystemExit("The run was interrupted. Run the benchmark again.")
         return coterie.load(result.folder, "latest", model=network, device="cpu")
 
 
@@ -102,7 +104,7 @@ def paired_gains(rows: Sequence[Row]) -> Iterator[Row]:
         runs = select(rows, small_task=small, arm=arm)
         if arm == PLAIN or len(runs) < 2:
             continue
-        summary = {"small_task": small, "arm": arm}
+        summary = {"small_task": small, "arm": arm, "seeds": len(runs)}
         for name in SIZES:
             gains = [100 * (run[name] - plain[run["seed"]][name]) for run in runs]
             summary[name] = f"{fmean(gains):+.2f} ± {stdev(gains) / len(gains) ** 0.5:.2f}"

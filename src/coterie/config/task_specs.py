@@ -42,7 +42,7 @@ from coterie.errors import JobError
 
 PATIENCE = "patience"  # a limit in `until`, unless the task has a metric of this name
 BUDGETS = ("epochs", "steps", "minutes")  # limits in `until` that are not metrics
-BALANCE_VERSION = 3
+BALANCE_VERSION = 2
 TEST_LOSS = "test_loss"  # always reported, so the name is reserved
 NEGATIVE_LOSS = "negative_loss"  # the test loss with its sign changed, so that higher is better
 
@@ -269,10 +269,9 @@ class MultiSpec(JobSection):
     balance: str | dict[str, Positive] | CallableRef = "equal"
     """How the losses are combined: the name of a loss weighting or gradient conflict rule, a weight
     for each task, or a call that returns an object from `coterie.tasks.multi_task.weighing`."""
-    balance_version: Literal[1, 2, 3] | None = None
-    """An epoch passes over a dataset that is k times smaller than the largest about k^0.75 times in
-    version 3, √k times in version 2, and once in version 1. From version 2, GradNorm skips last
-    layers that a head does not use. New runs get 3, and a resumed run keeps its version."""
+    balance_version: Literal[1, 2] | None = None
+    """Version 2 oversamples small datasets, and GradNorm skips last layers that a head does not
+    use. Version 1 does neither. New runs get 2, and a resumed run keeps its version."""
     place: Literal["everywhere", "auto"] | dict[str, list[str]] = "everywhere"
     """Which agents train which task: `everywhere`, `auto`, or lists such as `{digit:
     [agent-0]}`."""

@@ -457,12 +457,11 @@ def test_oversampling_keeps_the_gradient_of_an_epoch() -> None:
     torch.testing.assert_close(gradient(once, [*range(50)]), gradient(twice, [*range(60)]))
 
 
-@pytest.mark.parametrize(("version", "steps"), [(1, 18), (2, 20), (None, 24)])
+@pytest.mark.parametrize(("version", "steps"), [(1, 10), (None, 12)])
 def test_a_resumed_run_keeps_its_epochs(tmp_path: Any, version: Any, steps: int) -> None:
     def train(version: Any, epochs: int, resume: Any = None) -> Any:
-        tasks = [classes(TensorDataset(INPUTS[:n], CLASSES[:n]), f"of-{n}") for n in (40, 5)]
-        task = MultiTask("two", trunk, tasks).with_balance_version(version)
-        return coterie.train(task, sgd, 5, {"epochs": epochs}, runs=tmp_path, resume=resume)
+        task = MultiTask("two", trunk, OWN).with_balance_version(version)
+        return coterie.train(task, sgd, 10, {"epochs": epochs}, runs=tmp_path, resume=resume)
 
     folder = train(version, 1).folder
     assert train(None, 2, folder).summary["steps"] == steps

@@ -163,19 +163,15 @@ def collect_sources(tasks: Mapping[str, HeadTask]) -> Iterator[SampleSource]:
             yield SampleSource(len(tables[name]), sharing, tables[name])
 
 
-def oversample(
-    sources: Sequence[SampleSource], version: int = BALANCE_VERSION
-) -> Iterator[SampleSource]:
+def oversample(sources: Sequence[SampleSource]) -> Iterator[SampleSource]:
     """Repeat small sources, whose few samples in a batch would give large and noisy gradients.
 
     >>> [each.size for each in oversample([SampleSource(n, (), None) for n in (1000, 400, 10)])]
-    [1000, 400, 310]
+    [1000, 400, 100]
     """
     largest = max(source.size for source in sources)
     for source in sources:
-        ratio = largest // source.size
-        # Integer roots are the same on every machine.
-        repeats = {1: 1, 2: math.isqrt(ratio), 3: math.isqrt(math.isqrt(ratio**3))}[version]
+        repeats = math.isqrt(largest // source.size)
         yield source._replace(size=source.size * repeats, repeats=repeats)
 
 
@@ -310,9 +306,9 @@ class MultiTask(DatasetTask):
 
     It minimises the weighted sum Σ λᵢLᵢ of the losses, or combines the tasks' gradients with a
     conflict rule. Tasks either have their own datasets or share a `Table`, in which targets may be
-    missing. An epoch passes once over the largest dataset, and about k^0.75 times over one that is
-    k times smaller. Each loss is scaled so that Lᵢ is the mean over the task's own samples, even if
-    the datasets differ in size and the agents' shares are unequal.
+    missing. An epoch passes once over the largest dataset, and ⌊√k⌋ times over one that is k times
+    smaller. Each loss is scaled so that Lᵢ is the mean over the task's own samples, even if the
+    datasets differ in size and the agents' shares are unequal.
 
     A task without data is left out, and the attribute `left_out` holds the reason.
 
@@ -452,7 +448,7 @@ class MultiTask(DatasetTask):
         other = copy.copy(self)
         other._set_fields(
             balance_version=version or BALANCE_VERSION,
-            sources=tuple(oversample(sources, version or BALANCE_VERSION)),
+            sources=sources if version == 1 else tuple(oversample(sources)),
             args={**self.args, "balance_version": version},
         )
         return other
