@@ -12,7 +12,7 @@ from torch import nn
 from coterie import combine
 from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge import LearnedAlpha, ParameterFusion
-from coterie.knowledge.fusion import visited_mean
+from coterie.knowledge.fusion import OuterStepFusion, visited_mean
 from tests.knowledge.conftest import NUM_INPUTS, Make
 
 WEIGHTS = [12.0, 12.0]
@@ -27,6 +27,22 @@ def test_with_alpha_one_all_students_reach_the_mean(make: Make) -> None:
         others = updates[:i] + updates[i + 1 :]
         there = fusion.integrate(others, WEIGHTS, each).vector_N
         assert torch.allclose(there, mean, atol=1e-6)
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_the_outer_step_keeps_the_speed_of_a_group_with_stale_updates(
+    make: Make, size: int
+) -> None:
+    ann = make("ann", 0)
+    stale = ParameterFusion(part="*").teach(ann)
+    for _ in range(30):  # All members take the same steps, so one stands in for the others.
+        fusion = OuterStepFusion(part="*", start_N=ann.vector(), group_size=size)
+        ann.place(fusion.start_N + 1)
+        change = fusion.integrate([stale], [(size - 1) * ann.num_samples], ann)
+        stale = fusion.teach(ann)
+        assert torch.equal(ann.vector(), fusion.start_N + 1)  # A rejection must keep these.
+        change.apply(ann)
+    assert torch.allclose(ann.vector(), fusion.start_N + 1, atol=1e-3)
 
 
 def test_fusion_with_one_teacher_follows_the_formula(make: Make) -> None:

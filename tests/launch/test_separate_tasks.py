@@ -568,6 +568,14 @@ def test_by_default_related_tasks_average_whole_models_and_withhold_nothing() ->
     assert not run.log.of("warning")
 
 
+def test_stale_updates_do_not_slow_down_averaged_models() -> None:
+    slow = functools.partial(torch.optim.SGD, lr=0.003)
+    setups = {name: LearnerSetup(regression(name, 300).task, slow) for name in NAMES}
+    with patch("coterie.agents.separate.model_probe.mean_gain", return_value=(1.0, 0.1)):
+        shared, alone = (run_regressions(100, each, setups=setups) for each in ({}, None))
+    assert shared.school.run.metrics["test_loss"] < alone.school.run.metrics["test_loss"]
+
+
 def test_correlated_tasks_train_alone_if_their_mean_predicts_worse() -> None:
     setups = {"ann": regression("ann", 300), "bob": regression("bob", 300, offset=10.0)}
     run = run_regressions(40, {}, setups=setups)
