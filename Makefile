@@ -36,7 +36,7 @@ BY_FILE = -n $(WORKERS) --dist loadfile
 END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
 
 # Each part takes less than 30 minutes. `make test-all PARTS="ray oldest"` runs only some of them.
-LONG_CORE := 1 2 3 4 5
+LONG_CORE := 1 2 3 4 5 6 7 8
 LONG_LIBRARIES := 1 2 3 4
 ALL_PARTS := check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
 	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients applications ray flower containers wine arm \
@@ -60,7 +60,7 @@ test: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick $(END_HANGS)
 
 test-core: $(READY)
-	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci $(call CHOOSE,350)
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci $(call CHOOSE,300)
 
 # These tests run one at a time, because some of them need idle cores.
 test-long-core-%: $(READY)

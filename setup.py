@@ -18,6 +18,9 @@ class BuildWithManual(build_py):
     """Copies the manual and the examples into the package; an editable one reads them here."""
 
     def run(self) -> None:
+        # setuptools would pack the modules of an earlier build, even those that were deleted.
+        if Path(self.build_lib).resolve() == ROOT / "build" / "lib":
+            shutil.rmtree(self.build_lib, ignore_errors=True)
         super().run()
         for name in () if self.editable_mode else SHIPPED:
             target = Path(self.build_lib, "coterie", name)

@@ -80,7 +80,7 @@ def test_a_release_needs_every_part_and_survives_edits_of_the_docs(project):
     assert "has changes" in project.parts("release cases other")[0]
     project.commit()
     assert "development version" in project.parts("release cases other")[0]
-    for name in "pyproject.toml", "CHANGELOG.md", "README.zh.md", "docs/guides/页.md":
+    for name in "pyproject.toml", "CHANGELOG.md", "README.zh.md", "docs/index.md":
         project.write(name, 'version = "1.0"\n')
     project.commit()
     assert project.parts("release cases other") == ("", [])
@@ -113,6 +113,24 @@ def test_a_part_repeats_only_the_cases_that_failed_or_changed(project, options):
 def test_a_part_that_skips_everything_has_not_passed(project):
     project.write("tests/test_a.py", TEST.format("pytest.skip()"))
     assert 'PARTS="cases"' in project.parts("run cases")[0]
+
+
+@pytest.mark.processes
+def test_neither_ignoring_nor_skipping_hides_a_failure(project):
+    project.write("tests/test_b.py", TEST.format("assert 'SKIP' in os.environ; pytest.skip()"))
+    assert 'PARTS="cases"' in project.parts("run cases", MAKEFLAGS="i")[0]
+    assert 'PARTS="cases"' in project.parts("run cases", SKIP="1")[0]
+
+
+@pytest.mark.processes
+def test_the_source_of_another_checkout_does_not_count(project):
+    error, ran = project.parts("run cases", OPTIONS="-p coterie")
+    assert ("is not in this checkout" in error, ran) == (True, [])
+
+
+@pytest.mark.processes
+def test_a_log_voids_nothing(project):
+    assert project.parts("run cases", OPTIONS="--junitxml=log.xml") == ("", ["test_a"])
 
 
 @pytest.mark.processes

@@ -62,6 +62,12 @@ class History:
         self._revision = git("rev-parse", "HEAD")
         # Neither a test's own pytest nor its `make` may skip anything.
         self._code = os.environ.pop("TESTED_CODE", "")
+        package = getattr(sys.modules.get("coterie"), "__file__", __file__)
+        if self._code and not Path(package).resolve().is_relative_to(self._root.resolve()):
+            raise pytest.UsageError(
+                f"{package} is not in this checkout. Unset PYTHONPATH and VENV."
+            )
+        self._skipped = set()
         self._file_digests = {}
         self._passing = set()
         self._has_passes = False
@@ -107,8 +113,10 @@ class History:
         name = report.nodeid
         if report.failed:
             self._passing.discard(name)
-            forget = "DELETE FROM passes WHERE environment = ? AND name = ?"
-            self._database.execute(forget, [ENVIRONMENT, name])
+            replace = "REPLACE INTO passes VALUES (?, ?, '', 0, 'failed')"
+            self._database.execute(replace, [ENVIRONMENT, name])
+        elif report.skipped:
+            self._skipped.add(name)
         elif report.when == "call" and report.passed:
             self._passing.add(name)
         elif report.when == "teardown" and name in self._passing:
@@ -117,7 +125,7 @@ class History:
             self._database.execute(
                 "INSERT INTO passes VALUES (?, ?, ?, ?, ?) ON CONFLICT (environment, name) DO "
                 "UPDATE SET revision = excluded.revision, passed_s = excluded.passed_s, "
-                "code = coalesce(excluded.code, code)",
+                "code = coalesce(excluded.code, nullif(code, 'failed'))",
                 [ENVIRONMENT, name, self._revision, time.time(), code],
             )
 
@@ -128,6 +136,9 @@ class History:
             session.exitstatus = success if self._has_passes else no_tests
             if not self._has_passes:
                 print("\nEvery test was skipped. CONTRIBUTING.md lists what this part needs.")
+            for name in self._skipped & {name for name, *_, code in self._rows if code == "failed"}:
+                print(f"\n{name} failed when it last ran, and is now skipped. Make it pass.")
+                session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 
 def pytest_addoption(parser):

@@ -20,6 +20,10 @@ class Candidate:
     def function(self):
         return self.name.partition("[")[0]
 
+    @property
+    def effort_s(self):
+        return max(self.cost_s, MIN_COST_S)
+
 
 def _by_change(candidates):
     """Rank the cases that run changed files. A file counts more if few functions run it."""
@@ -27,13 +31,7 @@ def _by_change(candidates):
     uses = {(each.function, each.changed_files) for each in touched}
     num_users = Counter(file for _, files in uses for file in files)
     weights = {files: sum(1 / num_users[file] for file in sorted(files)) for _, files in uses}
-    num_cases = Counter()
-    worth = {}
-    for each in touched:
-        num_cases[each.function] += 1  # Each further case of a function tells less.
-        effort = max(each.cost_s, MIN_COST_S) * num_cases[each.function]
-        worth[each.name] = weights[each.changed_files] / effort**0.5
-    return sorted(touched, key=lambda each: -worth[each.name])
+    return sorted(touched, key=lambda each: each.effort_s / weights[each.changed_files])
 
 
 def choose(candidates, budget_s):
@@ -43,8 +41,7 @@ def choose(candidates, budget_s):
     spent_s = 0.0
     for ranking, limit_s in (_by_change(by_age), CHANGE_SHARE * budget_s), (by_age, budget_s):
         for each in ranking:
-            cost_s = max(each.cost_s, MIN_COST_S)
-            if each.name not in chosen and spent_s + cost_s <= limit_s:
+            if each.name not in chosen and spent_s + each.effort_s <= limit_s:
                 chosen.add(each.name)
-                spent_s += cost_s
+                spent_s += each.effort_s
     return chosen

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree as xml
 
+from coterie.config.installed import install_command
 from coterie.errors import JobError
 
 Matrix = tuple[tuple[float, ...], ...]
@@ -279,7 +280,7 @@ def _draw(graph: AffinityGraph, path: Path) -> None:
         from matplotlib.figure import Figure
     except ImportError:
         raise JobError(
-            "Drawing the graph needs matplotlib. Run pip install 'coterie[plots]', or save the "
+            f"Drawing the graph needs matplotlib. Run {install_command('matplotlib')}, or save the "
             "graph as .graphml."
         ) from None
     figure = Figure(figsize=(6, 6), dpi=100)
