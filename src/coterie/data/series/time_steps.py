@@ -14,6 +14,7 @@ from coterie.errors import JobError
 UNITS_S = {"day": DAY_S, "hour": 3600, "minute": 60, "second": 1}
 WEEK_S = 7 * DAY_S
 MIN_CYCLES = 3  # A weekday or an hour that is absent this often is closed, and is not a gap.
+MIN_MONTHLY_SHARE = 0.9  # The error for a stray date must name that date, and not a regular one.
 MAX_STEPS = 10_000_000
 
 
@@ -22,11 +23,16 @@ def fit_calendar(times_s: NDArray[Any]) -> dict[str, Any]:
 
     >>> fit_calendar(np.arange(9.0) * 2 * WEEK_S)
     {'every': 14, 'unit': 'day', 'seasons': [26]}
+    >>> months_s = _seconds(np.arange(24).astype("datetime64[M]"))
+    >>> fit_calendar(np.append(months_s, months_s[-1] + WEEK_S))["unit"]
+    'month'
     """
     for unit, shift_s in (("month_end", DAY_S), ("month", 0)):
         months = _months(times_s + shift_s)
         offsets_s = times_s + shift_s - _seconds(months)
-        if not np.ptp(offsets_s) and offsets_s[0] < (shift_s or 28 * DAY_S):
+        usual_s = np.median(offsets_s)
+        is_monthly = np.mean(offsets_s == usual_s) >= MIN_MONTHLY_SHARE
+        if is_monthly and usual_s < (shift_s or 28 * DAY_S):
             every = _usual_step(months.astype(np.int64))
             return {"every": every, "unit": unit, "seasons": [12 // every]}
     step_s = _usual_step(times_s)
