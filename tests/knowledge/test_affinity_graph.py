@@ -116,7 +116,7 @@ def test_drawing_without_matplotlib_names_the_extra(
 ) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     monkeypatch.setitem(sys.modules, "matplotlib.backends.backend_agg", None)
-    with pytest.raises(JobError, match="pip install .?matplotlib"):
+    with pytest.raises(JobError, match=r"pip install .?matplotlib"):
         graph([[1.0]]).save(tmp_path / "who.png")
     with pytest.raises(JobError, match=r"Use a name that ends in \.json, \.graphml or \.png"):
         graph([[1.0]]).save(tmp_path / "who.dot")

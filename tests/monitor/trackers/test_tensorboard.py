@@ -86,7 +86,8 @@ def test_a_script_on_two_agents_is_tracked_once(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "message"), [("tensorbord", "Did you mean tensorboard"), ("wandb", r"\[track\]")]
+    ("name", "message"),
+    [("tensorbord", "Did you mean tensorboard"), ("wandb", "pip install .?wandb")],
 )
 def test_an_unknown_or_missing_tracker_is_refused_at_once(tmp_path, monkeypatch, name, message):
     train(tmp_path / "first")  # imports what a run needs

@@ -360,9 +360,8 @@ def _as_refusal(error: Exception) -> Refusal:
 async def _has_lost_its_gpu(model: ServedModel) -> bool:
     if (module := getattr(model, "module", None)) is None:
         return False
-    from coterie.machine.compute.device_failure import (
-        has_device_failed,
-    )  # A front server has no torch.
+    # A front server has no torch.
+    from coterie.machine.compute.device_failure import has_device_failed
     from coterie.machine.dependencies.torch_modules import device_of
 
     device = device_of(module)
