@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -103,8 +104,11 @@ def test_an_empty_machine_gives_the_direct_result_and_no_secret_is_stored(site, 
     assert files_in(site.desk.folder) == expected
     assert not [*site.laptop.folder.iterdir()]
     assert "The token is ***" in site.desk.run("logs", "job")
-    stored = (p for p in site.desk.disk.parent.rglob("*") if p.is_file() and not p.is_symlink())
-    assert not [path for path in stored if SECRET.encode() in path.read_bytes()]
+    for folder, _, names in os.walk(site.desk.disk.parent):
+        for path in (Path(folder, name) for name in names):
+            with suppress(FileNotFoundError):  # The pool is still deleting the workspace.
+                if path.is_file() and not path.is_symlink():
+                    assert SECRET.encode() not in path.read_bytes(), path
 
 
 @pytest.mark.parametrize("kind", COMMANDS)
