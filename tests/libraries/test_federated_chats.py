@@ -1,5 +1,6 @@
 """`coterie finetune --guests` trains a LoRA adapter on files that stay with the guests."""
 
+import shutil
 from functools import partial
 from pathlib import Path
 
@@ -60,7 +61,14 @@ def own_data(options="", **file):
 @pytest.mark.smoke
 def test_the_owner_and_a_guest_reproduce_the_printed_loss(options):
     files = {name: {"train": "chats.jsonl", "test": f"{name}.jsonl"} for name in ("ann", "bob")}
-    result, guests = real_federation(job_of(f"--guests ann,bob --rounds 12 {options}"), files)
+    job = job_of(f"--guests ann,bob --rounds 12 {options}")
+    # The guests' threads share a generator, so runs vary. We need one whose last round is worse.
+    for _ in range(5):
+        for folder in "runs", "guests":
+            shutil.rmtree(folder, ignore_errors=True)
+        result, guests = real_federation(job, files)
+        if result.summary["metrics"]["test_loss"] > result.summary["best"][0]["value"] + 0.01:
+            break
     held_out = Chats("held.jsonl", byte_tokenizer())
     for run in (result.folder, guests["bob"].folder):
         check_row(run, best_metrics(result.summary), held_out)
