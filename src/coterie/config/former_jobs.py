@@ -1,4 +1,4 @@
-"""Keeps earlier uses working for the jobs that commands write from data."""
+"""Backward compatibility for job files that were generated from a dataset."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def ascii_name(stem: str) -> str:
 
 
 def current_path(path: Path) -> Path:
-    """Return the only run or job file that would have had this missing path, or else the path."""
+    """Resolve an old ASCII path to its run or job file, if it is missing and unambiguous."""
     if os.path.lexists(path):
         return path
     names = {each: name for each in path.parent.glob("*[! -~]*") if (name := _name_from_data(each))}
@@ -43,7 +43,7 @@ def _name_from_data(path: Path) -> str:
 
 
 def hash_federated_ids(job: dict[str, Any]) -> None:
-    """Remove the IDs that a federated job lists for its factors, since guests receive the job."""
+    """Switch the ID columns of a federated job to hashing, so that guests never see the IDs."""
     match job:
         case {"federation": federation, "task": {"columns": [*columns]}} if federation is not None:
             for column in columns:

@@ -106,7 +106,7 @@ def require_package(package: str, user: str, extra: str = "", remedy: str = "") 
 
 
 def install_command(package: str, extra: str = "") -> str:
-    """Return the command that installs a package, and the other missing ones of its extra.
+    """Return a pip command for a package and any missing packages of the same optional feature.
 
     It never names Coterie itself, because that name on PyPI is not ours.
     """

@@ -58,7 +58,7 @@ class Urgency(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """A device that a job could take. It prefers the cheapest, and then the fastest."""
+    """The sort key of devices for a job: the least harm to other jobs, and then the most speed."""
 
     cost: Cost
     negative_speed: float

@@ -41,7 +41,7 @@ def find_run(run: str, runs: Path, is_suggested: Callable[[Path], bool] = bool) 
 
 
 def current_name(run: str, runs: Path) -> str:
-    """Translate the name or path that a run would have had before 0.13, if nothing else has it.
+    """Resolve an ASCII name from before 0.13, such as `model`, unless a run has that name.
 
     Commands that delete or stop a run must not use this.
     """
