@@ -60,7 +60,7 @@ test: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick $(END_HANGS)
 
 test-core: $(READY)
-	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci $(call CHOOSE,300)
+	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci $(call CHOOSE,250)
 
 # These tests run one at a time, because some of them need idle cores.
 test-long-core-%: $(READY)
@@ -110,7 +110,7 @@ INSTALL_LIBRARIES := $(LIBRARIES)/bin/python -m pip install --quiet --no-build-i
 WITH_LIBRARIES := KERAS_BACKEND=torch HF_HUB_OFFLINE=1 $(LIBRARIES)/bin/python $(PYTEST)
 libraries: $(LIBRARIES)/.stamp
 test-libraries: libraries
-	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier quick --tier ci $(call CHOOSE,250)
+	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier quick --tier ci $(call CHOOSE,200)
 test-long-libraries-%: libraries
 	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier long --part $*/$(words $(LONG_LIBRARIES))
 test-gpu: libraries
