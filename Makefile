@@ -90,8 +90,9 @@ list-results:
 # The docs and the version may have changed since the parts passed, so their checks run again.
 release:
 	@$(PYTHON) .ci/parts release $(ALL_PARTS)
-	$(MAKE) check test
+	$(MAKE) check test libraries
 	$(BIN)/python $(PYTEST) tests/test_docs.py tests/architecture $(PARALLEL) --tier ci --tier long
+	$(WITH_LIBRARIES) tests/libraries/test_tutorials.py $(PARALLEL)
 	rm -rf build/release && git clone --quiet . build/release
 	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist build/release
 

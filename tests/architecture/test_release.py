@@ -116,6 +116,16 @@ def test_a_part_that_skips_everything_has_not_passed(project):
 
 
 @pytest.mark.processes
+@pytest.mark.parametrize("options", ["", "-p xdist.plugin -n 2"])
+def test_a_result_lists_the_skipped_tests(project, options):
+    project.write("tests/test_b.py", TEST.format("pytest.skip()"))
+    project.write("tests/test_c.py", "import pytest; pytest.importorskip('missing')")
+    assert project.parts("run cases", OPTIONS=options)[0] == ""
+    _, *skips = (project.folder / ".ci/passed/cases").read_text().splitlines()
+    assert skips == ["skipped tests/test_b.py::test", "skipped tests/test_c.py"]
+
+
+@pytest.mark.processes
 def test_neither_ignoring_nor_skipping_hides_a_failure(project):
     project.write("tests/test_b.py", TEST.format("assert 'SKIP' in os.environ; pytest.skip()"))
     assert 'PARTS="cases"' in project.parts("run cases", MAKEFLAGS="i")[0]

@@ -62,6 +62,7 @@ class History:
         self._revision = git("rev-parse", "HEAD")
         # Neither a test's own pytest nor its `make` may skip anything.
         self._code = os.environ.pop("TESTED_CODE", "")
+        self._skips_file = os.environ.pop("SKIPS_FILE", os.devnull)
         package = getattr(sys.modules.get("coterie"), "__file__", __file__)
         if self._code and not Path(package).resolve().is_relative_to(self._root.resolve()):
             raise pytest.UsageError(
@@ -107,6 +108,10 @@ class History:
         if self._is_worker:
             config.workeroutput["has_passes"] = self._has_passes
 
+    def pytest_collectreport(self, report):
+        if report.skipped:
+            self._skipped.add(report.nodeid)
+
     def pytest_runtest_logreport(self, report):
         if self._is_worker:
             return
@@ -134,6 +139,8 @@ class History:
         success, no_tests = pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED
         if self._code and not self._is_worker and exitstatus in (success, no_tests):
             session.exitstatus = success if self._has_passes else no_tests
+            with open(self._skips_file, "a", encoding="utf-8") as file:
+                file.writelines(f"skipped {name}\n" for name in sorted(self._skipped))
             if not self._has_passes:
                 print("\nEvery test was skipped. CONTRIBUTING.md lists what this part needs.")
             for name in self._skipped & {name for name, *_, code in self._rows if code == "failed"}:
