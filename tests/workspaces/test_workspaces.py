@@ -142,6 +142,16 @@ def test_two_jobs_with_the_same_paths_keep_their_results_and_their_rows():
     assert read(jobs["a"].home.kept)[".replaced/model.pt"] == "the user's"
 
 
+def test_a_script_does_not_replace_the_files_of_its_job_s_run():
+    job = Started(submit())
+    log = f"runs/{job.plan.id}/events.jsonl"
+    write(Path(), {log: "the pool's"})
+    write(job.folder, {log: "the script's"})
+    assert "reserved for Git or for the job's own run" in job.end()
+    assert Path(log).read_text() == "the pool's"
+    assert (job.home.kept / log).read_text() == "the script's"
+
+
 def test_what_the_user_has_edited_meanwhile_is_neither_replaced_nor_deleted():
     write(Path(), {"notes.txt": "1", "plan.txt": "1"})
     job = Started(submit())
@@ -322,7 +332,7 @@ def test_a_job_sees_its_own_commit_moves_no_branch_and_sends_no_ignored_code():
     assert git("describe", "--always", "--dirty", cwd=job.folder) == first
     git("commit", "--allow-empty", "-m", "results", cwd=job.folder)
     assert read(job.enter()) == {"tool": "#!/bin/sh"}
-    assert "keeps another version of .git" in job.end()
+    assert "has written to .git" in job.end()
     assert git("describe", "--always", "--dirty") == second
 
 

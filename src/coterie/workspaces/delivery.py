@@ -19,6 +19,10 @@ from coterie.workspaces.tree import Item, path_of, stamp_at
 REPLACED = ".replaced"
 MAX_MERGED_BYTES = 64 << 20
 NOT_DELIVERED = "The project keeps another version of {names}. This job's is in {kept}."
+PROTECTED = (
+    "It has written to {names}, using names that are reserved for Git or for the job's own run. "
+    "Those files are in {kept}."
+)
 UNSEEN = (
     "It has written {names} on a machine that lacked the project's version, so its own is only in "
     "{kept}. To let a job change a file, name it with --input."
@@ -120,7 +124,7 @@ def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: dict[str, 
     is_unchanged = bool(now and before and now.stamp == before.stamp)
     is_own = name in ledger and ledger[name].job == home.plan.id
     if home.is_protected(name):
-        return NOT_DELIVERED
+        return PROTECTED
     if name in home.state.unseen:  # The job may have meant to extend it.
         return UNSEEN
     if now and now.kind == "folder":
