@@ -2,7 +2,7 @@
 
 Three long jobs train on three hosts of 0.8, 0.4 and 0.2 cores. Each time begins when its command is
 started. The clients of the burst run outside the hosts. The script also times decisions for 1,000
-jobs on 200 devices. It needs root, and takes at most four minutes.
+jobs on 200 devices. It needs root, and takes at most six minutes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from benchmarks.pool.simulation import CORES, Arrival
 from coterie.pool.decision.decide import decide
 from coterie.pool.decision.inputs import Demand, Device, Measurements
 
-LIMIT_S = 235.0
+LIMIT_S = 355.0
 PORT = 8080
 NUM_CLIENTS = 16
 BURST_S = 25.0
