@@ -181,7 +181,8 @@ def test_the_text_of_an_error_stays_in_the_clients_log(caplog):
     assert "patient" not in str(caught.value)
 
 
-@pytest.mark.skipif(HAS_FLOWER, reason="Flower is installed")
-def test_the_missing_package_is_named():
+def test_the_missing_package_is_named(monkeypatch):
+    monkeypatch.delitem(sys.modules, "flwr", raising=False)
+    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     with pytest.raises(JobError, match=r"pip install .flwr"):
         flower.client_app()

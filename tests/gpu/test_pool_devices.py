@@ -1,5 +1,8 @@
 """In a real pool, a broken GPU is taken out of use, and a job's own error ends only that job."""
 
+import os
+import sys
+
 import pytest
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
@@ -57,6 +60,7 @@ def run_in_pool(gpu, desk, tmp_path_factory):
         job = desk.job(task=task, agents=1, until={"steps": 60}, strategy=None)
         words = ["train", job] if kind in ("task", "split") else ["run", "--agents=1", "loop.py"]
         if kind == "command":
+            gpu.monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
             words = ["python", "loop.py"]
         submitted = desk.run("submit", *words)
         assert submitted.code == 0, submitted.err
