@@ -53,6 +53,8 @@ class ArmDesk(Desk):
 def arm(other, monkeypatch):
     monkeypatch.setattr(patience, "MAX_CPU_S", 4 * patience.MAX_CPU_S)
     monkeypatch.delenv("COTERIE_KERNEL", raising=False)  # ARM's own kernels are under test.
+    # A fork can deadlock in the emulator's own allocator (QEMU issue 285).
+    monkeypatch.setenv("G_SLICE", "always-malloc")
     desk = ArmDesk(other.folder, other.begun)
     desk.python = other.python
     return desk
