@@ -37,6 +37,7 @@ INDEX = "model.safetensors.index.json"
 
 def write_run(**keys):
     """Write a run with randomly changed weights, and return its model."""
+    torch.manual_seed(0)  # For some draws, float32's own rounding exceeds the tolerance.
     task = LanguageModelSpec(
         **{"model": "base", "train": "-", "lora": 2, "model_version": 2, **keys}
     )
