@@ -5,8 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from coterie.errors import TrainingError
+from coterie.launch.start import coordinator_supervisor
 from coterie.launch.start.coordinator_supervisor import STOP_SIGNALS, _CoordinatorSupervisor
-from coterie.machine.processes.child_process import EXIT_MODEL_LOST, MAX_RESTARTS
+from coterie.machine.processes.child_process import EXIT_MODEL_LOST, EXIT_PARKED, MAX_RESTARTS
 from coterie.runs.checkpoints import checkpoint
 
 
@@ -33,3 +35,32 @@ def test_a_run_that_gets_further_is_always_restarted(
             checkpoint.save(tmp_path, step, {"model.safetensors": b"weights"}, {})
         results.append(supervisor.restart_if_needed(has_decided=True))
     assert sum(results) == num_restarts
+
+
+@pytest.mark.parametrize(
+    ("first_code", "second_kind", "is_split", "expected"),
+    [
+        (EXIT_PARKED, "run", False, ["", "restart"]),
+        (EXIT_MODEL_LOST, "run", False, ["", "restart"]),
+        (EXIT_MODEL_LOST, "decision", False, ["", "restart", "take over"]),
+        (-9, "coordinator", False, ["", "take over", "take over"]),
+        (EXIT_MODEL_LOST, "run", True, ["", "restart", "restart"]),
+    ],
+)
+def test_a_coordinator_takes_over_only_from_one_that_has_begun_to_train(
+    first_code, second_kind, is_split, expected, tmp_path, monkeypatch
+):
+    modes = []
+    codes = iter([first_code, -9, 1])
+
+    def start(self, resume, mode=""):
+        modes.append(mode)
+        return Mock(returncode=next(codes))
+
+    events = [[{"seq": 0, "kind": "decision"}], [{"seq": 1, "kind": second_kind}], []]
+    monkeypatch.setattr(coordinator_supervisor, "follow", Mock(side_effect=events))
+    monkeypatch.setattr(_CoordinatorSupervisor, "_start", start)
+    monkeypatch.setattr(_CoordinatorSupervisor, "wait_for_error_output", lambda self: "")
+    with pytest.raises(TrainingError, match="Resume from the last checkpoint"):
+        coordinator_supervisor.supervise_run(tmp_path, None, print, is_split=is_split)
+    assert modes == expected

@@ -77,8 +77,12 @@ def supervise_run(
                 if event["kind"] == "summary" or (is_split and event["kind"] == "stopped"):
                     ending[event["kind"]] = event
             error_output = coordinator.wait_for_error_output()
+            is_model_lost = coordinator.popen.returncode in RESTART_CODES
             if "stopped" in ending or not coordinator.restart_if_needed(has_decided):
                 break
+            # Only the checkpoint has the model now, so a takeover would train it from step 0.
+            if is_model_lost and not is_split:
+                has_decided = False
     exit_code = coordinator.popen.returncode
     if coordinator.is_stop_requested and (exit_code < 0 or exit_code in RESTART_CODES):
         exit_code = EXIT_INTERRUPTED  # it ended before it could handle the signal
