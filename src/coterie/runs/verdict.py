@@ -30,7 +30,7 @@ REMEDIES = {
 def compare_with_baselines(
     job: Job, run: Path, warn: Callable[[str], None] | None = None
 ) -> Iterator[dict[str, Any]]:
-    """Yield an entry of the summary's `baseline` for each task that has one.
+    """Yield a comparison of the trained model with its baseline, for each task that has one.
 
     `warn` is called if a base model beats its fine-tuning, since programs watch for that event.
     """

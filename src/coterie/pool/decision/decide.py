@@ -65,7 +65,7 @@ class Offer(NamedTuple):
 
 
 class Dispensability(NamedTuple):
-    """How readily a job gives up one of its devices."""
+    """The sort key that decides which of its devices a job gives up first."""
 
     is_left_idle: bool
     negative_speed: float

@@ -152,7 +152,7 @@ class InferPlan:
 
 
 def _as_categories(numbers: Array, field: str) -> Array:
-    """Write numbers as the cells of a table, in which NaN is a missing value."""
+    """Convert numeric category IDs to strings. NaN becomes "", which marks a missing value."""
     if numbers.dtype.kind == "f" and (abs(numbers) >= 2**53).any():
         raise Refusal(400, f"{field} has an ID that FP64 may have rounded. Send it as BYTES.")
     return as_objects("" if math.isnan(n) else str(n).removesuffix(".0") for n in numbers.tolist())
