@@ -176,6 +176,30 @@ def test_shards_follow_a_folder_that_rank_0_renames_or_deletes(machines, has_arr
         assert not (folder / "tmp").exists()
 
 
+@pytest.mark.parametrize(
+    ("change", "folder"), [("os.rename('tmp', 'final')", "final"), ("shutil.rmtree('tmp')", "")]
+)
+def test_a_shard_follows_a_folder_that_moves_while_it_is_stored(
+    machines, monkeypatch, change, folder
+):
+    m = machines
+    m.run("desk", "write('tmp/shard-0')")
+    m.run("laptop", "write('tmp/shard-1')")
+    store = SharedFolder._store
+
+    def store_late(*arguments):
+        monkeypatch.setattr(SharedFolder, "_store", store)
+        m.run("desk", change)
+        return store(*arguments)
+
+    monkeypatch.setattr(SharedFolder, "_store", store_late)
+    m.send()
+    m.exchange()
+    for project in (m.desk, m.laptop):
+        assert contents(project) == {f"{folder}/shard-{rank}": "x" for rank in (0, 1) if folder}
+        assert not (project / "tmp").exists()
+
+
 def test_only_the_scripts_deletions_delete(machines):
     m = machines
     m.run("laptop", "write('a'); write('b'); write('c', 'kept')")

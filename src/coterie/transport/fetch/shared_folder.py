@@ -285,7 +285,8 @@ class SharedFolder:
         else:
             if own and not is_next and own.state != "link":
                 self._set_aside(entry.name, path, own.origin, "another machine has written it too")
-            self._store(entry, content)
+            if not self._store(entry, content):
+                return self.receive(entry, content, is_idle, must_end)
         return "done"
 
     def _follows(self, entry: Entry, own: Record) -> bool:
@@ -325,8 +326,10 @@ class SharedFolder:
         names = (each.relative_to(self.files.project).as_posix() for each in paths)
         return bool(paths) and path.resolve() == path and all(map(self.files.own, names))
 
-    def _store(self, entry: Entry, content: Path | None) -> None:
+    def _store(self, entry: Entry, content: Path | None) -> bool:
+        """Put a file in its place. If its folder has moved, take it back and return False."""
         path = self.files.project / entry.name
+        new_folders = [each for each in path.parents if not each.exists()]
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(path) as partial:
             if content is None:
@@ -336,7 +339,19 @@ class SharedFolder:
                     content.chmod(0o600)
                 shutil.move(content, partial)
                 os.utime(partial, ns=(entry.mtime_ns, entry.mtime_ns))
-        self._adopt(entry)
+        # The script takes no lock, so it may have renamed or deleted the folder meanwhile.
+        current = self._follow_moves(entry)
+        if (current and current.name == entry.name) or not os.path.lexists(path):
+            self._adopt(entry)
+            return True
+        if content is None:
+            path.unlink()
+        else:
+            shutil.move(path, content)
+        with suppress(OSError):
+            for folder in new_folders:
+                folder.rmdir()
+        return False
 
     def _adopt(self, entry: Entry) -> None:
         assert entry.state not in ("deleted", "missing")
