@@ -35,7 +35,7 @@ BY_FILE = -n $(WORKERS) --dist loadfile
 # A quick test that is silent for two minutes hangs. It then prints its stacks and fails.
 END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
 
-# Each part takes less than 30 minutes. `make test-all PARTS="ray oldest"` runs only some of them.
+# `make test-all PARTS="ray oldest"` runs only some of the parts.
 LONG_CORE := 1 2 3 4 5 6 7 8
 LONG_LIBRARIES := 1 2 3 4
 ALL_PARTS := check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \

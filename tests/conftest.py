@@ -293,6 +293,13 @@ def _repeatable_drafts() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def _repeatable_draws() -> None:
+    """Keep a test's random tensors independent of the tests that ran before it."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(2**20)  # Tests choose small seeds themselves.
+
+
+@pytest.fixture(autouse=True)
 def _as_many_threads_as_before() -> Iterator[None]:
     """Fail a test that leaves torch with more threads: all later ones would wait for them."""
     yield

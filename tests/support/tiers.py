@@ -14,7 +14,7 @@ from tests.support.records import Case, read_costs, read_reach
 from tests.support.selection import Candidate, choose
 
 TIERS = ("quick", "ci", "long")
-QUICK_ALLOWANCE_S = 0.12
+QUICK_ALLOWANCE_S = 0.08
 CI_ALLOWANCE_S = 0.4
 UNKNOWN_LONG_S = 20.0
 
