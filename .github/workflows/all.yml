@@ -30,7 +30,7 @@ jobs:
           - part: arm  # These need Debian's packages.
           - part: kubernetes
     runs-on: ubuntu-latest
-    timeout-minutes: 60  # 30 for the part, and the rest for installations and slower runners
+    timeout-minutes: 90  # The longest part needs about 45 minutes of one core.
     env:
       PART: ${{ matrix.part }}
     steps:
