@@ -15,6 +15,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -259,6 +260,18 @@ def _set_up(folder: Path) -> Iterator[Desk]:
         desk.clear()
 
 
+@contextmanager
+def _forgetting_imports(folder: Path) -> Iterator[Path]:
+    """Forget the modules of a folder afterwards, because other tests use the same names."""
+    known = set(sys.modules)
+    yield folder
+    for name in set(sys.modules) - known:
+        file = getattr(sys.modules[name], "__dict__", {}).get("__file__")
+        if file and Path(file).is_relative_to(folder):
+            del sys.modules[name]
+    sys.path[:] = [each for each in sys.path if not Path(each).is_relative_to(folder)]
+
+
 def pytest_configure():
     warm_start.install()
     # Typer builds all commands again for each invocation. Without this name, tests are only slower.
@@ -281,6 +294,17 @@ def _freeze_imported_modules() -> None:
 def pytest_runtest_setup(item):
     is_wanted = os.environ.get("WARM_START") != "off"
     warm_start.is_enabled = is_wanted and not item.get_closest_marker("cold")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item):
+    # A script's hooks are context variables, which would change the gradients of later tests.
+    item.runtest = functools.partial(copy_context().run, item.runtest)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item):
+    vars(item).pop("runtest", None)  # Its context would keep the script's model in memory.
 
 
 @pytest.fixture(autouse=True)
@@ -309,6 +333,12 @@ def _as_many_threads_as_before() -> Iterator[None]:
 
 
 @pytest.fixture
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    with _forgetting_imports(tmp_path):
+        yield tmp_path
+
+
+@pytest.fixture
 def desk(tmp_path: Path) -> Iterator[Desk]:
     """A desk of one test's own."""
     with _set_up(tmp_path) as desk:
@@ -318,5 +348,5 @@ def desk(tmp_path: Path) -> Iterator[Desk]:
 @pytest.fixture(scope="module")
 def shared_desk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Desk]:
     """A desk that the tests of a module share."""
-    with _set_up(tmp_path_factory.mktemp("desk")) as desk:
+    with _forgetting_imports(tmp_path_factory.mktemp("desk")) as folder, _set_up(folder) as desk:
         yield desk

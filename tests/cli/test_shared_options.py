@@ -49,9 +49,7 @@ def test_train_sets_the_same_keys_directly_and_in_the_queue():
         assert (job.optimizer.kwargs["lr"], job.batch, job.until["steps"]) == (1e-5, 6, 7)
 
 
-def test_a_dry_run_tries_the_loss_and_starts_nothing(monkeypatch, request):
-    monkeypatch.delitem(sys.modules, "shop", raising=False)
-    request.addfinalizer(lambda: sys.modules.pop("shop", None))
+def test_a_dry_run_tries_the_loss_and_starts_nothing():
     assert "is valid" in command("train job.yaml --dry-run")
     assert "Identity" in command("train job.yaml --dry-run --set task.model=torch.nn:Identity", 2)
     assert not Path("runs").exists()

@@ -30,7 +30,6 @@ def _unused_gpu(monkeypatch):
 def test_training_names_the_device_and_the_unused_gpu(desk):
     job = desk.job(agents=1, until={"steps": 1})
     result = CliRunner().invoke(app, ["train", str(job), f"--runs={desk.runs}"])
-    sys.modules.pop("shop", None)
     assert result.exit_code == 0, result.output
     assert result.output.startswith("Device: CPU\nwarning: PyTorch is built without CUDA")
     assert "RTX 3060" in result.output

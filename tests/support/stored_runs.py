@@ -36,7 +36,9 @@ def check_predictions(run, inputs, *options):
 
 
 def check_resuming(run, limit, num_steps):
-    out = _call("train", f"{run}.yaml", "--resume", "--set", limit, "--json")
+    # Under load, `auto` may choose local steps, of which an epoch has another number.
+    strategy = ["--set", "strategy=all-reduce"] if limit.startswith("until.epochs") else []
+    out = _call("train", f"{run}.yaml", "--resume", "--set", limit, *strategy, "--json")
     assert json.loads(out.splitlines()[-1])["steps"] == num_steps
     assert "exactly once" in _call("audit", f"runs/{run}")
 
