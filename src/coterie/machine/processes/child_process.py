@@ -10,12 +10,14 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Protocol
 
 import psutil
@@ -65,7 +67,35 @@ def start_process(
         return _WindowsProcess(command, **options)
     if stops_with_parent and sys.platform == "linux":
         options["preexec_fn"] = partial(die_with_parent, os.getpid(), signal.SIGTERM)
-    return subprocess.Popen(command, pass_fds=inherited, **options)
+    start = partial(subprocess.Popen, command, pass_fds=inherited, **options)
+    is_main = threading.current_thread() is threading.main_thread()
+    return start() if is_main or sys.platform != "linux" else _start_in_lasting_thread(start)
+
+
+def _start_in_lasting_thread(start: Callable[[], subprocess.Popen[Any]]) -> subprocess.Popen[Any]:
+    """Start a child from a thread that outlives it, because Linux treats that as its parent.
+
+    A child that has called `die_with_parent` would otherwise die with the calling thread.
+    """
+    outcomes: SimpleQueue[subprocess.Popen[Any] | BaseException] = SimpleQueue()
+
+    def run() -> None:
+        try:
+            outcomes.put(child := start())
+        except BaseException as error:
+            outcomes.put(error)
+            return
+        if sys.platform == "linux":
+            with suppress(ChildProcessError):
+                os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+
+    try:
+        threading.Thread(target=run, name="parent", daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no threads while it exits.
+        return start()
+    if isinstance(outcome := outcomes.get(), BaseException):
+        raise outcome
+    return outcome
 
 
 async def start_async_process(command: Sequence[str], **options: Any) -> asyncio.subprocess.Process:
