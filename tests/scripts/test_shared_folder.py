@@ -445,3 +445,22 @@ def test_an_agent_in_the_folder_of_the_run_shares_its_records(machines):
     assert (machines.desk / "model.pt").read_text() == "main"
     assert not machines.log
     assert not (machines.desk / ".coterie").exists()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("is_sent_in_time", [False, True])
+@pytest.mark.parametrize("first", ["desk", "pi"])
+def test_a_shard_that_was_overwritten_in_a_reused_folder_is_named(machines, first, is_sent_in_time):
+    m = machines
+    m.join("pi")
+    for step in 1, 2, 3:
+        m.run("laptop", f"write('tmp/shard-1', '{step}')")
+        m.run(first, f"write('tmp/shard-0'); os.rename('tmp', 'step-{step}')")
+        if is_sent_in_time:
+            m.send()
+            m.syncs["pi"].send(is_last=False)
+    m.exchange()
+    shards = [contents(m.desk).get(f"step-{step}/shard-1") for step in (1, 2, 3)]
+    assert shards == (["1", "2", "3"] if is_sent_in_time else [None, None, "3"])
+    assert bool(m.screen) != is_sent_in_time
+    assert is_sent_in_time or "step-1/shard-1, step-2/shard-1" in m.screen

@@ -34,6 +34,7 @@ from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
 
 MAX_FILES = 10_000  # in one folder and its subfolders
 MAX_LOGS = 100
+MAX_EARLIER_TARGETS = 100
 POLL_S = 0.5
 CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
@@ -379,7 +380,11 @@ class WriteWatcher:
                 self._counts.subtract(Path(name).parents)
         is_folder = os.path.isdir(path) and not os.path.islink(path)
         if is_folder and target is not None and (name := self.name_of(path)) and self._is_main():
-            self.files.records.put(new_record(f"{name}/", "moved", target=target))
+            move = new_record(f"{name}/", "moved", target=target)
+            if last := self.files.records.get(move.name):
+                targets = [*filter(None, (*last.earlier_targets, last.target))]
+                move = replace(move, earlier_targets=targets[-MAX_EARLIER_TARGETS:])
+            self.files.records.put(move)
 
     # -- which files count ------------------------------------------------------------------------
 

@@ -117,6 +117,7 @@ class FolderHub:
         for name in [*self._peers.keys() - peers.keys()]:
             self._report_loss(name, self._peers[name])
         self._attempt, self._order, self._blocks = -1, "", BlockServer()
+        self._report_overwritten()
         self.tick()
         return True
 
@@ -140,6 +141,7 @@ class FolderHub:
             time.sleep(POLL_S)
         for name, peer in [*self._peers.items()]:
             self._report_loss(name, peer)
+        self._report_overwritten()
         self.tick()
         shutil.rmtree(self._folder.incoming, ignore_errors=True)
 
@@ -170,6 +172,11 @@ class FolderHub:
             self._has_notified = True
             text = f"Waiting for {format_names(names)} to exchange the script's files."
             self._log(events.ScriptMode(text=text))
+
+    def _report_overwritten(self) -> None:
+        with self._lock:
+            self._folder.report_overwritten()
+            self._new_notes.extend(self._folder.take_notes())
 
     def _report_loss(self, name: str, peer: _Peer) -> None:
         versions = peer.status.unsent.items()

@@ -15,8 +15,9 @@ import re
 import secrets
 import shutil
 import time
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
@@ -61,6 +62,7 @@ class Record:
     was_finished: bool = False  # before it was opened
     is_outdated: bool = False  # A lost machine has a newer version.
     replaced: str = ""  # the stamp of the file that a rename is about to replace
+    earlier_targets: Sequence[str] = field(default_factory=list)  # of folders with this name
 
 
 def stamp_of(path: str | Path) -> str:

@@ -44,6 +44,11 @@ CODE_NAME = re.compile(
 )
 PROGRAM_STARTS = (b"#!/", b"#! /", b"\x7fELF")
 CHECKPOINT_STARTS = (b"PK\3\4", b"\x80")
+REUSED_FOLDER_PROBLEM = (
+    "Some saved folders may be incomplete, because they lack {}. The script writes "
+    "each of them under one temporary name, so another machine can overwrite a file before it has "
+    "been sent. Give each temporary folder its own name."
+)
 
 Verdict = Literal["done", "send", "later"]
 Time = Annotated[int, Field(ge=0, lt=2**63)]
@@ -63,6 +68,7 @@ class Entry(Message, frozen=True):
     is_private: bool = False  # whether only its owner may read it
     info: FileInfo = FileInfo()
     target: str = ""
+    earlier_targets: list[str] = Field(default_factory=list)
 
 
 class Entries(Message, frozen=True):
@@ -179,6 +185,7 @@ class SharedFolder:
                 self.keep(name, "the file has changed since the script wrote it")
             return None
         if record.state in ("link", "moved"):
+            fields["earlier_targets"] = record.earlier_targets
             return entry.model_copy(update=fields | {"target": record.target})
         if (status := path.stat()).st_size > MAX_FILE_BYTES:
             self.keep(name, f"a shared file may have {format_size(MAX_FILE_BYTES, 'GB')} at most")
@@ -223,6 +230,21 @@ class SharedFolder:
         """Note that a file cannot be stored."""
         text = f"{{}} from {entry.origin} cannot be stored in {self.files.project} on "
         self.report(entry.name, f"{text}{self._machine}: {reason.rstrip('.')}.")
+
+    def report_overwritten(self) -> None:
+        """Note other machines' files that only some of the targets of a reused folder have."""
+        records = self.files.records.all()
+        for move in (each for each in records.values() if each.earlier_targets):
+            targets = {*move.earlier_targets, move.target}
+            shards = defaultdict[str, set[str]](set)
+            for own in (each for each in records.values() if each.state != "moved"):
+                for target in targets.intersection(map(Path.as_posix, Path(own.name).parents)):
+                    is_shard = own.origin != move.origin
+                    shards[target].update([own.name.removeprefix(target)] if is_shard else [])
+            fullest = max(shards.values(), key=len, default=set())
+            for target in (each for each in shards if shards[each] < fullest):
+                for name in {target + shard for shard in fullest} - records.keys():
+                    self.report(name, REUSED_FOLDER_PROBLEM)
 
     def _is_valid(self, name: str) -> bool:
         parts = name.split("/")
@@ -327,7 +349,7 @@ class SharedFolder:
         return bool(paths) and path.resolve() == path and all(map(self.files.own, names))
 
     def _store(self, entry: Entry, content: Path | None) -> bool:
-        """Put a file in its place. If its folder has moved, take it back and return False."""
+        """Store a received file. Undo that and return False if the script has moved its folder."""
         path = self.files.project / entry.name
         new_folders = [each for each in path.parents if not each.exists()]
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -415,7 +437,7 @@ class SharedFolder:
             self._remove(own)
         if self._is_hub:
             move = Record(prefix, "moved", "", entry.version, until_ns, entry.origin, entry.target)
-            self.files.records.put(move)
+            self.files.records.put(replace(move, earlier_targets=entry.earlier_targets))
         if folder.resolve() == folder and (inside or is_idle or not self._is_hub):
             for path, _, _ in os.walk(folder, topdown=False):
                 with suppress(OSError):
