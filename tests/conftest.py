@@ -297,14 +297,10 @@ def pytest_runtest_setup(item):
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_call(item):
+def pytest_runtest_protocol(item, nextitem):
     # A script's hooks are context variables, which would change the gradients of later tests.
-    item.runtest = functools.partial(copy_context().run, item.runtest)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_teardown(item):
-    vars(item).pop("runtest", None)  # Its context would keep the script's model in memory.
+    runner = item.config.pluginmanager.get_plugin("runner")
+    return copy_context().run(runner.pytest_runtest_protocol, item, nextitem)
 
 
 @pytest.fixture(autouse=True)
