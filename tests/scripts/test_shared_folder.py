@@ -447,10 +447,21 @@ def test_an_agent_in_the_folder_of_the_run_shares_its_records(machines):
     assert not (machines.desk / ".coterie").exists()
 
 
+@pytest.fixture
+def _one_clock(machines, monkeypatch):
+    """Keep the delay of a request, which depends on load, out of the order of changes."""
+    exact = property(lambda sync: 0, lambda sync, value: None)
+    monkeypatch.setattr(FolderSync, "_clock_offset_ns", exact, raising=False)
+
+
 @pytest.mark.processes
+@pytest.mark.usefixtures("_one_clock")
 @pytest.mark.parametrize("is_sent_in_time", [False, True])
 @pytest.mark.parametrize("first", ["desk", "pi"])
-def test_a_shard_that_was_overwritten_in_a_reused_folder_is_named(machines, first, is_sent_in_time):
+def test_a_shard_that_was_overwritten_in_a_reused_folder_is_named(
+    machines, monkeypatch, first, is_sent_in_time
+):
+    monkeypatch.setattr(shared_folder, "CLOCK_ERROR_NS", 0)
     m = machines
     m.join("pi")
     for step in 1, 2, 3:
@@ -464,3 +475,20 @@ def test_a_shard_that_was_overwritten_in_a_reused_folder_is_named(machines, firs
     assert shards == (["1", "2", "3"] if is_sent_in_time else [None, None, "3"])
     assert bool(m.screen) != is_sent_in_time
     assert is_sent_in_time or "step-1/shard-1, step-2/shard-1" in m.screen
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("_one_clock")
+@pytest.mark.parametrize("first", ["desk", "pi"])
+def test_a_shard_written_just_after_a_rename_replaces_no_earlier_one(machines, monkeypatch, first):
+    monkeypatch.setattr(shared_folder, "CLOCK_ERROR_NS", 10**12)
+    m = machines
+    m.join("pi")
+    for step in 1, 2:
+        m.run("laptop", f"write('tmp/shard-1', '{step}')")
+        m.send()
+        m.run(first, f"write('tmp/shard-0', '{step}'); os.rename('tmp', 'step-{step}')")
+        m.syncs["pi"].send(is_last=False)
+    m.exchange()
+    assert contents(m.desk) == {f"step-{k}/shard-{rank}": k for k in "12" for rank in "01"}
+    assert "keeps its earlier version of step-1/shard-1" in m.screen

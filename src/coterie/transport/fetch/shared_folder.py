@@ -49,6 +49,10 @@ REUSED_FOLDER_PROBLEM = (
     "each of them under one temporary name, so another machine can overwrite a file before it has "
     "been sent. Give each temporary folder its own name."
 )
+UNKNOWN_ORDER_PROBLEM = (
+    "The run keeps its earlier version of {}. Another machine wrote a new one at about the time "
+    "when the folder was renamed, so that version stays under the folder's former name."
+)
 
 Verdict = Literal["done", "send", "later"]
 Time = Annotated[int, Field(ge=0, lt=2**63)]
@@ -275,6 +279,10 @@ class SharedFolder:
             if move and is_past and move.state == "moved" and move.name not in followed:
                 is_renamed = move.target and not (self.files.project / folder).exists()
                 if written_ns < move.written_ns + CLOCK_ERROR_NS * bool(is_renamed):
+                    moved = f"{move.target}/{name.removeprefix(move.name)}"
+                    if written_ns >= move.written_ns and self.files.own(moved):
+                        self.report(moved, UNKNOWN_ORDER_PROBLEM)
+                        return None
                     return move if self._is_valid(move.target or "x") else None
         return None
 
