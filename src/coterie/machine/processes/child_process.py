@@ -73,9 +73,9 @@ def start_process(
 
 
 def _start_in_lasting_thread(start: Callable[[], subprocess.Popen[Any]]) -> subprocess.Popen[Any]:
-    """Start a child from a thread that outlives it, because Linux treats that as its parent.
+    """Start a process from a new thread, which stays alive until the process exits.
 
-    A child that has called `die_with_parent` would otherwise die with the calling thread.
+    On Linux, `die_with_parent` ends a process as soon as the thread that started it ends.
     """
     outcomes: SimpleQueue[subprocess.Popen[Any] | BaseException] = SimpleQueue()
 

@@ -62,7 +62,7 @@ class Record:
     was_finished: bool = False  # before it was opened
     is_outdated: bool = False  # A lost machine has a newer version.
     replaced: str = ""  # the stamp of the file that a rename is about to replace
-    earlier_targets: Sequence[str] = field(default_factory=list)  # of folders with this name
+    earlier_targets: Sequence[str] = field(default_factory=list)  # of earlier renames
 
 
 def stamp_of(path: str | Path) -> str:

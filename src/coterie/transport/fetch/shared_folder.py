@@ -236,7 +236,7 @@ class SharedFolder:
         self.report(entry.name, f"{text}{self._machine}: {reason.rstrip('.')}.")
 
     def report_overwritten(self) -> None:
-        """Note other machines' files that only some of the targets of a reused folder have."""
+        """Warn about missing shards in checkpoints that were saved through the same folder name."""
         records = self.files.records.all()
         for move in (each for each in records.values() if each.earlier_targets):
             targets = {*move.earlier_targets, move.target}
