@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -157,3 +158,12 @@ def test_workers_see_changes_between_epochs_unless_they_are_persistent(
         assert is_on.item() == are_persistent
         drawn.append(number.item())
     assert len(set(drawn)) == 3
+
+
+def test_workers_outlive_the_thread_that_started_them(monkeypatch):
+    monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
+    loader = DataLoader(range(9), num_workers=1, persistent_workers=True)
+    fetcher = BatchFetcher(loader, loader.dataset, lambda indices: ())
+    for index in range(9):
+        with ThreadPoolExecutor(1) as thread:
+            assert thread.submit(fetcher.fetch, [index]).result().tolist() == [index]

@@ -11,6 +11,7 @@ import multiprocessing
 import os
 import random
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import dataclass
@@ -24,12 +25,14 @@ from torch.utils.data import DataLoader
 
 from coterie.machine.compute.torch_device import active_accelerator
 from coterie.machine.dependencies.torch_internals import tree_map
-from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.parent_process import ProcessWatchdog, die_with_parent
 from coterie.tasks.datasets.passes import Streamed
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.tasks.sharing.receiver import locate
 
 MIN_SAMPLE_FETCH_S = 1e-3  # of a sample: receiving it from a worker takes up to half of that
+
+WorkerInit = Callable[[int], None]
 
 
 def fetch_batch(
@@ -206,7 +209,7 @@ def start_workers(
         batch_sampler=requested,
         collate_fn=pack_samples,
         num_workers=loader.num_workers,
-        worker_init_fn=partial(_init_worker, loader.worker_init_fn),
+        worker_init_fn=tied_to_agent(partial(_init_worker, loader.worker_init_fn)),
         multiprocessing_context=loader.multiprocessing_context,
         timeout=loader.timeout,
         persistent_workers=True,
@@ -214,17 +217,26 @@ def start_workers(
     )
 
 
-def tie_to_agent() -> None:
-    """Make this worker process end with its agent, and not before."""
+def tied_to_agent(init: WorkerInit | None) -> WorkerInit:
+    """Extend a `worker_init_fn`, so that each worker ends with this agent, and not before."""
+    return partial(_tie_to_agent, threading.current_thread() is threading.main_thread(), init)
+
+
+def _tie_to_agent(is_from_main_thread: bool, init: WorkerInit | None, number: int) -> None:
     # Peers notice the agent's death when its sockets close, and this process has copies of them, so
     # it dies with the agent. Ctrl-C is for the agent, which may still have a step to finish.
     agent = multiprocessing.parent_process()
-    die_with_parent((agent and agent.pid) or os.getppid())
+    agent_pid = (agent and agent.pid) or os.getppid()
+    if is_from_main_thread:
+        die_with_parent(agent_pid)
+    else:  # Linux would end this process with the thread that has started it.
+        ProcessWatchdog(agent_pid, grace_s=0.0).start()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    if init is not None:
+        init(number)
 
 
-def _init_worker(user_init: Callable[[int], None] | None, number: int) -> None:
-    tie_to_agent()
+def _init_worker(user_init: WorkerInit | None, number: int) -> None:
     seed = torch.initial_seed()
     if user_init is not None:
         user_init(number)

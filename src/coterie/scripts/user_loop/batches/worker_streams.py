@@ -6,8 +6,8 @@ Every agent therefore starts the same workers with the same seeds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from functools import cached_property, partial
+from collections.abc import Iterator
+from functools import cached_property
 from itertools import accumulate, chain, zip_longest
 from typing import Any
 
@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from coterie.errors import JobError
-from coterie.scripts.user_loop.batches.prefetch import pack_samples, tie_to_agent, unpack_samples
+from coterie.scripts.user_loop.batches.prefetch import pack_samples, tied_to_agent, unpack_samples
 from coterie.tasks.datasets.passes import Streamed
 
 RESIZED_ERROR = (
@@ -33,18 +33,12 @@ def uncollated(loader: DataLoader[Any], generator: torch.Generator | None) -> Da
         collate_fn=pack_samples,
         drop_last=loader.drop_last,
         timeout=loader.timeout,
-        worker_init_fn=partial(_init_worker, loader.worker_init_fn),
+        worker_init_fn=tied_to_agent(loader.worker_init_fn),
         multiprocessing_context=loader.multiprocessing_context,
         generator=generator,
         prefetch_factor=loader.prefetch_factor,
         persistent_workers=loader.persistent_workers,
     )
-
-
-def _init_worker(user_init: Callable[[int], None] | None, number: int) -> None:
-    tie_to_agent()
-    if user_init is not None:
-        user_init(number)
 
 
 class _WorkerSamples:
