@@ -44,6 +44,19 @@ if rank == 0:
 safetensors.torch.save_file(model.module.state_dict(), f"{rank}.safetensors")
 dist.destroy_process_group()
 """
+REUSED_FOLDER = """
+import os, time, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+for step in range(6):
+    os.makedirs("tmp", exist_ok=True)
+    torch.save(torch.full((1_000_000,), step), f"tmp/shard-{dist.get_rank()}")
+    dist.barrier()
+    if dist.get_rank() == int(os.environ["RENAMING_RANK"]):
+        os.rename("tmp", f"step-{step}")
+    dist.barrier()
+    time.sleep(0.05)
+"""
 MAIN_PROCESS = """
 import atexit, socket, time, coterie, torch
 from torch.utils.data import DataLoader
@@ -90,6 +103,20 @@ def test_the_user_gets_all_shards_and_a_new_host_gets_the_files_of_a_resumed_run
     assert not {"old", "tmp"} & {path.name for path in owner.folder.iterdir()}
     weights = [safetensors.torch.load_file(owner.folder / f"{n}.safetensors") for n in range(2)]
     torch.testing.assert_close(*weights)
+
+
+@pytest.mark.parametrize("renaming_rank", ["0", "1"])
+def test_all_checkpoints_from_one_temporary_folder_are_complete(tmp_path, renaming_rank):
+    with private_network(tmp_path, "owner", "laptop") as (owner, laptop):
+        (owner.folder / "train.py").write_text(REUSED_FOLDER)
+        owner.env["RENAMING_RANK"] = laptop.env["RENAMING_RANK"] = renaming_rank
+        options = "--invite", "--ranks", 2, "--set", "agents.use_all=true"
+        run = owner.start("run", *options, "train.py")
+        agent = laptop.start("join", run.await_output(CODE)[1], "--accept-code")
+        assert (run.wait(), agent.wait()) == (0, 0), run.output
+    shards = owner.folder.glob("*/shard-*")
+    found = {f"{each.parent.name}/{each.name}": torch.load(each)[0].item() for each in shards}
+    assert found == {f"step-{k}/shard-{rank}": k for k in range(6) for rank in "01"}, run.output
 
 
 def test_the_files_of_a_main_process_follow_it_and_end_on_the_users_machine(tmp_path):

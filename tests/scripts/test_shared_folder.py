@@ -1,12 +1,16 @@
 """The files that scripts write reach the other machines, and no other file does."""
 
 import os
+import random
+import shutil
 import subprocess
 import sys
 import textwrap
 import threading
 import time
-from contextlib import closing
+from contextlib import chdir, closing, contextmanager
+from functools import cache
+from pathlib import Path
 
 import pytest
 
@@ -14,7 +18,10 @@ from coterie.coordinator.files import script_files
 from coterie.coordinator.files.script_files import FolderHub
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
 from coterie.scripts import folder_sync
+from coterie.scripts.folder_moves import FolderMoves
 from coterie.scripts.folder_sync import FolderSync
+from coterie.scripts.write_watcher import WriteWatcher
+from coterie.transport.data.address_store import AddressStore, AddressStoreServer
 from coterie.transport.fetch import shared_folder
 from coterie.transport.fetch.shared_folder import Entry, SharedFolder
 from tests.support.fetch_channel import FetchChannel
@@ -492,3 +499,116 @@ def test_a_shard_written_just_after_a_rename_replaces_no_earlier_one(machines, m
     m.exchange()
     assert contents(m.desk) == {f"step-{k}/shard-{rank}": k for k in "12" for rank in "01"}
     assert "keeps its earlier version of step-1/shard-1" in m.screen
+
+
+@pytest.fixture
+def as_rank(machines, _one_clock):
+    """Return a context in which this thread acts as the lasting rank of one machine."""
+    machines.join("pi")
+    store = AddressStore(AddressStoreServer("127.0.0.1").endpoint)
+    records = {"desk": machines.files} | {n: sync.files for n, sync in machines.syncs.items()}
+    moves_of = cache(lambda name, attempt: FolderMoves(records[name], lambda: store, attempt))
+
+    @contextmanager
+    def act(name, attempt=0):
+        watcher = WriteWatcher(records[name], moves=moves_of(name, attempt))
+        with chdir(records[name].project), watcher.install():
+            yield
+
+    return act
+
+
+def save_shard(name, step, manner="overwrite"):
+    path = Path("tmp", name)
+    if manner == "unlink":
+        path.unlink(missing_ok=True)
+    path.parent.mkdir(exist_ok=True)
+    if manner == "replace":
+        Path("tmp/partial").write_text(str(step))
+        os.replace("tmp/partial", path)
+    else:
+        path.write_text(str(step))
+
+
+def keep_three(step):
+    os.rename("tmp", f"step-{step}")
+    shutil.rmtree(f"step-{step - 3}", ignore_errors=True)
+    return {f"step-{k}": k for k in range(step - 2, step + 1)}
+
+
+def keep_previous(step):
+    shutil.rmtree("previous", ignore_errors=True)
+    if step:
+        os.rename("latest", "previous")
+    os.rename("tmp", "latest")
+    return {"previous": step - 1, "latest": step}
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("rotate", [keep_three, keep_previous])
+@pytest.mark.parametrize("first", ["desk", "pi"])
+def test_checkpoints_from_a_reused_folder_are_whole_whenever_shards_are_sent(
+    machines, as_rank, first, rotate, seed
+):
+    m, names, chance = machines, ("desk", "laptop", "pi"), random.Random(seed)
+
+    def send_some():
+        for sync in m.syncs.values():
+            if chance.random() < seed % 3 / 4:
+                sync.send(is_last=False)
+
+    restart_step = chance.randrange(1, 9)
+    for step in range(5):
+        attempt = int(step >= restart_step)
+        if step == restart_step:
+            m.exchange()
+        for name in names:
+            with as_rank(name, attempt):
+                save_shard(name, step, chance.choice(["overwrite", "replace", "unlink"]))
+            send_some()
+        with as_rank(first, attempt):
+            folders = rotate(step)
+        send_some()
+    m.exchange()
+    expected = {f"{folder}/{name}": str(k) for folder, k in folders.items() for name in names}
+    for name in names:
+        assert contents(m.top / name) == expected, name
+    assert "incomplete" not in m.screen
+
+
+def test_each_machine_can_rename_its_own_folder(machines, as_rank):
+    with as_rank("laptop"):
+        save_shard("laptop", "draft")
+    for name in "desk", "laptop":
+        with as_rank(name):
+            save_shard(name, 1)
+            os.rename("tmp", "final")
+    machines.exchange()
+    assert contents(machines.desk) == {"final/desk": "1", "final/laptop": "1"}
+
+
+def test_a_rank_saves_although_the_store_is_lost(machines, as_rank, monkeypatch):
+    calls = []
+
+    def fail(*arguments):
+        calls.append(arguments)
+        raise RuntimeError
+
+    monkeypatch.setattr(AddressStore, "add", fail)
+    with as_rank("laptop"):
+        save_shard("laptop", 1)
+        os.rename("tmp", "final")
+    machines.exchange()
+    assert (contents(machines.desk), len(calls)) == ({"final/laptop": "1"}, 1)
+
+
+def test_a_delayed_report_does_not_move_a_shard_behind_the_rename(machines, monkeypatch):
+    m = machines
+    m.run("laptop", "write('tmp/shard-1')")
+    m.run("desk", "write('tmp/shard-0'); os.rename('tmp', 'final')")
+    with monkeypatch.context() as patch:
+        delays_ns = iter([60 * 10**9, 0])
+        patch.setattr(folder_sync, "timestamp_ns", lambda: time.time_ns() - next(delays_ns))
+        m.syncs["laptop"].report()
+    m.send()
+    assert contents(m.desk).keys() == {"final/shard-0", "final/shard-1"}

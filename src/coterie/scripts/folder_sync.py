@@ -38,6 +38,7 @@ from coterie.transport.fetch.shared_folder import Entries, Entry, FolderOrder, F
 POLL_S = 0.25
 ABSENCE_S = 15.0  # of the run, after which a transfer is given up until the next try
 RETRY_S = 3.0  # after the run has put off a file; it doubles each time
+CLOCK_DRIFT_NS = 50_000  # between two reports
 MAX_OPEN_BLOCKS = 16
 MAX_OFFERED = 200
 MAX_ANNOUNCED = 1000
@@ -53,7 +54,7 @@ class FolderSync:
         self, client: FetchClient, project: Path, is_main: Callable[[], bool] | None = None
     ) -> None:
         self._client = client
-        self._clock_offset_ns = 0
+        self._clock_offset_ns = 2**63  # The first response lowers it.
         self._order = ""
         order = self._report(FolderStatus(), wait_s=None)
         # In the run's own folder, the script's files are already in place, and share its records.
@@ -178,7 +179,10 @@ class FolderSync:
         response = self._client.request(shared.STATUS, status.encode(), wait_s)
         order = FolderOrder.decode(response.result())
         # The offset errs on the late side, so that no file seems older than a later deletion.
-        self._clock_offset_ns = order.now_ns - sent_ns
+        # Uploads delay this request, so an earlier estimate stays for as long as it is possible.
+        earlier_ns = self._clock_offset_ns + CLOCK_DRIFT_NS
+        is_possible = order.now_ns - timestamp_ns() <= earlier_ns <= order.now_ns - sent_ns
+        self._clock_offset_ns = earlier_ns if is_possible else order.now_ns - sent_ns
         self._order = order.order
         with suppress(IndexError):
             for _ in status.notes:

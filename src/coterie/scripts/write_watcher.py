@@ -31,6 +31,7 @@ from coterie.runs.folder.written_files import (
     timestamp_ns,
 )
 from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
+from coterie.scripts.folder_moves import FolderMoves
 
 MAX_FILES = 10_000  # in one folder and its subfolders
 MAX_LOGS = 100
@@ -95,6 +96,7 @@ class WriteWatcher:
         files: The records.
         is_main: Returns whether other machines should get what is written now.
         before_access: Is called before the script opens or lists something in the project folder.
+        moves: The renames of all ranks, if this process is one of several.
     """
 
     def __init__(
@@ -102,8 +104,10 @@ class WriteWatcher:
         files: WrittenFiles,
         is_main: Callable[[], bool] = lambda: True,
         before_access: Callable[[], None] | None = None,
+        moves: FolderMoves | None = None,
     ) -> None:
         self.files = files
+        self._moves = moves
         self._is_main = is_main
         self._before_access = before_access
         self._prefix = os.path.join(files.project, "")
@@ -264,8 +268,10 @@ class WriteWatcher:
         path = os.path.realpath(given)
         if not given or (os.path.exists(path) and not os.path.isfile(path)):
             return None
-        stamp = stamp_of(path)
         name = self.name_of(path)
+        if self._moves and truncates:
+            self._moves.before_write(name)
+        stamp = stamp_of(path)
         own = self.files.own(name) if name else None
         self._note_touched(path, is_replaced=bool(stamp and not own))
         if is_own := bool(truncates or own or path in self._created or stamp[:1] in ("", "0")):
@@ -331,6 +337,10 @@ class WriteWatcher:
             return
         self._on_access(target)
         self.end_closed(float("inf"))
+        if self._moves and os.path.isfile(source):
+            self._moves.before_write(self.name_of(target))
+        elif name := self.name_of(target):
+            self._announce(source, name)
         for path in _files_at(source):
             self._copy_record(path, target + path[len(source) :], keeps_source)
         if not keeps_source:
@@ -367,7 +377,16 @@ class WriteWatcher:
     def _on_remove(self, path: object, dir_fd: int | None = None) -> None:
         if entry := _entry(path, dir_fd):
             self._on_access(entry)
+            if self._moves and os.path.lexists(entry):
+                self._moves.before_removal(map(self.name_of, _files_at(entry)))
+                if not os.path.lexists(entry):
+                    Path(entry).touch()  # The script's call still needs a file to delete.
+            self._announce(entry, "")
             self._forget(entry, "")
+
+    def _announce(self, path: str, target: str) -> None:
+        if self._moves and _is_folder(path) and (name := self.name_of(path)):
+            self._moves.announce(name, target)
 
     def _forget(self, path: str, target: str | None) -> None:
         """Drop the records at a path, which is renamed to `target`, or deleted if that is empty."""
@@ -378,8 +397,8 @@ class WriteWatcher:
                 if not self._is_main():  # Other machines keep their copy.
                     self.files.exchanged.drop(name)
                 self._counts.subtract(Path(name).parents)
-        is_folder = os.path.isdir(path) and not os.path.islink(path)
-        if is_folder and target is not None and (name := self.name_of(path)) and self._is_main():
+        name = self.name_of(path)
+        if name and _is_folder(path) and target is not None and self._is_main():
             move = new_record(f"{name}/", "moved", target=target)
             if last := self.files.records.get(move.name):
                 targets = [*filter(None, (*last.earlier_targets, last.target))]
@@ -438,8 +457,12 @@ def _entry(path: object, dir_fd: int | None = None) -> str:
     return os.path.join(os.path.realpath(folder), name) if name and dir_fd in (None, -1) else ""
 
 
+def _is_folder(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
 def _files_at(path: str) -> Iterator[str]:
-    if os.path.islink(path) or not os.path.isdir(path):
+    if not _is_folder(path):
         yield path
     else:
         for name in os.listdir(path):

@@ -218,6 +218,25 @@ class WrittenFiles:
                 break
         return closed
 
+    def rename(self, record: Record, name: str) -> Record:
+        """Give a file another name on this machine, under which it is then sent."""
+        for folder in reversed(Path(name).parents):
+            with suppress(FileExistsError):
+                _mkdir(self.project / folder)
+        replace_file(self.project / record.name, self.project / name, _replace)
+        self.records.put(renamed := new_record(name, record.state, record.stamp))
+        self._forget(record.name)
+        return renamed
+
+    def discard(self, name: str) -> None:
+        """Delete a file on this machine, but not on the others."""
+        _unlink(self.project / name)
+        self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        self.exchanged.drop(name)
+        self.records.drop(name)
+
     def close_abandoned(self, is_idle: bool) -> None:
         """Close the records of killed processes. `is_idle` says that no script is running."""
         for record in self.records.all().values():

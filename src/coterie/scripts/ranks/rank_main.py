@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 
 import torch.distributed as dist
@@ -30,13 +31,15 @@ from coterie.machine.compute.torch_device import (
 from coterie.machine.console.standard_streams import take_input
 from coterie.machine.dependencies.torch_import import reuse_freed_memory
 from coterie.machine.files.open_files import flush_open_files
+from coterie.machine.network.addresses import peer_endpoint
 from coterie.machine.processes.fork_safety import protect_forked_children
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.signals import send_signal
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
+from coterie.scripts.folder_moves import FolderMoves
 from coterie.scripts.ranks.backend.install import install_backend
-from coterie.scripts.ranks.contract import RankSetup, RunAccess
+from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess
 from coterie.scripts.ranks.guards import RankGuards
 from coterie.scripts.ranks.link import AgentLink
 from coterie.scripts.ranks.restore.catch_up import SkippingFailed
@@ -50,8 +53,10 @@ from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.rank_messages import Fault
+from coterie.transport.data.address_store import AddressStore
 
 MEMORY_INTERVAL_S = 1.0
+STORE_SILENCE_S = 15.0  # after which a rank saves without knowing the other ranks' renames
 MAX_ERROR_CHARS = 2000
 # Gloo and the futures of DDP raise a plain RuntimeError when a peer is gone.
 NETWORK_WORDS = ("gloo/transport", "Gloo connect", "DistNetworkError", "DistBackendError")
@@ -127,7 +132,7 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
     reuse_freed_memory()
     inherit_backup_models()
     if setup.records_folder is not None:
-        WriteWatcher(WrittenFiles(Path.cwd(), setup.records_folder)).install()
+        _watch_writes(WrittenFiles(Path.cwd(), setup.records_folder), setup.network)
     install_backend(setup.network)
     RankGuards(job, link).install()
     threading.Thread(target=_report_memory, args=(link, setup.device), daemon=True).start()
@@ -146,6 +151,15 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
         stack.enter_context(repeatable(job.deterministic))
         stack.enter_context(following_training(link, setup.snapshots))
         yield
+
+
+def _watch_writes(files: WrittenFiles, network: RankNetwork) -> None:
+    def connect() -> AddressStore:
+        endpoint = peer_endpoint(network.store_endpoint, network.coordinator_host)
+        return AddressStore(endpoint, timedelta(seconds=STORE_SILENCE_S))
+
+    moves = FolderMoves(files, connect, network.attempt) if network.world_size > 1 else None
+    WriteWatcher(files, moves=moves).install()
 
 
 @contextmanager

@@ -295,7 +295,8 @@ class SharedFolder:
         if not is_busy and self._has_same_content(entry, path):
             status = path.lstat()
             is_same_file = (status.st_ino, status.st_mtime_ns) == (entry.inode, entry.mtime_ns)
-            if is_same_file or (own and not self._is_hub) or (self.files.is_workspace and not own):
+            is_successor = own and (not self._is_hub or own.origin == entry.origin)
+            if is_same_file or is_successor or (self.files.is_workspace and not own):
                 self._adopt(entry)
             return "done"
         is_next = own is not None and self._follows(entry, own)
