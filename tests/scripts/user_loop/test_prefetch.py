@@ -11,8 +11,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
+from coterie.scripts.adapters.script_batches import ScriptBatches
 from coterie.scripts.user_loop.batches import prefetch
 from coterie.scripts.user_loop.batches.prefetch import BatchFetcher, pack_samples
 from coterie.training.random_state import RandomState
@@ -167,3 +168,16 @@ def test_workers_outlive_the_thread_that_started_them(monkeypatch):
     for index in range(9):
         with ThreadPoolExecutor(1) as thread:
             assert thread.submit(fetcher.fetch, [index]).result().tolist() == [index]
+
+
+class Counting(IterableDataset):
+    def __iter__(self):
+        return iter(range(20))
+
+
+def test_a_stream_s_workers_outlive_the_thread_that_began_the_epoch():
+    batches = ScriptBatches(DataLoader(Counting(), num_workers=1))
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(batches.begin_epoch, 0).result()
+        batches.peek(1)
+    assert batches.take(20) == [[number] for number in range(20)]

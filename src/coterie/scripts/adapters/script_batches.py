@@ -24,6 +24,7 @@ from coterie.scripts.user_loop.batches.prefetch import (
     BatchFetcher,
     fetch_batch,
     pin_if_asked,
+    tied_to_agent,
     unpack_samples,
 )
 from coterie.scripts.user_loop.batches.worker_streams import uncollated
@@ -80,6 +81,8 @@ class ScriptBatches:
         with self.common_random(first_step):
             _draw_seeds([None] * self.num_other_draws)
             if self._workers is not None:
+                # This thread starts the workers, and another one may have created the loader.
+                self._workers.worker_init_fn = tied_to_agent(loader.worker_init_fn)
                 self._unread = islice(map(unpack_samples, self._workers), num_skipped, None)
             else:
                 _draw_seeds([loader.generator])
