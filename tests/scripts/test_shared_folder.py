@@ -11,6 +11,7 @@ import time
 from contextlib import chdir, closing, contextmanager
 from functools import cache
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -507,11 +508,14 @@ def as_rank(machines, _one_clock):
     machines.join("pi")
     store = AddressStore(AddressStoreServer("127.0.0.1").endpoint)
     records = {"desk": machines.files} | {n: sync.files for n, sync in machines.syncs.items()}
-    moves_of = cache(lambda name, attempt: FolderMoves(records[name], lambda: store, attempt))
+    moves_of = cache(lambda name, attempt, _: FolderMoves(records[name], lambda: store, attempt))
 
     @contextmanager
-    def act(name, attempt=0):
-        watcher = WriteWatcher(records[name], moves=moves_of(name, attempt))
+    def act(name, attempt=0, local_rank=0, has_trained=False):
+        moves = moves_of(name, str(attempt), local_rank)
+        if has_trained:
+            moves.note_step()
+        watcher = WriteWatcher(records[name], moves=moves)
         with chdir(records[name].project), watcher.install():
             yield
 
@@ -563,7 +567,7 @@ def test_checkpoints_from_a_reused_folder_are_whole_whenever_shards_are_sent(
         if step == restart_step:
             m.exchange()
         for name in names:
-            with as_rank(name, attempt):
+            with as_rank(name, attempt, has_trained=seed % 2):
                 save_shard(name, step, chance.choice(["overwrite", "replace", "unlink"]))
             send_some()
         with as_rank(first, attempt):
@@ -576,15 +580,45 @@ def test_checkpoints_from_a_reused_folder_are_whole_whenever_shards_are_sent(
     assert "incomplete" not in m.screen
 
 
-def test_each_machine_can_rename_its_own_folder(machines, as_rank):
+@pytest.mark.parametrize("clears", [True, False])
+def test_each_save_finds_the_temporary_folder_empty(machines, as_rank, clears):
+    expected = {}
+    for step in "123":
+        if clears:
+            with as_rank("laptop"):
+                shutil.rmtree("tmp", ignore_errors=True)
+        for rank, name in enumerate(("laptop", "laptop", "desk")):
+            with as_rank(name, local_rank=rank, has_trained=True):
+                os.makedirs(f"tmp/{rank}")
+                for file, mode in (f"shard-{step}", "w"), ("log", "a"), ("done", "x"):
+                    with open(f"tmp/{rank}/{file}", mode) as opened:
+                        opened.write(step)
+                    expected[f"step-{step}/{rank}/{file}"] = step
+        with as_rank("desk"):
+            os.rename("tmp", f"step-{step}")
+    machines.exchange()
+    assert (contents(machines.desk), machines.screen) == (expected, "")
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_each_machine_can_rename_its_own_folder(machines, as_rank, has_trained):
     with as_rank("laptop"):
         save_shard("laptop", "draft")
+        save_shard("early", 1)
     for name in "desk", "laptop":
-        with as_rank(name):
+        with as_rank(name, has_trained=has_trained):
             save_shard(name, 1)
+            assert has_trained or (machines.laptop / "tmp/early").exists()
             os.rename("tmp", "final")
     machines.exchange()
-    assert contents(machines.desk) == {"final/desk": "1", "final/laptop": "1"}
+    assert contents(machines.desk) == {f"final/{n}": "1" for n in ("desk", "laptop", "early")}
+
+
+def test_two_ranks_of_a_machine_can_try_the_same_rename(machines):
+    machines.run("laptop", "write('tmp/shard'); sys.audit('os.rename', 'tmp', 'final', -1, -1)")
+    machines.run("laptop", "os.rename('tmp', 'final')")
+    machines.exchange()
+    assert (contents(machines.desk), machines.screen) == ({"final/shard": "x"}, "")
 
 
 def test_a_rank_saves_although_the_store_is_lost(machines, as_rank, monkeypatch):
@@ -612,3 +646,58 @@ def test_a_delayed_report_does_not_move_a_shard_behind_the_rename(machines, monk
         m.syncs["laptop"].report()
     m.send()
     assert contents(m.desk).keys() == {"final/shard-0", "final/shard-1"}
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+@pytest.mark.parametrize(
+    "copy",
+    [
+        lambda: shutil.copytree("tmp", "best"),
+        lambda: shutil.make_archive("best", "tar", "tmp"),
+        lambda: [os.rename(f"tmp/{name}", name) for name in os.listdir("tmp")],
+    ],
+)
+def test_a_shard_that_a_copy_of_its_folder_lacks_is_named(machines, as_rank, copy, has_arrived):
+    with as_rank("laptop"):
+        save_shard("laptop", 1)
+    if has_arrived:
+        machines.send()
+    with as_rank("desk"):
+        save_shard("desk", 1)
+        copy()
+    machines.exchange()
+    assert ("before tmp/laptop had arrived" in machines.screen) != has_arrived
+
+
+def test_a_file_that_moves_here_while_it_is_sent_is_not_deleted_elsewhere(machines, monkeypatch):
+    sync = machines.syncs["laptop"]
+    machines.run("laptop", "write('latest/shard')")
+    upload = sync._upload
+
+    def upload_and_move(entries):
+        upload(entries)
+        if record := sync.files.own("latest/shard"):
+            sync.files.rename(record, "previous/shard")
+
+    monkeypatch.setattr(sync, "_upload", upload_and_move)
+    machines.send()
+    assert "latest/shard" in contents(machines.desk)
+
+
+def test_a_signal_handler_can_save_while_its_rank_waits_for_the_store(machines, as_rank):
+    def save_in_handler(*_):
+        Path("tmp/emergency").write_text("saved")
+        return 0
+
+    with as_rank("laptop"), mock.patch.object(AddressStore, "add", save_in_handler):
+        save_shard("laptop", 1)
+    machines.send()
+    assert contents(machines.desk) == {"tmp/emergency": "saved", "tmp/laptop": "1"}
+
+
+def test_a_rank_saves_on_a_file_system_without_locks(machines, as_rank):
+    no_locks = mock.patch("coterie.scripts.folder_moves.FileLock", side_effect=NotImplementedError)
+    with as_rank("laptop"), no_locks:
+        save_shard("laptop", 1)
+    machines.send()
+    assert contents(machines.desk) == {"tmp/laptop": "1"}

@@ -179,7 +179,7 @@ class FolderSync:
         response = self._client.request(shared.STATUS, status.encode(), wait_s)
         order = FolderOrder.decode(response.result())
         # The offset errs on the late side, so that no file seems older than a later deletion.
-        # Uploads delay this request, so an earlier estimate stays for as long as it is possible.
+        # Uploads delay this request, so keep the earlier estimate unless the response rules it out.
         earlier_ns = self._clock_offset_ns + CLOCK_DRIFT_NS
         is_possible = order.now_ns - timestamp_ns() <= earlier_ns <= order.now_ns - sent_ns
         self._clock_offset_ns = earlier_ns if is_possible else order.now_ns - sent_ns

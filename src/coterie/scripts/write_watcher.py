@@ -53,9 +53,9 @@ _watchers: list[WriteWatcher] = []
 
 
 @contextmanager
-def unwatched() -> Iterator[None]:
-    """Keep this thread's own changes from counting as the script's."""
-    was_ignored, _thread.is_ignored = _thread.is_ignored, True
+def unwatched(is_ignored: bool = True) -> Iterator[None]:
+    """Keep this thread's own changes from counting as the script's. `False` counts them again."""
+    was_ignored, _thread.is_ignored = _thread.is_ignored, is_ignored
     try:
         yield
     finally:
@@ -108,6 +108,8 @@ class WriteWatcher:
     ) -> None:
         self.files = files
         self._moves = moves
+        if moves:  # A signal handler of the script may save while the rank waits for the network.
+            moves.waiting = functools.partial(unwatched, is_ignored=False)
         self._is_main = is_main
         self._before_access = before_access
         self._prefix = os.path.join(files.project, "")
@@ -120,19 +122,23 @@ class WriteWatcher:
         self._crowded = set[Path]()
         self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
         self._open_logs = weakref.WeakKeyDictionary[Any, str]()
+        self._last_listed = ""
+        self._last_step_s = 0.0
         self._poller: threading.Thread | None = None
 
     def install(self) -> ExitStack:
         """Watch this process's writes, also in its exit handlers, unless the result is closed."""
         events: dict[str, Callable[..., object]] = {
             "open": self._on_open,
-            "os.mkdir": lambda path, *_: self._note_touched(os.path.realpath(absolute_path(path))),
+            "os.mkdir": self._on_mkdir,
             "os.rename": self._on_rename,
             "os.link": functools.partial(self._on_rename, keeps_source=True),
             "os.symlink": self._on_symlink,
             **dict.fromkeys(("os.remove", "shutil.rmtree"), self._on_remove),
             **dict.fromkeys(("os.utime", "os.truncate"), self._on_touch),
-            **dict.fromkeys(("os.listdir", "os.scandir"), self._on_access),
+            **dict.fromkeys(("os.listdir", "os.scandir"), self._on_listing),
+            "shutil.copytree": self._on_copy,
+            "shutil.make_archive": self._on_archive,
         }
         stack = intercept(
             Policy.RECORD,
@@ -164,6 +170,14 @@ class WriteWatcher:
                 if record.version and not record.written_ns:
                     self.files.records.put(replace(record, written_ns=timestamp_ns()))
 
+    def note_step(self) -> None:
+        """Note a training step. The files that were closed before it count as older."""
+        if self._moves:
+            if any(write.began_s >= self._last_step_s for write in self._writes):
+                self.end_closed(float("inf"))
+            self._last_step_s = time.monotonic()
+            self._moves.note_step()
+
     def add_log(self, name: str) -> None:
         """Count a file as a log, even while it is closed."""
         self._logs = dict.fromkeys([*self._logs, name][-MAX_LOGS:])
@@ -184,6 +198,7 @@ class WriteWatcher:
         if not _thread.is_ignored:
             with unwatched(), suppress(OSError, ValueError):
                 self._on_access(path)
+                self._follow_moves(path, destroys=True)
                 if write := self._begin(path, truncates=True):
                     write.is_followed = True
         try:
@@ -245,6 +260,7 @@ class WriteWatcher:
         # An opener may choose another path and other flags, and raises an event of its own.
         if not flags & (os.O_WRONLY | os.O_RDWR) or (mode and _thread.has_opener):
             return
+        self._follow_moves(path, destroys=bool(flags & os.O_TRUNC))
         if flags & os.O_EXCL and os.path.lexists(absolute_path(path)):
             return
         if write := self._begin(path, truncates=bool(flags & os.O_TRUNC)):
@@ -254,10 +270,27 @@ class WriteWatcher:
                 write.is_followed = True
                 _thread.opened.append(write)
 
+    def _on_mkdir(self, path: object, *_: object) -> None:
+        self._note_touched(os.path.realpath(absolute_path(path)))
+        if _is_folder(absolute_path(path)):
+            self._follow_moves(path, makes_folder=True)
+
     def _on_touch(self, path: object, *_: object) -> None:
+        self._follow_moves(path)
         record = self.files.own(self.name_of(os.path.realpath(absolute_path(path))))
         if record and record.state != "open" and self._begin(path, truncates=False):
             self._start_polling()
+
+    def _on_listing(self, path: object) -> None:
+        self._last_listed = absolute_path(path)
+        self._on_access(path)
+
+    def _on_copy(self, folder: object, *_: object) -> None:
+        if name := self.name_of(os.path.realpath(absolute_path(folder))):
+            self.files.copied.put(new_record(name, "moved"))
+
+    def _on_archive(self, name: object, kind: object, root: str | None, base: str | None) -> None:
+        self._on_copy(os.path.join(os.fsdecode(root or ""), os.fsdecode(base or "")))
 
     def _on_access(self, path: object) -> None:
         if self._before_access and f"{absolute_path(path)}{os.sep}".startswith(self._prefix):
@@ -268,10 +301,8 @@ class WriteWatcher:
         path = os.path.realpath(given)
         if not given or (os.path.exists(path) and not os.path.isfile(path)):
             return None
-        name = self.name_of(path)
-        if self._moves and truncates:
-            self._moves.before_write(name)
         stamp = stamp_of(path)
+        name = self.name_of(path)
         own = self.files.own(name) if name else None
         self._note_touched(path, is_replaced=bool(stamp and not own))
         if is_own := bool(truncates or own or path in self._created or stamp[:1] in ("", "0")):
@@ -337,9 +368,11 @@ class WriteWatcher:
             return
         self._on_access(target)
         self.end_closed(float("inf"))
-        if self._moves and os.path.isfile(source):
-            self._moves.before_write(self.name_of(target))
-        elif name := self.name_of(target):
+        self._follow_moves(target, destroys=os.path.isfile(source) and not os.path.islink(target))
+        is_listed = os.path.dirname(source) == self._last_listed != os.path.dirname(target)
+        if is_listed and os.path.isfile(source):
+            self._on_copy(self._last_listed)
+        if name := self.name_of(target):
             self._announce(source, name)
         for path in _files_at(source):
             self._copy_record(path, target + path[len(source) :], keeps_source)
@@ -350,8 +383,11 @@ class WriteWatcher:
         old_name = self.name_of(source)
         name = self.name_of(target)
         record = self.files.own(old_name) if old_name else None
+        stamp, ahead = stamp_of(source), self.files.records.get(name)
+        if old_name and not record and (not stamp or (ahead and ahead.stamp == stamp)):
+            return  # Another rank is making the same rename.
         if record is None and source in self._created:
-            record = new_record(name, "finished", stamp_of(source))
+            record = new_record(name, "finished", stamp)
         if record is not None:
             self._note_touched(target, os.path.lexists(target) and not self.files.own(name))
             self._note_created(target)
@@ -377,12 +413,18 @@ class WriteWatcher:
     def _on_remove(self, path: object, dir_fd: int | None = None) -> None:
         if entry := _entry(path, dir_fd):
             self._on_access(entry)
-            if self._moves and os.path.lexists(entry):
-                self._moves.before_removal(map(self.name_of, _files_at(entry)))
-                if not os.path.lexists(entry):
-                    Path(entry).touch()  # The script's call still needs a file to delete.
+            record = self.files.own(self.name_of(entry))
+            self._follow_moves(entry, destroys=not os.path.islink(entry))
+            if record and record.state == "finished" and not os.path.lexists(entry):
+                Path(entry).touch()  # The script's call still needs a file to delete.
             self._announce(entry, "")
             self._forget(entry, "")
+
+    def _follow_moves(self, path: object, **change: bool) -> None:
+        if self._moves:
+            name = self.name_of(os.path.realpath(absolute_path(path)))
+            if self._crowded.isdisjoint(Path(name).parents):
+                self._moves.before_change(name, **change)
 
     def _announce(self, path: str, target: str) -> None:
         if self._moves and _is_folder(path) and (name := self.name_of(path)):

@@ -28,6 +28,7 @@ from coterie.runs.folder.find_run import OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
+MOVES_FOLDER = "moves"  # beside the records, with the renames that the ranks have learned of
 SET_ASIDE = "set-aside"
 WORKSPACE_VARIABLE = "COTERIE_VISIT"  # names the folder with the state of a queued job's workspace
 WRITER_FILE = "writer"  # appears there once the files of that machine count as the job's
@@ -35,6 +36,7 @@ WRITER_FILE = "writer"  # appears there once the files of that machine count as 
 _lstat = os.lstat
 _mkdir = os.mkdir
 _replace = os.replace
+_rmdir = os.rmdir
 _unlink = os.unlink
 UNWATCHED = re.compile(r"\.coterie.*|\.cache|\.git|__pycache__|(site|dist)-packages", re.IGNORECASE)
 VIRTUAL_ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
@@ -102,7 +104,7 @@ def identity_of(project: Path, records: Path) -> str:
 def remove_records(run_folder: Path) -> None:
     """Delete the records of a run. The files that were set aside stay."""
     if not (folder := run_folder / RECORDS_FOLDER).is_symlink():
-        for name in ("written", "exchanged", "incoming"):
+        for name in ("written", "exchanged", "copied", "incoming", MOVES_FOLDER):
             shutil.rmtree(folder / name, ignore_errors=True)
         with suppress(OSError):
             (folder / "id").unlink(missing_ok=True)
@@ -170,6 +172,8 @@ class WrittenFiles:
         self.records = RecordStore(self.folder / "written")
         # A name that is here without a record is that of a deleted file.
         self.exchanged = RecordStore(self.folder / "exchanged")
+        # These are the folders whose files the script has copied or moved one by one.
+        self.copied = RecordStore(self.folder / "copied")
         self._remembered: list[Record] = []
 
     def mark_as_writer(self) -> None:
@@ -233,9 +237,15 @@ class WrittenFiles:
         _unlink(self.project / name)
         self._forget(name)
 
+    def remove_empty_folders(self, name: str) -> None:
+        """Remove a folder and its subfolders, except those that hold files."""
+        for path, _, _ in os.walk(self.project / name, topdown=False):
+            with suppress(OSError):
+                _rmdir(path)
+
     def _forget(self, name: str) -> None:
-        self.exchanged.drop(name)
-        self.records.drop(name)
+        # Without a record, a file that is being sent right now would count as deleted afterwards.
+        self.records.put(Record(name, "moved"))
 
     def close_abandoned(self, is_idle: bool) -> None:
         """Close the records of killed processes. `is_idle` says that no script is running."""

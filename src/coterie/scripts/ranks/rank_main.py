@@ -30,12 +30,13 @@ from coterie.machine.compute.torch_device import (
 )
 from coterie.machine.console.standard_streams import take_input
 from coterie.machine.dependencies.torch_import import reuse_freed_memory
+from coterie.machine.dependencies.torch_internals import never_compiled
 from coterie.machine.files.open_files import flush_open_files
 from coterie.machine.network.addresses import peer_endpoint
 from coterie.machine.processes.fork_safety import protect_forked_children
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.signals import send_signal
-from coterie.runs.folder.written_files import WrittenFiles
+from coterie.runs.folder.written_files import WrittenFiles, key_of
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
 from coterie.scripts.folder_moves import FolderMoves
 from coterie.scripts.ranks.backend.install import install_backend
@@ -158,8 +159,10 @@ def _watch_writes(files: WrittenFiles, network: RankNetwork) -> None:
         endpoint = peer_endpoint(network.store_endpoint, network.coordinator_host)
         return AddressStore(endpoint, timedelta(seconds=STORE_SILENCE_S))
 
-    moves = FolderMoves(files, connect, network.attempt) if network.world_size > 1 else None
-    WriteWatcher(files, moves=moves).install()
+    moves = FolderMoves(files, connect, key_of(f"{network.store_endpoint} {network.attempt}"))
+    watcher = WriteWatcher(files, moves=moves if network.world_size > 1 else None)
+    watcher.install()
+    register_optimizer_step_post_hook(never_compiled(lambda *_: watcher.note_step()))
 
 
 @contextmanager

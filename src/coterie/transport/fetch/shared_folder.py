@@ -45,9 +45,12 @@ CODE_NAME = re.compile(
 PROGRAM_STARTS = (b"#!/", b"#! /", b"\x7fELF")
 CHECKPOINT_STARTS = (b"PK\3\4", b"\x80")
 REUSED_FOLDER_PROBLEM = (
-    "Some saved folders may be incomplete, because they lack {}. The script writes "
-    "each of them under one temporary name, so another machine can overwrite a file before it has "
-    "been sent. Give each temporary folder its own name."
+    "Some saved folders may be incomplete, because they lack {}. The script writes each of them "
+    "under one temporary name. Give each temporary folder its own name, without a leading dot."
+)
+EARLY_COPY_PROBLEM = (
+    "The script copied or moved a folder's files before {} had arrived from another machine, so "
+    "the result is incomplete. Rename the whole folder, or let each rank copy its own files."
 )
 UNKNOWN_ORDER_PROBLEM = (
     "The run keeps its earlier version of {}. Another machine wrote a new one at about the time "
@@ -247,8 +250,9 @@ class SharedFolder:
                     shards[target].update([own.name.removeprefix(target)] if is_shard else [])
             fullest = max(shards.values(), key=len, default=set())
             for target in (each for each in shards if shards[each] < fullest):
-                for name in {target + shard for shard in fullest} - records.keys():
-                    self.report(name, REUSED_FOLDER_PROBLEM)
+                for name in (target + shard for shard in fullest):
+                    if not stamp_of(self.files.project / name):
+                        self.report(name, REUSED_FOLDER_PROBLEM)
 
     def _is_valid(self, name: str) -> bool:
         parts = name.split("/")
@@ -318,7 +322,14 @@ class SharedFolder:
                 self._set_aside(entry.name, path, own.origin, "another machine has written it too")
             if not self._store(entry, content):
                 return self.receive(entry, content, is_idle, must_end)
+            self._report_early_copy(entry)
         return "done"
+
+    def _report_early_copy(self, entry: Entry) -> None:
+        written_ns = min(entry.written_ns, entry.mtime_ns)  # A rename does not change `mtime_ns`.
+        copies = (self.files.copied.get(each.as_posix()) for each in Path(entry.name).parents)
+        if entry.state != "link" and any(copy and written_ns < copy.written_ns for copy in copies):
+            self.report(entry.name, EARLY_COPY_PROBLEM)
 
     def _follows(self, entry: Entry, own: Record) -> bool:
         """Return whether the entry's writer has known this machine's version."""
@@ -370,10 +381,12 @@ class SharedFolder:
                     content.chmod(0o600)
                 shutil.move(content, partial)
                 os.utime(partial, ns=(entry.mtime_ns, entry.mtime_ns))
+            stamp = stamp_of(partial)
         # The script takes no lock, so it may have renamed or deleted the folder meanwhile.
         current = self._follow_moves(entry)
         if (current and current.name == entry.name) or not os.path.lexists(path):
-            self._adopt(entry)
+            has_moved = current and stamp_of(self.files.project / current.name) == stamp
+            self._adopt(current if current and has_moved else entry)
             return True
         if content is None:
             path.unlink()
@@ -444,13 +457,12 @@ class SharedFolder:
                 if self.receive(moved.model_copy(update=fields), content, True, True) != "done":
                     continue
             self._remove(own)
-        if self._is_hub:
+        last = self.files.records.get(prefix)
+        if self._is_hub and not (last and until_ns < last.written_ns <= timestamp_ns()):
             move = Record(prefix, "moved", "", entry.version, until_ns, entry.origin, entry.target)
             self.files.records.put(replace(move, earlier_targets=entry.earlier_targets))
         if folder.resolve() == folder and (inside or is_idle or not self._is_hub):
-            for path, _, _ in os.walk(folder, topdown=False):
-                with suppress(OSError):
-                    os.rmdir(path)
+            self.files.remove_empty_folders(entry.name)
         return "done"
 
 
