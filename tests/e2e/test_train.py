@@ -125,7 +125,8 @@ def train(**options):
 
 
 if __name__ == "__main__":
-    print(json.dumps(train(agents=2, strategy="chain(Every(8), Reduce(), Outer(0.9))")))
+    agents = {"local": 2, "use_all": True}
+    print(json.dumps(train(agents=agents, strategy="chain(Every(8), Reduce(), Outer(0.9))")))
 """
 
 
