@@ -137,6 +137,8 @@ class DataFeed:
                 return self._cache.plan(self._revised_batches(block, lease), replaces=True)
             case effects.AwaitSamples(indices):
                 return self._await(indices)
+            case effects.HasSamples(indices):
+                return all(self._cache.holds(*batch) for batch in self._locate(indices))
             case effects.SendMessage(StepProfile() | RoundReport() as message) if self._spread:
                 cost_s = self._cost_s(should_probe=isinstance(message, StepProfile))
                 effect = effects.SendMessage(message.model_copy(update={"data_s": cost_s}))

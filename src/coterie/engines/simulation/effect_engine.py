@@ -135,6 +135,8 @@ class EffectEngine(VirtualTimeEngine):
         match effect:
             case effects.Now() | effects.WallTime():
                 return self._now_s
+            case effects.HasSamples():
+                return True
             case effects.CollectiveEndTime():
                 return agent.background_ended_s
             case effects.SendMessage(message):

@@ -110,6 +110,15 @@ class SampleCache:
 
         self._submit(add)
 
+    def holds(self, store: RemoteStore, indices: Iterable[int]) -> bool:
+        """Return whether nothing remains to be prefetched for these samples. It never blocks.
+
+        Samples that vary cannot be prefetched, so waiting for them would gain nothing.
+        """
+        return store.varies or all(
+            (store, index) in self._samples or index in store.last_batch for index in indices
+        )
+
     def read(self, store: RemoteStore, indices: list[int]) -> list[bytes]:
         """Return encoded samples, and wait for those that have not arrived."""
         if not store.varies and os.getpid() == self._pid:
