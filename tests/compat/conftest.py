@@ -6,7 +6,8 @@ that is killed and returns) and `files` (job and cluster files). `version_2/` ad
 input descriptions, policies, a federation and its privacy ledger. `version_3/` adds adapters,
 sharded checkpoints, fitted preprocessing and the state of scripts. `version_4/` adds DPO, GRPO and
 distillation runs, typed tables and real ranks. `version_5/` adds the pool's queue, a sweep, chained
-adapters and Keras. These folders are never changed. When the format changes, a migration that was
+adapters and Keras. `version_5_queue_2/` adds workspaces, a chain of jobs, forecasts, ratings and an
+unfinished batch job. These folders are never changed. When the format changes, a migration that was
 tested on them has to open them.
 """
 

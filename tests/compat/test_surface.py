@@ -67,6 +67,7 @@ ALIASED |= {
     for old, new in JOB_KEYS["task.algorithm.with"].items()
 }
 
+SURFACES = sorted(Path(__file__).parent.glob("version_*/surface.json"))
 STARRED = {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
 
 
@@ -118,6 +119,7 @@ def test_recipes_mean_the_same(surface):
 
 def test_old_names_of_arguments():
     exchange, strategy = coterie.Reduce(), coterie.parse("all-reduce")
+    assert strategy.pieces == strategy.transforms
     given_K, ctx = torch.ones(2), StepContext(round=1)
     assert exchange.bring(given_K, anchor_K=given_K) is given_K
     assert exchange.land(given_K, anchor_K=given_K) is given_K
@@ -151,9 +153,9 @@ def test_a_student_is_also_a_pupil_and_an_update_a_lesson():
     assert [event.pupil for event in exchange.learn(lessons=[update.to_bytes()])] == ["bob"]
 
 
-@pytest.fixture(scope="module", params=[f"version_{number}" for number in range(1, 6)])
+@pytest.fixture(scope="module", params=SURFACES, ids=lambda path: path.parent.name)
 def surface(request):
-    return json.loads((Path(__file__).parent / request.param / "surface.json").read_text())
+    return json.loads(request.param.read_text())
 
 
 def found(name):
