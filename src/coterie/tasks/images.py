@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -18,23 +19,24 @@ from torch import Tensor
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.data.samples.image_folder import (
-    LabelledImage,
     class_numbers,
     hold_out,
     hold_out_distinct,
     list_labelled,
 )
-from coterie.data.samples.images import convert_image, decode_image, on_white
 from coterie.errors import JobError
+from coterie.machine.compute.host_copies import hand_over, stack_for, to_device
 from coterie.runs.log.event_text import join_some
 from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY
-from coterie.tasks.datasets.samples import MapStyle, read_samples
+from coterie.tasks.datasets.columns import BatchedDataset
+from coterie.tasks.datasets.samples import MapStyle
 from coterie.tasks.image_models import build_image_model
+from coterie.tasks.inputs.pipeline import CPU, input_device, read_batch
+from coterie.tasks.inputs.resized_images import ResizedImages
+from coterie.tasks.inputs.resized_images import resize_image as resize_image
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.tabular import METRICS
-
-MAX_CACHED_BYTES = 512 << 20  # of resized images, for each dataset
 
 
 def prepare_image(image: Any, spec: ImagesSpec) -> Tensor:
@@ -45,7 +47,7 @@ def prepare_image(image: Any, spec: ImagesSpec) -> Tensor:
     >>> prepare_image(Image.new("RGB", (9, 9), "white"), spec)
     tensor([[[1., 1.]]])
     """
-    return _normalize(_resize(image, spec), spec)
+    return finish_images(resize_image(image, spec)[None], spec, None)[0]
 
 
 def processor_config(spec: ImagesSpec) -> dict[str, Any]:
@@ -65,34 +67,53 @@ def processor_config(spec: ImagesSpec) -> dict[str, Any]:
     }
 
 
-def _resize(image: Any, spec: ImagesSpec) -> Tensor:
-    """Return the bytes of the whole image at the model's size. A crop could lose the subject."""
-    from PIL import Image
+def finish_images(pixels_BCHW: Tensor, spec: ImagesSpec, maps_B23: Tensor | None) -> Tensor:
+    """Normalise bytes on their device, and move each image by its affine map if there are any."""
+    device = pixels_BCHW.device
+    mean_C11 = to_device(torch.tensor(spec.mean).view(-1, 1, 1), device)
+    std_C11 = to_device(torch.tensor(spec.std).view(-1, 1, 1), device)
+    images_BCHW = (pixels_BCHW / 255).sub_(mean_C11).div_(std_C11)
+    if maps_B23 is None:
+        return images_BCHW
+    grid_BHW2 = F.affine_grid(to_device(maps_B23, device), list(images_BCHW.shape), False)
+    if device.type != "mps":
+        return F.grid_sample(images_BCHW, grid_BHW2, padding_mode="border", align_corners=False)
+    return _sample_within_border(images_BCHW, grid_BHW2)
 
-    channels, height, width = spec.shape
-    image = convert_image(on_white(image), "L" if channels == 1 else "RGB")
-    image = image.resize((width, height), Image.Resampling.BICUBIC)
-    return torch.from_numpy(np.atleast_3d(np.array(image))).permute(2, 0, 1).contiguous()
+
+def _sample_within_border(images_BCHW: Tensor, grid_BHW2: Tensor) -> Tensor:
+    """Do what the padding mode `border` does, which some releases lack on Apple's GPUs."""
+    height, width = images_BCHW.shape[2:]
+    grid_BHW2[..., 0].clamp_(1 / width - 1, 1 - 1 / width)
+    grid_BHW2[..., 1].clamp_(1 / height - 1, 1 - 1 / height)
+    return F.grid_sample(images_BCHW, grid_BHW2, align_corners=False)
 
 
-def _normalize(pixels_CHW: Tensor, spec: ImagesSpec) -> Tensor:
-    mean_C11, std_C11 = (torch.tensor(each).view(-1, 1, 1) for each in (spec.mean, spec.std))
-    return (pixels_CHW / 255 - mean_C11) / std_C11
-
-
-def _augment(images_BCHW: Tensor, jitter: float, flip: bool) -> Tensor:
-    """Shift, zoom and mirror each image at random."""
-    num = len(images_BCHW)
+def _random_maps(num: int, jitter: float, flip: bool) -> Tensor:
+    """Draw a shift, a zoom and a mirroring for each image, on the CPU for every device."""
     zoom_B, *shifts = jitter * (2 * torch.rand(3, num) - 1)
     mirror_B = torch.where(torch.rand(num) < (0.5 if flip else 0.0), -1.0, 1.0)
     maps_B23 = torch.zeros(num, 2, 3)
     maps_B23[:, 0, 0], maps_B23[:, 1, 1] = mirror_B * (1 + zoom_B), 1 + zoom_B
     maps_B23[:, :, 2] = 2 * torch.stack(shifts, dim=1)  # An image spans from -1 to 1.
-    grid = F.affine_grid(maps_B23, list(images_BCHW.shape), align_corners=False)
-    return F.grid_sample(images_BCHW, grid, padding_mode="border", align_corners=False)
+    return maps_B23
 
 
-class ImageSet:
+@dataclass(frozen=True)
+class _Stack:
+    """Collates resized images for a device."""
+
+    device: torch.device
+    reads_in_threads = True
+
+    def __call__(self, samples: list[Tensor]) -> Tensor:
+        return stack_for(self.device, samples)
+
+
+_stack_for = functools.cache(_Stack)  # The pipeline recognises its collate function by identity.
+
+
+class ImageSet(BatchedDataset):
     """A dataset that normalises and augments resized images, and adds their labels."""
 
     def __init__(
@@ -112,32 +133,19 @@ class ImageSet:
         return self.__getitems__([index])[0]
 
     def __getitems__(self, indices: Sequence[int]) -> list[tuple[Tensor, int]]:
-        images_BCHW = _normalize(torch.stack(read_samples(self.pixels, indices)), self._spec)
-        if self._augments:
-            images_BCHW = _augment(images_BCHW, self._spec.jitter, self._spec.flip)
+        images_BCHW = self._images(indices, CPU)
         return [(image, self.labels[n]) for image, n in zip(images_BCHW, indices, strict=True)]
 
+    def take(self, indices: Sequence[int]) -> list[Tensor]:
+        """Return images and labels. Within an input pipeline, the images are on its device."""
+        labels_B = torch.tensor([self.labels[index] for index in indices])
+        return [self._images(indices, input_device()), labels_B]
 
-class ResizedImages:
-    """The bytes of image files at the model's size, which are kept for later epochs."""
-
-    def __init__(self, images: Sequence[LabelledImage], spec: ImagesSpec) -> None:
-        self._paths = [image.path for image in images]
-        self._spec = spec
-        self._cache: dict[int, Tensor] = {}
-
-    def __len__(self) -> int:
-        return len(self._paths)
-
-    def __getitem__(self, index: int) -> Tensor:
-        if (pixels_CHW := self._cache.get(index)) is None:
-            try:
-                pixels_CHW = _resize(decode_image(self._paths[index]), self._spec)
-            except JobError as error:
-                raise JobError(f"{self._paths[index]}: {error}") from None
-            if len(self._cache) * pixels_CHW.nbytes < MAX_CACHED_BYTES:
-                self._cache[index] = pixels_CHW
-        return pixels_CHW
+    def _images(self, indices: Sequence[int], device: torch.device) -> Tensor:
+        spec = self._spec
+        pixels_BCHW = hand_over(read_batch(self.pixels, indices, _stack_for(device)), device)
+        maps_B23 = _random_maps(len(indices), spec.jitter, spec.flip) if self._augments else None
+        return finish_images(pixels_BCHW, spec, maps_B23)
 
 
 class ImagesTask(Supervised):

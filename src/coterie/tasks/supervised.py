@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import pairwise, starmap
 from statistics import fmean
 from typing import Any, ClassVar, Protocol, Self, TypedDict, Unpack, runtime_checkable
 
@@ -28,7 +27,15 @@ from coterie.machine.dependencies.torch_modules import IGNORED, device_of, eval_
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.constant import constants, isolated
 from coterie.tasks.datasets.passes import Streamed, as_map_style, seeded_rng
-from coterie.tasks.datasets.samples import Collate, MapStyle, ScoreBatches, built, gather, to_device
+from coterie.tasks.datasets.samples import (
+    Collate,
+    MapStyle,
+    ScoreBatches,
+    batches_between,
+    built,
+    gather,
+    to_device,
+)
 from coterie.tasks.huggingface import LABELS, collate_rows, in_training_mode
 from coterie.tasks.keras import (
     KerasLoss,
@@ -285,11 +292,12 @@ class Supervised(DatasetTask):
         self, model: nn.Module, bounds: Sequence[int] = ()
     ) -> Iterator[tuple[int, Any]]:
         """Yield each test batch's size with its summed loss, its weight and the metrics' inputs."""
-        sizes = [self.score_batch_size] * 2 if self.score_batch_size else []
-        test = ScoreBatches(self.test, self.collate, *sizes)
+        device = device_of(model)
+        test = ScoreBatches(self.test, self.collate, device=device)
+        if size := self.score_batch_size:
+            test = ScoreBatches(self.test, self.collate, size, size, device)
         keras_parts = KerasParts(model)
-        ranges = starmap(range, pairwise(bounds))
-        selected = ((len(rows), gather(self.test, rows, self.collate)) for rows in ranges)
+        selected = batches_between(self.test, bounds, self.collate, device)
         seen: list[tuple[torch.Size, Tensor, float]] = []
         num_left = MAX_BASELINE_VALUES if self.constant_scores is None and not bounds else 0
         for num, data in selected if bounds else test:

@@ -48,6 +48,7 @@ from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.hub.seq2seq import Seq2Seq
+from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.supervised import Supervised
 from coterie.training.baseline import Baseline
@@ -123,6 +124,7 @@ class ModelLearner:
         is_unlimited = is_pretrained and not own_limit_bytes()
         if is_unlimited and setup.device == "cpu" and device_free_bytes("cpu") > AMPLE_BYTES:
             keep_freed_memory()
+        self.inputs = InputPipeline(setup.device)
         self.baseline = Baseline(self.task, self.model)
         self.progress = Progress(batch=setup.batch, until=setup.until)
         self.hooks = hooks_of(setup.task, self.model, self.progress)
@@ -402,7 +404,11 @@ class ModelLearner:
         elif self.setup.user_loop is not None:  # it fetches the samples itself
             yield Batch(indices, len(indices))
         else:
-            yield self.task.fetch(indices)
+            yield self._read(indices)
+
+    def _read(self, indices: Sequence[int]) -> Batch:
+        with self.inputs.reading(indices):
+            return self.task.fetch(indices)
 
     def _compute_gradient(self, batch: Batch) -> float:
         """Return the loss on a batch, and leave its gradient in the parameters."""
@@ -482,7 +488,7 @@ class ModelLearner:
     def fetch(self, indices: Sequence[int]) -> Batch:
         """Fetch training samples onto the device, augmented with this learner's random state."""
         with self.random_state:
-            batch = self.task.fetch(indices)
+            batch = self._read(indices)
         return replace(batch, data=to_device(batch.data, self.trained.device))
 
     def full_model_gradient(self, batch: Batch, is_last: bool) -> float | None:

@@ -4,6 +4,7 @@ models/HASH/     the files of a received model, or of a converted GGUF file
 weights/HASH/    the tensors of a split model
 rounded/HASH/    the weights of a model in 8 or 4 bits
 tokens/HASH/     tokenized fine-tuning data
+images/SIZE/     decoded and resized images
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ MODELS = "models"
 LAYERS = "weights"
 ROUNDED = "rounded"
 TOKENS = "tokens"
+IMAGES = "images"
 NAME_FILE = ".name"
 DISK_REMEDY = (
     "Free some space, for example with `coterie cache clear`, or set HF_ASSETS_CACHE to another "
@@ -104,7 +106,7 @@ class CachedModel:
 def cached_models() -> list[CachedModel]:
     """List the cache, the most recently used model first."""
     folders: dict[str, list[Path]] = {}
-    for kind in (MODELS, LAYERS, ROUNDED, TOKENS):
+    for kind in (MODELS, LAYERS, ROUNDED, TOKENS, IMAGES):
         for folder in filter(Path.is_dir, (cache_folder() / kind).glob("*")):
             file = folder / NAME_FILE
             name = file.read_text(encoding="utf-8", errors="replace") if file.exists() else ""
@@ -124,6 +126,9 @@ def trim_cache(kind: str, max_bytes: int) -> None:
 
 
 def _measure(name: str, folders: tuple[Path, ...]) -> CachedModel:
-    files = [path.stat() for folder in folders for path in folder.rglob("*") if path.is_file()]
+    files = []
+    for path in (path for folder in folders for path in folder.rglob("*")):
+        with suppress(FileNotFoundError):  # A running job may replace its files.
+            files += [path.stat()] if path.is_file() else []
     num_bytes = sum({file.st_ino: file.st_size for file in files}.values())  # Links count once.
     return CachedModel(name, folders, num_bytes, max((f.st_mtime for f in files), default=0.0))

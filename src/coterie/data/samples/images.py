@@ -29,6 +29,15 @@ IMAGES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".w
 _SYSTEM_NAMES = {"__macosx", "thumbs.db", "desktop.ini", "@eadir", "$recycle.bin", "icon\r"}
 
 
+def read_image_file(path: Path | str) -> bytes:
+    """Return the content of an image file, or raise JobError."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.read()
+    except OSError as error:
+        raise JobError(f"The file cannot be read: {error.strerror}. Check it.") from None
+
+
 def decode_image(raw: RawImage, is_preview: bool = False) -> Any:
     """Return an upright PIL image from a file, its bytes, their base64 text, or pixels.
 
@@ -40,10 +49,7 @@ def decode_image(raw: RawImage, is_preview: bool = False) -> Any:
     if isinstance(raw, np.ndarray):
         return Image.fromarray(raw)
     if isinstance(raw, Path):
-        try:
-            raw = raw.read_bytes()
-        except OSError as error:
-            raise JobError(f"The file cannot be read: {error.strerror}. Check it.") from None
+        raw = read_image_file(raw)
     try:
         data = base64.b64decode(raw, validate=True) if isinstance(raw, str) else bytes(raw)
         image = Image.open(io.BytesIO(data))

@@ -6,6 +6,7 @@ import math
 import time
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import tee
 
 import psutil
 import torch
@@ -128,7 +129,9 @@ class SingleDeviceRun:
         learner.end_epoch(record.data_epoch, None)
         learner.hooks.before_epoch()
         self._callbacks.begin_epoch(record.data_epoch)
-        for index, batch in enumerate(self._stream.batches(record.data_epoch, lease)):
+        batches, upcoming = tee(self._stream.batches(record.data_epoch, lease))
+        learner.inputs.expect(upcoming)
+        for index, batch in enumerate(batches):
             self._is_saved = False
             self._callbacks.begin_batch(index)
             began_s = time.perf_counter()

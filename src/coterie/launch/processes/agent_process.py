@@ -71,6 +71,7 @@ from coterie.machine.host.keep_awake import keep_awake
 from coterie.machine.host.lent_agents import OWN_MACHINE_VARIABLE
 from coterie.machine.host.pod import report_termination
 from coterie.machine.limits.cpu_quota import make_cores_reader
+from coterie.machine.limits.input_workers import limit_input_workers
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import address_towards, format_host_port
 from coterie.machine.processes.parent_process import ProcessWatchdog
@@ -540,6 +541,7 @@ def run_spare(
 
 def _configure_torch(num_threads: int) -> None:
     torch.set_num_threads(num_threads or max(1, int(granted_cores())))
+    limit_input_workers(num_threads)
     torch.set_flush_denormal(True)  # denormals, as in decayed moments, are slow
     reuse_freed_memory()
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -66,6 +68,32 @@ def to_device(tensor: Tensor, device: str | torch.device) -> Tensor:
     if (staged := _staged(tensor, device)) is None:
         return tensor.to(device)
     return staged.to(device, non_blocking=True)
+
+
+def stack_for(device: torch.device, samples: Sequence[Tensor]) -> Tensor:
+    """Stack tensors of bytes into memory that `hand_over` can copy from. Any thread may call this.
+
+    >>> stack_for(torch.device("cpu"), [torch.ones(1, dtype=torch.uint8)] * 2).tolist()
+    [[1], [1]]
+    """
+    shape = (len(samples), *samples[0].shape)
+    stacked = None
+    if device.type == "cuda":
+        # The system may limit pinned memory, and a new thread would begin on the first GPU.
+        with suppress(RuntimeError), torch.cuda.device(device):
+            stacked = torch.empty(shape, dtype=torch.uint8, pin_memory=True)
+    if stacked is None:
+        stacked = torch.empty(shape, dtype=torch.uint8)
+    # Unlike torch, NumPy starts no threads that would compete with those of the model.
+    np.stack([sample.numpy() for sample in samples], out=stacked.numpy())
+    return stacked
+
+
+def hand_over(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return a tensor on a device. The caller must not change the original afterwards."""
+    if device.type == "cuda" and tensor.is_pinned():
+        return tensor.to(device, non_blocking=True)
+    return to_device(tensor, device)
 
 
 def copy_from_host(target: Tensor, values: Tensor) -> None:

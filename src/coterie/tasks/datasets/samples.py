@@ -6,6 +6,7 @@ import contextlib
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise, starmap
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -18,6 +19,8 @@ from coterie.machine.dependencies.torch_internals import BatchNorm, tree_leaves
 from coterie.machine.dependencies.torch_modules import device_of as device_of
 from coterie.machine.dependencies.torch_modules import eval_mode as eval_mode
 from coterie.tasks.datasets.columns import BatchedDataset, Columnar, ColumnDataset
+from coterie.tasks.inputs.pipeline import CPU, InputPipeline, read_batch
+from coterie.tasks.inputs.workers import read_samples as read_samples
 from coterie.tasks.keras import keep_mask, wrap_keras_model
 
 SCORE_BATCH_SIZE = 512
@@ -80,13 +83,7 @@ def gather(dataset: MapStyle, indices: Sequence[int], collate: Collate = default
         return dataset[torch.as_tensor(indices)]
     if collate is default_collate and isinstance(dataset, BatchedDataset):
         return dataset.take(indices)
-    return collate(read_samples(dataset, indices))
-
-
-def read_samples(dataset: MapStyle, indices: Sequence[int]) -> list[Any]:
-    """Return the samples at `indices`, in one call if the dataset supports that."""
-    get_items = getattr(dataset, "__getitems__", None)
-    return get_items(list(indices)) if get_items else [dataset[index] for index in indices]
+    return read_batch(dataset, indices, collate)
 
 
 def batches(dataset: MapStyle, collate: Collate = default_collate) -> Iterator[tuple[int, Any]]:
@@ -95,9 +92,25 @@ def batches(dataset: MapStyle, collate: Collate = default_collate) -> Iterator[t
     >>> list(batches([1, 2]))
     [(2, tensor([1, 2]))]
     """
-    for start in range(0, len(dataset), SCORE_BATCH_SIZE):
-        indices = range(start, min(start + SCORE_BATCH_SIZE, len(dataset)))
-        yield len(indices), gather(dataset, indices, collate)
+    bounds = [*range(0, len(dataset), SCORE_BATCH_SIZE), len(dataset)]
+    return batches_between(dataset, bounds, collate)
+
+
+def batches_between(
+    dataset: MapStyle, bounds: Sequence[int], collate: Collate, device: torch.device = CPU
+) -> Iterator[tuple[int, Any]]:
+    """Yield the size and the samples of each batch between these indices, reading ahead.
+
+    >>> list(batches_between("abcd", [1, 3, 4], list))
+    [(2, ['b', 'c']), (1, ['d'])]
+    """
+    ranges = list(starmap(range, pairwise(bounds)))
+    with contextlib.closing(InputPipeline(device)) as inputs:
+        inputs.expect(ranges)
+        for indices in ranges:
+            with inputs.reading(indices):
+                data = gather(dataset, indices, collate)
+            yield len(indices), data
 
 
 @dataclass
@@ -119,14 +132,25 @@ class ScoreBatches:
     collate: Collate = default_collate
     _size: int = FIRST_SCORE_BATCH_SIZE
     _max_size: int = SCORE_BATCH_SIZE
+    device: torch.device = CPU
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         start = 0
-        while start < len(self.dataset):
-            indices = range(start, min(start + self._size, len(self.dataset)))
-            max_size = self._max_size
-            yield len(indices), gather(self.dataset, indices, self.collate)
-            start = start if self._max_size < max_size else indices.stop
+        with contextlib.closing(InputPipeline(self.device)) as inputs:
+            while start < len(self.dataset):
+                indices = next(self._ranges_from(start))
+                max_size = self._max_size
+                # The first batch only shows how large the others may be.
+                inputs.expect(self._ranges_from(start) if start else ())
+                with inputs.reading(indices):
+                    data = gather(self.dataset, indices, self.collate)
+                yield len(indices), data
+                start = start if self._max_size < max_size else indices.stop
+
+    def _ranges_from(self, start: int) -> Iterator[range]:
+        num = len(self.dataset)
+        for first in range(start, num, self._size):
+            yield range(first, min(first + self._size, num))
 
     def repeat_smaller(self, num_samples: int) -> bool:
         """Halve a batch that ran out of memory, and all later ones. Return False for one sample."""

@@ -1,0 +1,162 @@
+"""Keeps prepared images on disk, so that each file is decoded once for all epochs and runs.
+
+An entry is named by the digest of its image file, so a renamed file is found and a changed one is
+not. It holds the pixels, followed by their checksum.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+import time
+import zlib
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.data.pretrained.model_cache import IMAGES, NAME_FILE, cache_folder, mark_used
+from coterie.errors import JobError
+from coterie.machine.compute.memory_limit import parse_size
+from coterie.machine.files.atomic_file import atomic_write
+
+LIMIT_VARIABLE = "COTERIE_IMAGE_CACHE"
+DEFAULT_LIMIT_BYTES = 20 << 30
+RESERVE_BYTES = 2 << 30  # of free disk space, which checkpoints need more than a cache does
+CHECKSUM_BYTES = 4
+BLOCK_BYTES = 4096  # A file takes whole blocks of the disk.
+NUM_PORTIONS = 16  # Other processes also write, so each takes its room in portions of the limit.
+CLOCK_MARGIN_S = 2.0  # File systems round the time of a file.
+
+
+def image_cache_limit_bytes() -> int:
+    """Return the size limit that the user has chosen for the cache, or the default one."""
+    chosen = os.environ.get(LIMIT_VARIABLE, "").strip()
+    if chosen.lower() in ("off", "0", "false", "no"):
+        return 0
+    try:
+        return parse_size(chosen) if chosen else DEFAULT_LIMIT_BYTES
+    except (ValueError, JobError):
+        raise JobError(
+            f"{LIMIT_VARIABLE} is {chosen!r:.40}, which is not a size. Set it to a size such as "
+            "50GB, or to `off`."
+        ) from None
+
+
+class ImageCache:
+    """The prepared images of one size. Several threads and processes may use it at once.
+
+    When the cache is full, images that this run has not used make room, the oldest first. After
+    that it keeps what it has, because every epoch would replace the rest before using them again.
+
+    Args:
+        name: The name that `coterie cache` shows.
+        version: A folder name that differs whenever the same file would give other pixels.
+        image_bytes: The size of one prepared image.
+        limit_bytes: The limit for the prepared images of all sizes together.
+    """
+
+    def __init__(self, name: str, version: str, image_bytes: int, limit_bytes: int) -> None:
+        self._name = name
+        self._folder = cache_folder() / IMAGES / version
+        self._image_bytes = image_bytes
+        self._limit_bytes = limit_bytes
+        self._opened_s = time.time() - CLOCK_MARGIN_S
+        self._room_bytes = 0
+        self._is_full = False
+        self._lock = threading.Lock()
+
+    def read(self, digest: bytes, is_checked: bool = False) -> bytearray | None:
+        """Return an image's pixels, or None if they are missing or damaged.
+
+        With `is_checked`, the caller has read or written this entry before.
+        """
+        if not self._limit_bytes:
+            return None
+        path = self._path(digest)
+        data = bytearray(self._image_bytes + CHECKSUM_BYTES)
+        try:
+            with open(path, "rb", buffering=0) as file:
+                if file.readinto(data) != len(data):
+                    return None
+        except OSError:
+            return None
+        checksum = data[self._image_bytes :]
+        del data[self._image_bytes :]
+        if is_checked:
+            return data
+        if checksum != _checksum(digest, data):
+            return None
+        with suppress(OSError):
+            os.utime(path)
+        return data
+
+    def write(self, digest: bytes, pixels: bytearray) -> bool:
+        """Store an image's pixels, and return False if the limit or the disk leaves no room."""
+        path = Path(self._path(digest))
+        try:
+            if not self._take_room():
+                return False
+            path.parent.mkdir(exist_ok=True)
+            with atomic_write(path) as temporary, temporary.open("wb") as file:
+                file.write(pixels)
+                file.write(_checksum(digest, pixels))
+        except OSError:
+            self._room_bytes = 0  # The next image checks the folder and the disk again.
+            return False
+        return True
+
+    def _path(self, digest: bytes) -> str:
+        name = digest.hex()
+        return f"{self._folder}{os.sep}{name[:2]}{os.sep}{name}"
+
+    def _take_room(self) -> bool:
+        needed_bytes = _on_disk(self._image_bytes + CHECKSUM_BYTES)
+        with self._lock:
+            if self._room_bytes < needed_bytes and not self._is_full:
+                self._is_full = True  # It stays so if the folder cannot be written.
+                portion_bytes = max(needed_bytes, self._limit_bytes // NUM_PORTIONS)
+                self._room_bytes = self._make_room(portion_bytes)
+                self._is_full = self._room_bytes < needed_bytes
+            if self._is_full:
+                return False
+            self._room_bytes -= needed_bytes
+            return True
+
+    def _make_room(self, wanted_bytes: int) -> int:
+        """Delete old images until `wanted_bytes` fit, and return how many of those bytes do."""
+        if not self._limit_bytes:
+            return 0
+        root = self._folder.parent
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        mark_used(self._folder, self._name)
+        used_bytes = sum(size for _, size, _ in _entries(root))
+        free_bytes = shutil.disk_usage(root).free - RESERVE_BYTES
+        room_bytes = min(self._limit_bytes - used_bytes, free_bytes)
+        if room_bytes < wanted_bytes:
+            old = sorted(entry for entry in _entries(root) if entry[0] < self._opened_s)
+            for _, size, path in old:
+                with suppress(OSError):
+                    os.unlink(path)
+                    room_bytes += size
+                if room_bytes >= wanted_bytes:
+                    break
+        return min(room_bytes, wanted_bytes)
+
+
+def _entries(root: Path) -> Iterator[tuple[float, int, str]]:
+    """Yield the last use, the size on disk and the path of each image below a folder."""
+    for folder, _, names in os.walk(root):
+        for name in names if Path(folder) != root else ():
+            if name != NAME_FILE:
+                with suppress(OSError):
+                    status = os.stat(path := os.path.join(folder, name))
+                    yield status.st_mtime, _on_disk(status.st_size), path
+
+
+def _on_disk(num_bytes: int) -> int:
+    return -(-num_bytes // BLOCK_BYTES) * BLOCK_BYTES
+
+
+def _checksum(digest: bytes, pixels: bytearray) -> bytes:
+    return zlib.crc32(pixels, zlib.crc32(digest)).to_bytes(CHECKSUM_BYTES)

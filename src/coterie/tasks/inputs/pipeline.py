@@ -1,0 +1,231 @@
+"""Reads the next batches in workers while a device computes, and measures what still waits.
+
+A task only calls `gather`. The pipeline observes which datasets a batch reads in that way, and
+reads the following batches of those datasets ahead. Workers never change a batch: one that they
+cannot deliver is read on the calling thread, which also raises the dataset's errors.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Any
+
+import torch
+
+from coterie.machine.limits.input_workers import num_input_workers
+from coterie.tasks.inputs.workers import (
+    Collate,
+    Pending,
+    Workers,
+    read_samples,
+    reads_in_threads,
+    workers_for,
+)
+
+Indices = Sequence[int]
+
+CPU = torch.device("cpu")
+MAX_SKIPPED_BATCHES = 64  # of the expected ones, such as those of cancelled rounds
+# A user's dataset gets workers once reading it has cost more than they do.
+SLOW_TOTAL_S = 0.25
+SLOW_BATCH_S = 0.001
+SLOW_FRACTION = 0.05  # of the time since its first batch
+
+
+class InputPipeline:
+    """Prepares the batches that one loop reads, for a model on `device`.
+
+    >>> pipeline = InputPipeline()
+    >>> pipeline.expect([[2, 0], [1]])
+    >>> with pipeline.reading([2, 0]):
+    ...     read_batch("abc", [2, 0], list)
+    ['c', 'a']
+    """
+
+    def __init__(self, device: torch.device | str = CPU) -> None:
+        self.device = torch.device(device)
+        self.waited_s = 0.0  # the time in which the loop has waited for its batches
+        self._reported_s = 0.0
+        self._expected: deque[Indices] = deque()
+        self._later: Iterator[Indices] = iter(())
+        self._readers: dict[int, _Reader] = {}
+        weakref.finalize(self, _close_all, self._readers, os.getpid())
+
+    def expect(self, batches: Iterable[Indices]) -> None:
+        """Replace the batches that the loop will probably read next. They are iterated lazily."""
+        self._expected.clear()
+        self._later = iter(batches)
+
+    @contextmanager
+    def reading(self, indices: Indices) -> Iterator[None]:
+        """Let `read_batch` use workers while the block builds this batch, and time the block."""
+        began_s = time.perf_counter()
+        try:
+            with _active(_Read(self, indices, lambda: self._after(indices), os.getpid())):
+                yield
+        finally:
+            self.waited_s += time.perf_counter() - began_s
+
+    def take_waited_s(self) -> float:
+        """Return the time that the loop has waited since the last call."""
+        waited_s = self.waited_s - self._reported_s
+        self._reported_s = self.waited_s
+        return waited_s
+
+    @property
+    def refusal(self) -> str:
+        """Why a slow dataset has no workers, as a sentence for the user, or ""."""
+        return next((each.refusal for each in self._readers.values() if each.refusal), "")
+
+    def close(self) -> None:
+        """End all workers. Later batches start new ones."""
+        _close_all(self._readers, os.getpid())
+
+    def _after(self, indices: Indices) -> Iterator[Indices]:
+        """Yield the expected batches after this one, or none if this one was not expected."""
+        wanted = list(indices)
+        for number, batch in enumerate(islice(self._peek(), MAX_SKIPPED_BATCHES)):
+            if list(batch) == wanted:
+                for _ in range(number):  # This batch stays, since it may read other datasets too.
+                    self._expected.popleft()
+                return islice(self._peek(), 1, None)
+        return iter(())
+
+    def _peek(self) -> Iterator[Indices]:
+        yield from list(self._expected)
+        for batch in self._later:
+            self._expected.append(batch)
+            yield batch
+
+    def _reader_of(self, dataset: Any, collate: Collate) -> _Reader:
+        reader = self._readers.get(id(dataset))
+        if reader is not None and reader.collate is collate:
+            return reader
+        if reader is not None:
+            reader.close()
+        self._readers[id(dataset)] = _Reader(dataset, collate)
+        return self._readers[id(dataset)]
+
+
+def _close_all(readers: dict[int, _Reader], pid: int) -> None:
+    while readers and os.getpid() == pid:  # A forked process must not end its parent's workers.
+        readers.popitem()[1].close()
+
+
+@dataclass(frozen=True)
+class _Read:
+    """The batch that is being built, and the batches after it."""
+
+    pipeline: InputPipeline
+    indices: Indices
+    following: Callable[[], Iterable[Indices]]
+    pid: int
+
+
+_current: ContextVar[_Read | None] = ContextVar("read", default=None)
+
+
+@contextmanager
+def _active(read: _Read | None) -> Iterator[None]:
+    token = _current.set(read)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+def _current_read() -> _Read | None:
+    read = _current.get()
+    return read if read is not None and read.pid == os.getpid() else None
+
+
+def input_device() -> torch.device:
+    """Return the device of the model that the batch being built is meant for."""
+    read = _current_read()
+    return CPU if read is None else read.pipeline.device
+
+
+@contextmanager
+def reading_part(select: Callable[[Indices], Indices]) -> Iterator[None]:
+    """Declare that the block reads the indices which `select` computes from those of a batch."""
+    whole = _current_read()
+    if whole is None:
+        yield
+        return
+
+    def following() -> Iterator[Indices]:
+        return filter(len, map(select, islice(whole.following(), MAX_SKIPPED_BATCHES)))
+
+    with _active(replace(whole, indices=select(whole.indices), following=following)):
+        yield
+
+
+def read_batch(dataset: Any, indices: Indices, collate: Collate) -> Any:
+    """Return the collated samples at `indices`, which workers may have read already."""
+    read = _current_read()
+    if read is None or not len(indices) or list(indices) != list(read.indices):
+        return collate(read_samples(dataset, indices))
+    with _active(None):  # A dataset that reads another one gets no second set of workers.
+        return read.pipeline._reader_of(dataset, collate).read(indices, read.following())
+
+
+class _Reader:
+    """Keeps the next batches of one dataset in flight."""
+
+    def __init__(self, dataset: Any, collate: Collate) -> None:
+        self.dataset = dataset
+        self.collate = collate
+        self._workers: Workers | None = None
+        self._has_chosen = False
+        self._pending: dict[tuple[int, ...], Pending] = {}
+        self._began_s = time.perf_counter()
+        self._read_s = 0.0
+        self._num_reads = 0
+
+    @property
+    def refusal(self) -> str:
+        return getattr(self._workers, "refusal", "")
+
+    def read(self, indices: Indices, following: Iterable[Indices]) -> Any:
+        if not self._has_chosen and (reads_in_threads(self.dataset) or self._is_slow()):
+            self._has_chosen = True
+            if num_workers := num_input_workers():
+                self._workers = workers_for(self.dataset, self.collate, num_workers)
+        if self._workers is not None:
+            pending = self._advance(self._workers, indices, following)
+            with suppress(Exception):
+                return pending.result()
+        began_s = time.perf_counter()
+        data = self.collate(read_samples(self.dataset, indices))
+        self._read_s += time.perf_counter() - began_s
+        self._num_reads += 1
+        return data
+
+    def _is_slow(self) -> bool:
+        elapsed_s = time.perf_counter() - self._began_s
+        allowed_s = max(SLOW_TOTAL_S, SLOW_BATCH_S * self._num_reads, SLOW_FRACTION * elapsed_s)
+        return self._read_s > allowed_s
+
+    def _advance(self, workers: Workers, indices: Indices, following: Iterable[Indices]) -> Pending:
+        """Have this batch and the next ones in flight, and return this one."""
+        wanted = [tuple(indices), *map(tuple, islice(following, workers.depth))]
+        for outdated in self._pending.keys() - set(wanted):
+            self._pending.pop(outdated).cancel()
+        for batch in wanted:
+            if batch not in self._pending:
+                self._pending[batch] = workers.submit(list(batch))
+        return self._pending.pop(wanted[0])
+
+    def close(self) -> None:
+        while self._pending:
+            self._pending.popitem()[1].cancel()
+        if self._workers is not None:
+            self._workers.close()

@@ -1,0 +1,106 @@
+"""The workers that read a dataset's batches in the background, and the choice among them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from typing import Any, Protocol
+
+from torch.utils.data import default_collate
+
+Collate = Callable[[list[Any]], Any]
+
+THREAD_DEPTH = 3  # All threads share each batch, so more batches would only take memory.
+MIN_CHUNK_SAMPLES = 4
+POLL_S = 0.2  # On Windows, Ctrl-C does not end a wait without a time-out.
+
+
+class Pending(Protocol):
+    """A batch that workers are reading."""
+
+    def result(self) -> Any:
+        """Wait for the collated batch. After an exception, the caller reads the batch itself."""
+
+    def cancel(self) -> object:
+        """Discard the batch without waiting."""
+
+
+class Workers(Protocol):
+    """Reads the batches of one dataset, with the results of reading them on the calling thread."""
+
+    depth: int  # the number of batches to keep in flight
+
+    def submit(self, indices: Sequence[int]) -> Pending:
+        """Begin to read a batch."""
+
+    def close(self) -> None:
+        """End the workers without waiting for their batches."""
+
+
+def read_samples(dataset: Any, indices: Sequence[int]) -> list[Any]:
+    """Return the samples at `indices`, in one call if the dataset supports that."""
+    get_items = getattr(dataset, "__getitems__", None)
+    return get_items(list(indices)) if get_items else [dataset[index] for index in indices]
+
+
+def reads_in_threads(source: object) -> bool:
+    """Return whether a dataset or collate function draws no random numbers and is thread-safe."""
+    if source is default_collate or source is list:
+        return True
+    with suppress(Exception):  # A user's `__getattr__` may raise anything.
+        return getattr(source, "reads_in_threads", False) is True
+    return False
+
+
+def workers_for(dataset: Any, collate: Collate, num_workers: int) -> Workers | None:
+    """Return workers that cannot change this dataset's batches, or None if there are none."""
+    if reads_in_threads(dataset):
+        return ThreadWorkers(dataset, collate, num_workers)
+    return None
+
+
+class ThreadWorkers:
+    """Divides each batch among threads, for datasets whose decoding releases the GIL."""
+
+    depth = THREAD_DEPTH
+
+    def __init__(self, dataset: Any, collate: Collate, num_workers: int) -> None:
+        self._dataset = dataset
+        self._collate = collate
+        self._num_workers = num_workers
+        self._threads = ThreadPoolExecutor(num_workers, thread_name_prefix="input")
+
+    def submit(self, indices: Sequence[int]) -> Pending:
+        size = max(MIN_CHUNK_SAMPLES, -(-len(indices) // self._num_workers))
+        chunks = [
+            self._threads.submit(read_samples, self._dataset, indices[start : start + size])
+            for start in range(0, len(indices), size)
+        ]
+        is_collated = reads_in_threads(self._collate)
+        # The threads take their work in order, so every chunk has begun before this waits for it.
+        joined = self._threads.submit(_join, chunks, self._collate if is_collated else list)
+        return _ThreadBatch([*chunks, joined], None if is_collated else self._collate)
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+def _join(chunks: Sequence[Future[list[Any]]], collate: Collate) -> Any:
+    return collate([sample for chunk in chunks for sample in chunk.result()])
+
+
+class _ThreadBatch:
+    def __init__(self, futures: Sequence[Future[Any]], late_collate: Collate | None) -> None:
+        self._futures = futures
+        self._late_collate = late_collate  # A user's function runs on the calling thread.
+
+    def result(self) -> Any:
+        while not wait(self._futures[-1:], POLL_S).done:
+            continue
+        data = self._futures[-1].result()
+        return data if self._late_collate is None else self._late_collate(data)
+
+    def cancel(self) -> None:
+        for future in reversed(self._futures):
+            future.cancel()
