@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from tests.support import warm_start
+from tests.support.desk import COTERIE, TASK
 
 pytestmark = [
     pytest.mark.processes,
@@ -26,6 +27,12 @@ facts = [sys.argv, words, sys.path, os.getcwd(), dict(os.environ), sys.stdin.rea
 facts += [os.getsid(0) == os.getpid(), str(signal.getsignal(signal.SIGINT))]
 print(json.dumps({"is_warm": is_warm, "facts": facts, "parent": os.getppid()}), flush=True)
 sys.exit(3)
+"""
+REPORT_ON_IMPORT = """
+import json, os, sys
+facts = {"path": sys.path, "argv": sys.argv, "is_warm": "tests.support" in sys.modules}
+os.write(1, json.dumps(facts).encode() + b"\\n")
+os._exit(0)
 """
 
 
@@ -63,6 +70,17 @@ def test_a_variable_that_imports_read_gets_a_new_interpreter(tmp_path, name):
 def test_a_script_with_its_own_module_of_a_preloaded_name_gets_a_new_interpreter(tmp_path):
     (tmp_path / "yaml.py").touch()
     assert not any(each["is_warm"] for each in reports(tmp_path))
+
+
+def test_the_installed_command_is_a_copy_with_the_import_path_of_a_user(desk, monkeypatch):
+    (desk.folder / "shop.py").write_text(REPORT_ON_IMPORT + TASK)
+    desk.job(agents=1)
+    warm = json.loads(desk.run("train", "job.yaml").out.splitlines()[0])
+    monkeypatch.setattr(warm_start, "is_enabled", False)
+    cold = json.loads(desk.run("train", "job.yaml").out.splitlines()[0])
+    assert (warm.pop("is_warm"), cold.pop("is_warm")) == (True, False)
+    assert warm == cold
+    assert os.path.dirname(COTERIE) in cold["path"]
 
 
 def test_a_killed_copy_reports_its_signal_and_closes_its_pipes(tmp_path):

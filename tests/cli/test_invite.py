@@ -12,7 +12,7 @@ from coterie.launch.display import invite_codes
 from coterie.launch.jobs.open_job import ONE_DAY_S, inviting_job
 from coterie.monitor.screen import LiveScreen
 from coterie.transport.control.key_files import write_key_files
-from tests.conftest import JOB
+from tests.support.desk import JOB
 
 FEDERATED = {"agents": None, "strategy": None, "until": {"rounds": 1}}
 

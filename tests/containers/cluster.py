@@ -16,6 +16,7 @@ from pathlib import Path
 import yaml
 
 from coterie.runs.log.event_log import read
+from tests.support.desk import COTERIE
 
 ROOT = Path(__file__).parents[2]
 IMAGE = os.environ.get("COTERIE_IMAGE", "")
@@ -29,7 +30,7 @@ def run(*words, **options):
 
 
 def coterie(*words):
-    return run(sys.executable, "-m", "coterie.cli", *words)
+    return run(sys.executable, COTERIE, *words)
 
 
 def inspect(container):

@@ -6,7 +6,7 @@ import re
 import pytest
 import yaml
 
-from tests.conftest import JOB, TASK
+from tests.support.desk import JOB, TASK
 from tests.support.private_network import CODE, SOURCES, private_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]

@@ -11,7 +11,7 @@ from safetensors.torch import load, load_file
 from coterie.config.job import Script
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.staged_files import STAGING_FOLDER
-from tests.conftest import JOB
+from tests.support.desk import JOB
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 

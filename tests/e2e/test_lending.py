@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from coterie.machine.processes.parent_process import is_alive
-from tests.conftest import JOB, TASK
+from tests.support.desk import JOB, TASK
 from tests.support.private_network import CODE, TIMEOUT_S, private_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]

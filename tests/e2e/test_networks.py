@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from coterie.runs.log.event_log import read
-from tests.conftest import JOB, TASK
+from tests.support.desk import JOB, TASK
 from tests.support.private_network import Command, Host, private_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coterie.runs.log.audit import audit
-from tests.conftest import TASK
+from tests.support.desk import TASK
 from tests.support.other_desk import imitating_windows
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]

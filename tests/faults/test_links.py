@@ -14,6 +14,7 @@ from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.hosts import Bed, Host
 from benchmarks.testbed.links import why_unshaped
 from coterie.runs.log.audit import audit
+from tests.support.desk import COTERIE
 
 WHY = why_unshaped()
 pytestmark = [
@@ -46,7 +47,7 @@ class Run:
         self.process = desk.start("train", job, "--json", "--runs", desk.runs)
         found = desk.await_event(lambda event: event["kind"] == "run")
         key = desk.runs / "small" / "join.key"
-        command = [sys.executable, "-m", "coterie.cli", "join", found["endpoint"]]
+        command = [sys.executable, COTERIE, "join", found["endpoint"]]
         command += ["--key", str(key), "--root", str(desk.folder)]
         for host in HOSTS:
             log = (desk.folder / f"{host}.log").open("w")

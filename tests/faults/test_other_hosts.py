@@ -15,6 +15,7 @@ from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.hosts import Bed, Host
 from benchmarks.testbed.links import why_unshaped
 from coterie.runs.log.audit import audit
+from tests.support.desk import COTERIE
 
 WHY = why_unshaped()
 pytestmark = [
@@ -48,7 +49,7 @@ class Gathering:
 
     def join(self, host: str) -> None:
         """Run the printed command on a host."""
-        command = [sys.executable, "-m", "coterie.cli", *self.line[1:], "--name", host]
+        command = [sys.executable, COTERIE, *self.line[1:], "--name", host]
         log = (self.desk.folder / f"{host}.txt").open("w")
         env = {"PYTHONPATH": str(SOURCES)}
         self.bed.run(host, command, env, stdout=log, stderr=subprocess.STDOUT)

@@ -14,6 +14,7 @@ from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.hosts import Host
 from benchmarks.testbed.links import why_unshaped
 from coterie.runs.log.audit import audit
+from tests.support.desk import COTERIE
 from tests.support.ray_bed import SHORT, RayBed, ray_bed
 from tests.support.ray_guard import starts_ray, why_no_ray
 
@@ -66,7 +67,7 @@ def test_lost_nodes_return_by_themselves(desk: Any, cluster: RayBed, tmp_path: P
             desk.await_event(lambda e: e["seq"] > after and name in e.get("leases", ()))["seq"]
         )
 
-    command = [sys.executable, "-m", "coterie.cli", "train", str(job), "--json"]
+    command = [sys.executable, COTERIE, "train", str(job), "--json"]
     with (tmp_path / "command.log").open("w") as log:
         run = cluster.bed.run(
             HEAD, [*command, "--runs", str(desk.runs)], cluster.env,

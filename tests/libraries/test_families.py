@@ -19,6 +19,7 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from tests.libraries.families import FAMILIES, save_family, save_full_size_config, transformers
 from tests.libraries.family_checks import COLUMNS, RECORDS, WORKS, Checks, peft
+from tests.support.desk import COTERIE
 
 PAGE = Path(__file__).parents[2] / "docs/reference/models.md"
 MAX_RECOMPUTED_TOKENS = 100
@@ -72,7 +73,7 @@ def test_a_full_size_model_is_planned_without_its_weights(name, options, tmp_pat
 @pytest.mark.parametrize("name", ["gemma4-e", "qwen3.5", "nemotron-h"])
 def test_the_commands_split_serve_and_export_a_family(name, tmp_path):
     def coterie(*arguments):
-        command = [sys.executable, "-m", "coterie.cli", *arguments]
+        command = [sys.executable, COTERIE, *arguments]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=900)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout

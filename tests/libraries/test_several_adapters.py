@@ -23,6 +23,7 @@ from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp
 from coterie.serving.loading.open import open_model
 from coterie.serving.models.model import served_models
+from tests.support.desk import COTERIE
 from tests.support.http_server import serving
 from tests.support.llm.adapters import (
     NAMES,
@@ -116,7 +117,7 @@ def test_clients_choose_by_name(root):
 
 @pytest.mark.long
 def test_replicas_serve_every_adapter(root):
-    command = [sys.executable, "-m", "coterie.cli", "serve", "./sales", "./legal", "--replicas=2"]
+    command = [sys.executable, COTERIE, "serve", "./sales", "./legal", "--replicas=2"]
     with subprocess.Popen(
         [*command, "--port=0", "--json"], cwd=root, stdout=subprocess.PIPE
     ) as server:

@@ -12,7 +12,7 @@ import yaml
 from coterie.pool.queue import Queue
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
-from tests.conftest import JOB, TASK
+from tests.support.desk import JOB, TASK
 from tests.support.private_network import CODE, private_network
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.conftest import JOB, TASK
+from tests.support.desk import JOB, TASK
 from tests.support.paused_pool import PausedPool, until
 from tests.support.private_network import SOURCES, private_network
 

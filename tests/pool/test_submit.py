@@ -22,7 +22,7 @@ from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.log import events
 from coterie.runs.log.event_log import EventLog
 from coterie.runs.recorder import RunRecorder
-from tests.conftest import JOB, TASK
+from tests.support.desk import JOB, TASK
 
 
 @pytest.fixture

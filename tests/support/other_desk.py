@@ -11,8 +11,8 @@ from pathlib import Path
 
 import psutil
 
-from tests.conftest import SOURCES, Desk
 from tests.support import like_windows
+from tests.support.desk import SOURCES, Desk
 
 
 @dataclass

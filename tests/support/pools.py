@@ -17,6 +17,7 @@ import pytest
 
 from coterie.runs.log.event_log import read
 from coterie.transport.control.key_files import write_key_files
+from tests.support.desk import COTERIE
 from tests.support.served_run import infer, make_run, save_weights
 
 PATIENCE_S = 180
@@ -47,7 +48,7 @@ class Pool:
         path = os.pathsep.join(map(str, PYTHON_PATH))
         with (self.desk.folder / f"{name}.log").open("a") as log:
             process = subprocess.Popen(
-                [sys.executable, "-m", "coterie.cli", *map(str, words)],
+                [sys.executable, COTERIE, *map(str, words)],
                 cwd=self.desk.folder,
                 env={
                     **os.environ,

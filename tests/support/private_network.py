@@ -27,6 +27,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.support.desk import COTERIE
+
 SOURCES = Path(__file__).parents[2] / "src"
 UNSHARE = ("unshare", "--net", "--mount", "--uts")
 KEPT_VARIABLES = ("PATH", "LANG", "OMP_NUM_THREADS", "PYTHONPYCACHEPREFIX")
@@ -86,7 +88,7 @@ class Host:
 
     def start(self, *arguments: object) -> Command:
         """Start `coterie` with these arguments."""
-        return self.python("-m", "coterie.cli", *arguments)
+        return self.python(COTERIE, *arguments)
 
     def run(self, *arguments: object, exit_code: int = 0) -> str:
         """Run `coterie` to its end, check its exit code, and return its output."""

@@ -23,7 +23,7 @@ from packaging.utils import canonicalize_name
 
 import coterie
 from coterie.pool.queue import Queue
-from tests.conftest import JOB, TASK
+from tests.support.desk import JOB, TASK
 from tests.support.private_network import SOURCES, private_network
 
 SSHD = "/usr/sbin/sshd"

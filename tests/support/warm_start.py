@@ -12,6 +12,7 @@ import ctypes
 import functools
 import gc
 import importlib
+import inspect
 import io
 import json
 import os
@@ -197,8 +198,10 @@ def _would_be_alike(request, read_names):
         or len(" ".join(request["words"])) > COMMAND_LINE_BYTES / 4
     ):
         return False
-    for folder in {*_import_folders(request)} - {*OWN_FOLDERS}:
-        for name in (each.stem for each in Path(folder).glob("*")):
+    # A command adds its working folder to the path when it loads a job's code.
+    for folder in {*_import_folders(request), request["cwd"]} - {*OWN_FOLDERS}:
+        for path in Path(folder).glob("*"):
+            name = path.name if path.is_dir() else inspect.getmodulename(path)
             if name in sys.modules or name == "sitecustomize":
                 return False
     return True

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.conftest import Desk
+from tests.support.desk import Desk
 from tests.support.other_desk import OtherDesk
 
 

@@ -8,8 +8,8 @@ import signal
 import pytest
 
 from coterie.runs.log.audit import audit
-from tests.conftest import Desk
 from tests.support import patience
+from tests.support.desk import Desk
 from tests.support.llm.hub_weights import hub as hub
 from tests.support.readme_steps import (
     CHINESE,

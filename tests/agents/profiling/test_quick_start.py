@@ -16,7 +16,7 @@ from coterie.machine.files.records import FOLDER_VARIABLE
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.transport.control.messages import ProbeSteps
 from tests.agents.conftest import run_on_virtual_clock
-from tests.conftest import JOB
+from tests.support.desk import JOB
 from tests.support.profiled_learner import learner
 
 

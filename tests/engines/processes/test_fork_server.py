@@ -14,7 +14,7 @@ import pytest
 from coterie.machine.processes.child_process import EXIT_UNKNOWN, NO_PID, kill_and_wait
 from coterie.machine.processes.fork_client import ForkServer, ModuleCommand, agent_environment
 from coterie.machine.processes.parent_process import is_alive
-from tests.conftest import SOURCES
+from tests.support.desk import SOURCES
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="forks")]
 

@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.errors import JobError
 from coterie.runs.folder.overview import delete_run
+from tests.support.desk import COTERIE
 from tests.support.tracked_runs import logged_losses, tensorboard_of, train
 
 SCRIPT = """
@@ -79,7 +80,7 @@ def test_a_script_alone_is_tracked(tmp_path, monkeypatch):
 @pytest.mark.processes
 def test_a_script_on_two_agents_is_tracked_once(tmp_path):
     (tmp_path / "loop.py").write_text(SCRIPT)
-    command = [sys.executable, "-m", "coterie.cli", "run", "--agents", "2", "loop.py"]
+    command = [sys.executable, COTERIE, "run", "--agents", "2", "loop.py"]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=600)
     check_losses(tmp_path / "runs/loop")
     assert curve(tmp_path / "runs/loop", "eval/merit") == [(2, 0), (4, 1), (6, 2)]

@@ -7,6 +7,7 @@ import sys
 import pytest
 import torch
 
+from tests.support.desk import COTERIE
 from tests.support.followed_ranks import Attempt, assert_same_files
 
 pytestmark = pytest.mark.processes
@@ -20,7 +21,7 @@ def plain(tmp_path_factory):
 
 
 def run(folder, *flags, **options):
-    command = [sys.executable, "-m", "coterie.cli", "run", "--agents", "2", *flags]
+    command = [sys.executable, COTERIE, "run", "--agents", "2", *flags]
     command += ["--script-mode", "real-ranks", Attempt.script, json.dumps(options)]
     ended = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600)
     assert ended.returncode == 0, ended.stdout + ended.stderr
