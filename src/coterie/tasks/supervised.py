@@ -36,6 +36,7 @@ from coterie.tasks.datasets.samples import (
     gather,
     to_device,
 )
+from coterie.tasks.host_inputs import pair_to_device
 from coterie.tasks.huggingface import LABELS, collate_rows, in_training_mode
 from coterie.tasks.keras import (
     KerasLoss,
@@ -385,7 +386,9 @@ class Supervised(DatasetTask):
         device = device_of(model)
         takes_weights = self.predict is predict_pairs and isinstance(self.criterion, KerasLoss)
         predict = predict_weighted if takes_weights else self.predict
-        outputs, targets = predict(model, to_device(data, device))
+        is_pair = predict is predict_pairs
+        data = pair_to_device(model, data, device) if is_pair else to_device(data, device)
+        outputs, targets = predict(model, data)
         loss = self.judge(outputs, targets, device)
         if isinstance(targets, WeightedTargets):  # as in `compile`, metrics are not weighted
             targets = targets.targets

@@ -24,8 +24,10 @@ from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, without_warnings
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
+from coterie.machine.compute.torch_device import move_tensor
+from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.table_factors import Factors
-from coterie.tasks.text_groups import encode_texts
+from coterie.tasks.text_groups import encode_texts, text_lengths
 
 WORD_DROPOUT, NOISE_STD = 0.1, 0.4  # Both keep a network from memorising rows by their rare words.
 
@@ -85,11 +87,21 @@ class TableFeatures(nn.Module):
                 self.num_features += width
             self.spans.append((start, start := start + num_tokens(column)))
 
+    @property
+    def takes_host_inputs(self) -> bool:
+        return self.encoder is not None
+
     def forward(self, codes_BW: Tensor) -> Tensor:
-        parts = [self._expand(codes_BW)] if self.rules.numel() else []
+        moved_BW = codes_BW
+        device = codes_BW.device if self.encoder is None else device_of(self.encoder)
+        if device != codes_BW.device and (self.rules.numel() or self.bags):
+            moved_BW = move_tensor(codes_BW, device)
+        parts = [self._expand(moved_BW)] if self.rules.numel() else []
         for number, (start, end) in enumerate(self.spans):
-            embed = self.bags[str(number)] if str(number) in self.bags else self._encode  # noqa: SIM401
-            parts.append(embed(codes_BW[:, start:end].long()))
+            if str(number) in self.bags:
+                parts.append(self.bags[str(number)](moved_BW[:, start:end].long()))
+            else:
+                parts.append(encode_texts(self.encoder, codes_BW[:, start:end].long()))
         return torch.cat(parts, dim=1)
 
     def _expand(self, codes_BW: Tensor) -> Tensor:
@@ -103,9 +115,6 @@ class TableFeatures(nn.Module):
         features_BF = (codes_BF - starts_F).clamp(0, 1) * (codes_BF <= limits_F)
         return torch.where(codes_BF == MISSING, missing_F, features_BF)
 
-    def _encode(self, tokens_BT: Tensor) -> Tensor:
-        return encode_texts(self.encoder, tokens_BT)
-
 
 @lru_cache(maxsize=16)
 @torch.inference_mode(False)
@@ -118,6 +127,16 @@ def _rules(code: Code) -> Iterator[tuple[float, float, float]]:
     for n in range(code.size):
         yield (n - 1, n, 0) if code.fill is None else (n, math.inf, min(max(code.fill - n, 0), 1))
     yield 0.0, 0.0, 1.0  # This feature marks a missing value.
+
+
+def text_columns_lengths(
+    columns: Sequence[ColumnSpec], codes_BW: Tensor
+) -> list[tuple[int, list[int]]]:
+    """Return, for each column of texts, its limit and the number of tokens in each encoded row."""
+    widths = [*map(num_tokens, columns)]
+    _, *parts = torch.split(codes_BW, [codes_BW.shape[1] - sum(widths), *widths], dim=1)
+    pairs = zip(columns, parts, strict=True)
+    return [(part.shape[1], text_lengths(part)) for column, part in pairs if column.kind == "text"]
 
 
 def load_encoder(name: str, root: str | Path, with_weights: bool = True) -> Any:

@@ -1,5 +1,7 @@
 """Runs an encoder on groups of texts of similar length, so that it computes little padding.
 
+A GPU gets all texts in one group, padded to the longest, because a pass costs it much more time.
+
 Shape suffixes: B is the number of texts, T of tokens, and E the width of an embedding.
 """
 
@@ -9,8 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
+
+from coterie.machine.compute.host_copies import to_device
+from coterie.machine.dependencies.torch_modules import device_of
 
 ROWS_AT_ONCE = 4096  # Counting the tokens of a whole table must not copy it.
 PASS_TOKENS = 48  # On a CPU, one more pass over the weights costs about as much as these tokens.
@@ -42,6 +48,16 @@ def padded_tokens(lengths: Sequence[int]) -> int:
     return sum(len(group) * lengths[group[-1]] for group in length_groups(lengths))
 
 
+def mean_longest(lengths: Sequence[int], num_texts: int) -> float:
+    """Return the expected length of the longest of several texts that are drawn at random.
+
+    >>> mean_longest([10, 30], 1), mean_longest([10, 30], 2)
+    (20.0, 25.0)
+    """
+    is_within = np.linspace(0, 1, len(lengths) + 1) ** num_texts
+    return float(np.sort(lengths) @ np.diff(is_within))
+
+
 def text_lengths(tokens_BT: Tensor) -> list[int]:
     """Return the length of each text. Negative IDs are padding, and an empty text counts as 1."""
     ends_T = torch.arange(1, tokens_BT.shape[1] + 1, dtype=torch.int32)
@@ -55,17 +71,28 @@ def encode_texts(
     pool: Callable[[Any, Tensor], Tensor] | None = None,
     pass_tokens: int = PASS_TOKENS,
 ) -> Tensor:
-    """Return a vector for each text, which is the mean of the encoder's outputs by default."""
+    """Return a vector for each text, which is the mean of the encoder's outputs by default.
+
+    The tokens should be on the host. If they are on a GPU, reading their lengths waits for it.
+    """
     pool = pool or _mean_output
-    # Reading the lengths would wait for a GPU, and an export cannot trace it.
-    if not tokens_BT.is_cpu or torch.compiler.is_compiling() or not len(tokens_BT):
-        return pool(encoder, tokens_BT)
-    lengths = text_lengths(tokens_BT)
+    device = device_of(encoder)
+    if _is_traced(tokens_BT) or not len(tokens_BT):
+        return pool(encoder, tokens_BT if tokens_BT.device == device else tokens_BT.to(device))
+    lengths = text_lengths(tokens_BT.cpu())
+    if device.type != "cpu":
+        return pool(encoder, to_device(tokens_BT[:, : max(lengths)].contiguous(), device))
     groups = length_groups(lengths, pass_tokens)
     parts = [tokens_BT[group, : lengths[group[-1]]] for group in groups]
     with _one_lookup(encoder.get_input_embeddings(), [each.clamp(min=0) for each in parts]):
         means_BE = torch.cat([pool(encoder, each) for each in parts])
     return means_BE[torch.tensor([index for group in groups for index in group]).argsort()]
+
+
+def _is_traced(tokens_BT: Tensor) -> bool:
+    """Return whether the tokens stand for others, whose lengths are not known yet."""
+    is_recorded = torch.compiler.is_compiling() or torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+    return bool(is_recorded or tokens_BT.is_meta)
 
 
 def _mean_output(encoder: Any, tokens_BT: Tensor) -> Tensor:

@@ -44,9 +44,9 @@ from coterie.tasks.building.table_task import EncodedTableTask
 from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.datasets.columns import row_order_checksum
 from coterie.tasks.datasets.data_signature import describe_data
-from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
+from coterie.tasks.host_inputs import pair_to_device
 from coterie.tasks.hub.seq2seq import Seq2Seq
 from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.keras import KerasParts, mean_weight
@@ -226,10 +226,25 @@ class ModelLearner:
 
     @property
     def sample_costs(self) -> tuple[int, ...]:
-        """The relative work for each training sample, or () if it is not known to vary."""
+        """The relative work for each training sample, or () if it is not known to vary.
+
+        The texts of a table have no costs of their own on a GPU, where the longest one of a batch
+        decides the work for all of them.
+        """
         task = self.task
-        is_grouped = isinstance(task, EncodedTableTask) and self.setup.device == "cpu"
-        return task.sample_costs if is_grouped or isinstance(task, LanguageModel | Seq2Seq) else ()  # type: ignore[attr-defined]
+        if isinstance(task, EncodedTableTask | LanguageModel | Seq2Seq) and not self._padded_task:
+            return task.sample_costs
+        return ()
+
+    @property
+    def _padded_task(self) -> EncodedTableTask | None:
+        """The task, if this device pads each of its batches to the longest text."""
+        task = self.task
+        return task if isinstance(task, EncodedTableTask) and self.setup.device != "cpu" else None
+
+    def longest_samples(self) -> list[int]:
+        """Return the samples that make a padded batch the largest, if this device pads batches."""
+        return self._padded_task.longest_rows() if self._padded_task else []
 
     def padding_fraction(self, batches: Sequence[Sequence[int]]) -> float:
         """Return how much of the work on these batches is known to go into padding."""
@@ -237,9 +252,12 @@ class ModelLearner:
             return 0.0
         return self.task.padding_fraction(batches, is_grouped=self.setup.device == "cpu")
 
-    def excess_cost(self, indices: Iterable[int]) -> float:
-        """Return how much more work some samples are than average ones, in average samples."""
+    def excess_cost(self, batches: Iterable[Sequence[int]]) -> float:
+        """Return how much more work some batches are than average ones, in average samples."""
+        if task := self._padded_task:
+            return sum(len(batch) * (task.padded_cost(batch) - 1) for batch in batches)
         costs = self.sample_costs
+        indices = (index for batch in batches for index in batch)
         return sum(costs[index] / self._mean_cost - 1 for index in indices) if costs else 0.0
 
     @functools.cached_property
@@ -489,7 +507,7 @@ class ModelLearner:
         """Fetch training samples onto the device, augmented with this learner's random state."""
         with self.random_state:
             batch = self._read(indices)
-        return replace(batch, data=to_device(batch.data, self.trained.device))
+        return replace(batch, data=pair_to_device(self.model, batch.data, self.trained.device))
 
     def full_model_gradient(self, batch: Batch, is_last: bool) -> float | None:
         """Compute the whole model's gradient in place of a pipeline, for simulations."""
@@ -631,8 +649,9 @@ def finite_value(loss: Tensor, step: int) -> float:
 class Remarks:
     """Collects the warnings about a learner's data and precision, so that each is reported once."""
 
-    def __init__(self, learner: ModelLearner) -> None:
+    def __init__(self, learner: ModelLearner, times_input: bool = False) -> None:
         self._learner = learner
+        self._times_input = times_input  # A simulation's waits are not those of its machines.
         self._reported: set[str] = set()
         chooses_precision = isinstance(learner.task, LanguageModel)
         self._precision_warning = "" if chooses_precision else slow_dtype_warning(learner.model)
@@ -644,6 +663,9 @@ class Remarks:
         texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
         texts += collector.remarks() if collector is not None else []
         texts += [*self._learner.batch_parts.warnings, self._precision_warning]
+        if self._times_input and (starvation := self._learner.inputs.warning()):
+            texts.append(starvation)
+            self._times_input = False
         new_texts = [text for text in dict.fromkeys(texts) if text and text not in self._reported]
         self._reported.update(new_texts)
         return new_texts

@@ -145,7 +145,7 @@ def begin_round(
     work = RoundWork(round_number, lease.num_samples, len(batches), data_epoch=data_epoch)
     work.shares = member.shares(leases)
     work.batches = batches
-    work.excess_cost = member.learner.excess_cost(index for batch in batches for index in batch)
+    work.excess_cost = member.learner.excess_cost(batches)
     member.batch_in_progress = min(lease.batch, work.num_samples)
     return work
 

@@ -157,7 +157,7 @@ def _take_step(
     work.loss_sum += size * (yield effects.Compute(run, (size,)))
     work.compute_s += (yield effects.Now()) - computing_since_s
     work.wall_s += (yield effects.WallTime()) - began_s
-    work.excess_cost += learner.excess_cost(batch)
+    work.excess_cost += learner.excess_cost([batch])
     work.num_samples, work.num_steps = work.num_samples + size, work.num_steps + 1
     block.num_taken += size
 

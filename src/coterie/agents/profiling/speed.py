@@ -381,6 +381,8 @@ def _timed(run: Callable[[], T], size: int) -> effects.EffectGenerator[tuple[T, 
 
 def _random_indices(learner: ModelLearner, rng: np.random.Generator, size: int) -> list[int]:
     """Draw samples to time. Of samples with known costs, take those closest to the mean."""
+    if longest := learner.longest_samples():  # The memory must suffice for any batch.
+        return [longest[number % len(longest)] for number in range(size)]
     if costs := learner.sample_costs:  # a few long ones would be mistaken for a step's overhead
         typical = np.argsort(np.abs(np.array(costs) - fmean(costs)), kind="stable")
         return [int(typical[number % len(costs)]) for number in range(size)]

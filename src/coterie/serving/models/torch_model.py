@@ -20,6 +20,7 @@ from coterie.serving.inputs.preprocessing import Preprocessing
 from coterie.serving.models.model import Arrays, Batching
 from coterie.serving.rows import fit_outputs
 from coterie.tasks.datasets.samples import to_device
+from coterie.tasks.host_inputs import takes_host_inputs
 from coterie.tasks.outputs import extract_predictions
 
 OUTPUT = "output"
@@ -83,7 +84,7 @@ def call_module(module: nn.Module, data: Any, device: torch.device) -> Any:
     if device.type == "cpu":
         return _call(module, data)
     with checking_ids(module, device):
-        return _call(module, to_device(data, device))
+        return _call(module, data if takes_host_inputs(module) else to_device(data, device))
 
 
 def _call(module: nn.Module, data: Any) -> Any:

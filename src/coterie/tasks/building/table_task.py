@@ -16,7 +16,6 @@ from torch.utils.data import TensorDataset
 from coterie.config.column_spec import is_compact
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import without_marks
-from coterie.data.features.table_codes import num_tokens
 from coterie.data.features.table_encoding import (
     encode_labelled,
     known_values,
@@ -39,14 +38,15 @@ from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.forecasting import FORECAST_METRICS, Forecaster, forecast_datasets, scaled_mse
+from coterie.tasks.host_inputs import takes_host_inputs
 from coterie.tasks.hub.classifier import TextClassifier
 from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.table_factors import Factorised, Factors
-from coterie.tasks.table_features import TableFeatures, load_encoder
+from coterie.tasks.table_features import TableFeatures, load_encoder, text_columns_lengths
 from coterie.tasks.tabular import METRICS
-from coterie.tasks.text_groups import padded_tokens, text_lengths
+from coterie.tasks.text_groups import mean_longest, padded_tokens
 from coterie.types import Batch
 
 TEXT_TOKENS = 12  # A text also pays for some padding, and for a part of its pass.
@@ -62,6 +62,10 @@ class Rescaled(nn.Module):
         self.mean = mean
         self.std = std
 
+    @property
+    def takes_host_inputs(self) -> bool:
+        return takes_host_inputs(self.network)
+
     def forward(self, inputs: Tensor) -> Tensor:
         outputs: Tensor = self.network(inputs)
         return outputs.reshape(-1, 1) * self.std + self.mean
@@ -75,15 +79,34 @@ class EncodedTableTask(Supervised):
 
     @functools.cached_property
     def sample_costs(self) -> tuple[int, ...]:
-        """The relative work for each row, or () without an encoder."""
+        """The relative work for each row on a CPU, or () without an encoder."""
         rows = zip(*(lengths for _, lengths in self.text_lengths), strict=True)
         return tuple(TEXT_TOKENS * len(row) + sum(row) for row in rows)
 
     def padding_fraction(self, batches: Sequence[Sequence[int]], is_grouped: bool) -> float:
         """Return how much of the encoder's work on these batches goes into padding."""
-        parts = [(n, [own[i] for i in batch]) for n, own in self.text_lengths for batch in batches]
-        total = sum(padded_tokens(own) if is_grouped else n * len(own) for n, own in parts)
-        return 1 - sum(sum(own) for _, own in parts) / total if total else 0.0
+        parts = [[own[i] for i in b] for _, own in self.text_lengths for b in filter(len, batches)]
+        total = sum(padded_tokens(own) if is_grouped else max(own) * len(own) for own in parts)
+        return 1 - sum(map(sum, parts)) / total if total else 0.0
+
+    def padded_cost(self, batch: Sequence[int]) -> float:
+        """Return the work of a GPU on a batch, relative to an average batch of that size."""
+        if not (self.text_lengths and len(batch)):
+            return 1.0
+        if len(batch) not in self._mean_padded_tokens:
+            means = (mean_longest(own, len(batch)) for _, own in self.text_lengths)
+            self._mean_padded_tokens[len(batch)] = sum(TEXT_TOKENS + each for each in means)
+        longest = (max(own[i] for i in batch) for _, own in self.text_lengths)
+        return sum(TEXT_TOKENS + each for each in longest) / self._mean_padded_tokens[len(batch)]
+
+    def longest_rows(self) -> list[int]:
+        """Return the row with the longest text of each column."""
+        return [own.index(max(own)) for _, own in self.text_lengths]
+
+    @functools.cached_property
+    def _mean_padded_tokens(self) -> dict[int, float]:
+        """The work for each row of an average batch, by the sizes that have occurred."""
+        return {}
 
     @functools.cached_property
     def examples_digest(self) -> str:
@@ -178,10 +201,7 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
 def _text_lengths(spec: TableSpec, codes_BW: Tensor) -> list[tuple[int, list[int]]]:
     if not spec.pretrained or len(codes_BW) > MAX_COSTS:
         return []
-    widths = [*map(num_tokens, spec.inputs)]
-    _, *parts = torch.split(codes_BW, [codes_BW.shape[1] - sum(widths), *widths], dim=1)
-    pairs = zip(spec.inputs, parts, strict=True)
-    return [(part.shape[1], text_lengths(part)) for column, part in pairs if column.kind == "text"]
+    return text_columns_lengths(spec.inputs, codes_BW)
 
 
 def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:

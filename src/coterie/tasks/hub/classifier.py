@@ -26,6 +26,8 @@ HEAD_STD = 0.02
 class TextClassifier(nn.Module):
     """Passes the codes of a table to a model of `AutoModelForSequenceClassification`."""
 
+    takes_host_inputs = True
+
     def __init__(self, spec: TableSpec, root: str, is_pretrained: bool) -> None:
         super().__init__()
         assert spec.pretrained

@@ -19,6 +19,7 @@ from coterie.data.pretrained.loading import load_config, load_generation_config,
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.training_data.labelled_records import read_labelled, text_pair
+from coterie.machine.compute.host_copies import to_device
 from coterie.machine.dependencies.torch_modules import IGNORED, device_of
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.hub.base import HubTraining, digest
@@ -152,7 +153,7 @@ def pair_losses(
         for start in range(0, len(group), size):
             part = [pairs[n] for n in group[start : start + size]]
             tokens, labels = (
-                pad_sequence([*map(torch.tensor, side)], True, IGNORED).to(device)
+                to_device(pad_sequence([*map(torch.tensor, side)], True, IGNORED), device)
                 for side in zip(*part, strict=True)
             )
             mask = tokens != IGNORED
