@@ -34,7 +34,15 @@ def test_the_parts_of_each_agent_add_up_to_the_whole_command():
             {"kind": "run", "time_s": 10, "prepared_s": 4},
             *({"kind": "agent", "time_s": 12, "member": n, "state": "ready"} for n in "ab"),
             {"kind": "measured", "time_s": 14, "member": "a", "seconds": 2},
-            work | {"member": "a", "compute_s": 10, "padding_s": 1, "exchange_s": 6},
+            work
+            | {
+                "member": "a",
+                "compute_s": 10,
+                "padding_s": 1,
+                "exchange_s": 6,
+                "input_s": 2,
+                "transfer_s": 1,
+            },
             work | {"member": "b", "compute_s": 14, "exchange_s": 2},
             {"kind": "scores", "time_s": 33, "member": "b", "helpers": ["a"], "seconds": 3},
             {"kind": "agent", "time_s": 33, "member": "b", "state": "lost"},
@@ -43,7 +51,7 @@ def test_the_parts_of_each_agent_add_up_to_the_whole_command():
             {"kind": "compared", "time_s": 39, "seconds": 5},
         ]
     )
-    assert [*account.by_agent()["a"].values()] == [6, 2, 9, 1, 2, 4, 3, 1, 5, 0]
+    assert [*account.by_agent()["a"].values()] == [6, 2, 7, 1, 3, 2, 3, 3, 1, 5, 0]
     assert account.by_agent()["b"]["absent"] == 6
     assert [sum(each.values()) for each in account.by_agent().values()] == [33, 33]
 

@@ -34,6 +34,7 @@ from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import accept_single_sample
+from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.keras import KerasParts
 from coterie.training.optimizer_state import needs_closure
 from coterie.training.random_state import initial_seed
@@ -93,17 +94,22 @@ class LocalTrainer:
         """Yield the loss of each local step of a round, with its gradient left in `.grad`."""
         self._seed(zlib.crc32(repr((self.job.seed, *seed)).encode()))
         num_steps = self.settings.num_steps(task.num_train, self.job.batch)
-        for indices in itertools.islice(_batches(task.num_train, self.job.batch), num_steps):
+        inputs = InputPipeline(self._device)
+        for indices in itertools.islice(
+            _batches(task.num_train, self.job.batch, inputs), num_steps
+        ):
+            with inputs.reading(indices):
+                batch = task.fetch(indices)
             if isinstance(task, FederatedChats):
-                yield task.backward(self.model, task.fetch(indices))
+                yield task.backward(self.model, batch)
                 continue
             for parameter in self._trainable:
                 parameter.grad = None
             if len(indices) > 1:
-                loss = task.loss(self.model, task.fetch(indices))
+                loss = task.loss(self.model, batch)
             else:
                 with accept_single_sample(self.model):
-                    loss = task.loss(self.model, task.fetch(indices))
+                    loss = task.loss(self.model, batch)
             loss = self._keras_parts.total_loss(loss)
             loss.backward()  # type: ignore[no-untyped-call]
             yield loss.item()
@@ -188,8 +194,10 @@ class LocalTrainer:
             )
 
 
-def _batches(num_samples: int, batch: int) -> Iterator[list[int]]:
+def _batches(num_samples: int, batch: int, inputs: InputPipeline) -> Iterator[list[int]]:
     """Yield batches of indices without end, and reshuffle for each epoch."""
     while True:
         order = torch.randperm(num_samples).tolist()
-        yield from (order[start : start + batch] for start in range(0, num_samples, batch))
+        batches = [order[start : start + batch] for start in range(0, num_samples, batch)]
+        inputs.expect(batches)
+        yield from batches

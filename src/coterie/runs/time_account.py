@@ -17,8 +17,12 @@ Event = dict[str, Any]
 
 UNREAD_KINDS = frozenset({"block", "books", "committed", "memory", "pace", "progress", "said"})
 PARTS = (
-    *("start", "measuring", "computing", "padding", "exchange", "waiting"),
+    *("start", "measuring", "computing", "padding", "input", "exchange", "waiting"),
     *("evaluation", "saving", "comparison", "absent"),
+)
+WORK_KEYS = (
+    *("num_samples", "excess_cost", "num_steps"),
+    *("compute_s", "padding_s", "input_s", "transfer_s", "sync_s"),
 )
 
 
@@ -83,7 +87,7 @@ class TimeAccount:
                 self._compared_s += event["seconds"]
 
     def _add_work(self, name: str, event: Event) -> None:
-        for key in ("num_samples", "excess_cost", "num_steps", "compute_s", "padding_s", "sync_s"):
+        for key in WORK_KEYS:
             self._sums[name][key] += event.get(key) or 0.0
 
     @property
@@ -100,9 +104,11 @@ class TimeAccount:
                 exchanges_s[name] += shortest_s
         accounts = {}
         for name, sums in sorted(self._sums.items()):
+            other_s = sums["padding_s"] + sums["input_s"] + sums["sync_s"]
             parts = accounts[name] = {part: sums[part] for part in PARTS} | {
-                "computing": sums["compute_s"] - sums["padding_s"] - sums["sync_s"],
+                "computing": max(0.0, sums["compute_s"] - other_s),
                 "padding": sums["padding_s"],
+                "input": sums["input_s"] + sums["transfer_s"],
                 "exchange": exchanges_s[name] + sums["sync_s"],
                 "saving": self._closing_s + self._pauses_s * bool(sums["compute_s"]),
                 "comparison": self._compared_s,
@@ -111,7 +117,7 @@ class TimeAccount:
                 parts["absent"] += self._now_s - self._lost_s[name]
                 parts["saving"] = parts["comparison"] = 0.0
             parts["waiting"] = max(0.0, self.total_s - math.fsum(parts.values()))
-        return accounts if any(each["computing"] for each in accounts.values()) else {}
+        return accounts if any(each["compute_s"] for each in self._sums.values()) else {}
 
     def alone(self) -> tuple[str, float] | None:
         """Return the fastest agent and its time for the whole command, if one could train alone."""

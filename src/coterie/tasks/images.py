@@ -31,7 +31,7 @@ from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY
 from coterie.tasks.datasets.columns import BatchedDataset
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.tasks.image_models import build_image_model
-from coterie.tasks.inputs.pipeline import CPU, input_device, read_batch
+from coterie.tasks.inputs.pipeline import CPU, end_wait, input_device, read_batch
 from coterie.tasks.inputs.resized_images import ResizedImages
 from coterie.tasks.inputs.resized_images import resize_image as resize_image
 from coterie.tasks.sharing.loading import LoadedData, load_data
@@ -143,9 +143,10 @@ class ImageSet(BatchedDataset):
 
     def _images(self, indices: Sequence[int], device: torch.device) -> Tensor:
         spec = self._spec
-        pixels_BCHW = hand_over(read_batch(self.pixels, indices, _stack_for(device)), device)
+        pixels_BCHW = read_batch(self.pixels, indices, _stack_for(device))
+        end_wait()
         maps_B23 = _random_maps(len(indices), spec.jitter, spec.flip) if self._augments else None
-        return finish_images(pixels_BCHW, spec, maps_B23)
+        return finish_images(hand_over(pixels_BCHW, device), spec, maps_B23)
 
 
 class ImagesTask(Supervised):

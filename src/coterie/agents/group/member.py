@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, TypeVar
@@ -126,6 +126,8 @@ class GroupMember:
     realign_s: float = 0.0  # see RoundReport
     report_rounds: set[int] = field(default_factory=set)  # after each, all agents report
     get_granted_cores: Callable[[], float | None] = lambda: None
+    get_waiting_orders: Callable[[], Sequence[Any]] = tuple  # that have arrived, but are not read
+    times_input: bool = False  # whether its waits for input are real, unlike in a simulation
     has_loop_ended: bool = False  # whether the user's own loop has ended
     incoming: FileAssembler = field(default_factory=FileAssembler)  # another agent's state
     batch_in_progress: int = 0  # the size of the batch that is being computed
@@ -143,7 +145,7 @@ class GroupMember:
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
         self.receives_samples = is_remote(task)
         self.best_sender = BestSender(self.file_sender)
-        self.remarks = Remarks(self.learner)
+        self.remarks = Remarks(self.learner, self.times_input)
         self.buffers = LearnedBuffers(self.learner.model)
         self.learner.random_state.seed(seed, self.name)  # different from every other agent's
         self.learner.on_new_parameters = self._extend_vectors
@@ -396,7 +398,8 @@ class GroupMember:
         self.pending_report = PendingReport(started_at_s=(yield effects.Now(awaits_device=False)))
         if message is not None:
             rate = learning_rate_of(self.learner.optimizer)
-            message = message.model_copy(update={"learning_rate": rate})
+            input_s = self.learner.inputs.take_waited_s() if self.times_input else 0.0
+            message = message.model_copy(update={"learning_rate": rate, "input_s": input_s})
             self.sent_reports.append(message)
             yield effects.SendMessage(message)
         yield from self.send_remarks()

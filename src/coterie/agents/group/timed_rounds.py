@@ -29,6 +29,7 @@ from coterie.agents.group.round_state import (
     RoundWork,
 )
 from coterie.agents.group.timed_state import RoundClock, TimedBlock
+from coterie.agents.group.upcoming import queued_batches
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.errors import Aborted, NonFiniteError
@@ -150,6 +151,7 @@ def _take_step(
     batch = member.sample_order.indices(work.data_epoch, split_spans(block.own_spans, size)[0])
     if member.receives_samples:
         yield effects.AwaitSamples(batch)
+    learner.inputs.expect(queued_batches(member, block.order, block.own_spans, size))
     block.schedule.advance_to(block.estimated_step(speeds[member.name] / sum(speeds.values())))
     global_params_N = member.global_params().to(learner.trained.device) if mu else None
     run = partial(learner.step, batch, mu, global_params_N, is_counted=False)

@@ -36,6 +36,7 @@ from coterie.agents.group.step import (
     train_round,
 )
 from coterie.agents.group.timed_rounds import train_timed_block
+from coterie.agents.group.upcoming import upcoming_batches
 from coterie.agents.profiling.speed import probe_steps
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileCopy
@@ -244,6 +245,7 @@ class Worker(GroupMember):
         if block.first_step is not None:
             yield from self._run_timed_block(block)
             return
+        self.learner.inputs.expect(upcoming_batches(self, block))
         rounds = block.rounds
         last_round = block.first_round + len(rounds) - 1
         if block.digest:

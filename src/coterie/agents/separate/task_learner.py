@@ -9,7 +9,7 @@ Shape suffixes: N parameters, B samples of a batch, S held-out samples, D featur
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -200,15 +200,22 @@ class TaskStudent:
         if self._epoch_order is None or self._epoch_order[0] != self.data_epoch:
             # The cache of orders is too small for many learners that take turns.
             self._epoch_order = self.data_epoch, self._sample_order.order(self.data_epoch)
-        positions = self._epoch_order[1][self.position : self.position + self.settings.batch_size]
-        loss = self._train_on([int(self._train_indices[i]) for i in positions])
-        self.num_samples_seen += len(positions)
-        self.position += len(positions)
+        order = self._epoch_order[1][self.position :]
+        self._learner.inputs.expect(self._batches_of(order))
+        indices = next(self._batches_of(order))
+        loss = self._train_on(indices)
+        self.num_samples_seen += len(indices)
+        self.position += len(indices)
         if self.position >= len(self._train_indices):
             self.data_epoch = self.data_epoch + 1
             self.position = 0
             self._learner.end_epoch(self.data_epoch, loss)
         return loss
+
+    def _batches_of(self, order: NDArray[np.int64]) -> Iterator[list[int]]:
+        size = self.settings.batch_size
+        for start in range(0, len(order), size):
+            yield [int(self._train_indices[i]) for i in order[start : start + size]]
 
     def _train_on(self, indices: Sequence[int]) -> float:
         return self._learner.step(indices)

@@ -58,6 +58,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         run.measurements.efficiency.add_loss(report.loss, report.num_samples)
     if name in run.membership.members:
         run.membership.members[name].data_s = report.data_s
+        run.membership.members[name].keeps_samples = report.keeps_samples
     times_s = (report.compute_s, report.exchange_s)
     if report.num_steps > 0 and report.compute_s > 0 and all(map(math.isfinite, times_s)):
         work_fields = {"last_round", "num_samples", "num_steps", "compute_s", "exchange_s"}
@@ -65,6 +66,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         work_fields |= {
             key for key in ("padding_s", "sync_s") if 0 < getattr(report, key) < report.compute_s
         }
+        work_fields |= {key for key in ("input_s", "transfer_s") if getattr(report, key) > 0}
         work_fields |= {"excess_cost"} if _relative_cost(report) != 1 else set()
         run.outbox.log(events.Work(member=name, **report.model_dump(include=work_fields)))
         # Most of a report's steps came before the change of cores that it reports.
@@ -196,7 +198,7 @@ def update_estimates(run: Run) -> None:
     }
     _learn_step_times(run, due_timings, jumped)
     strategy = run.planning.strategy
-    if len(due_timings) > 1:
+    if len(due_timings) > 1 and not run.is_data_arriving:
         sync_s = _exchange_itself_s(run, [timings.sync_s for timings in due_timings.values()])
         if changed_sync_s is None:
             update_sync_cost(run, sync_s, min(t.shortest_sync_s for t in due_timings.values()))
@@ -358,6 +360,8 @@ def _changed_sync_s(run: Run) -> float | None:
     ]
     if len(recent_syncs_s) < max(2, len(timings)) or _is_pipelined(strategy, group.members):
         return None
+    if run.is_data_arriving:
+        return None
     if plan is None or strategy is None or not _can_judge_sync_cost(run, strategy):
         return None
     by_report = zip(*recent_syncs_s, strict=True)
@@ -389,7 +393,7 @@ def can_probe_links(run: Run) -> bool:
     is_synchronous = len(run.membership.group.members) > 1 and not run.planning.is_asynchronous
     is_due = run.now_s >= run.measurements.next_link_probe_s
     is_allowed = is_due and is_synchronous and run.results.is_saved and not run.job.deterministic
-    return is_allowed and _uses_links(run)
+    return is_allowed and _uses_links(run) and not run.is_data_arriving
 
 
 def _uses_links(run: Run) -> bool:

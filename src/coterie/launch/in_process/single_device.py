@@ -49,7 +49,7 @@ class SingleDeviceRun:
     def __post_init__(self) -> None:
         self.learner = ModelLearner(self.setup)
         self._record = EpochRecord(self.job, self.learner.task.num_train, AGENT_NAME)
-        self._data_warnings = Remarks(self.learner)
+        self._data_warnings = Remarks(self.learner, times_input=True)
         self._stream = sample_order_of(self.learner.task, self.job.seed)
         self._memory = MemoryEvents(self.run.log)
         if best_device() == "cpu":
@@ -241,6 +241,7 @@ class SingleDeviceRun:
             self._record.summary(self.run.elapsed_s, STRATEGY_TEXT, {AGENT_NAME: self.job.batch}),
             compute_s=self._compute_s,
             padding_s=self._padding_s,
+            input_s=self.learner.inputs.waited_s,
             steps_per_cpu_s=self._record.num_samples / cpu_s,
             memory_bytes=psutil.Process().memory_info().rss,
         )

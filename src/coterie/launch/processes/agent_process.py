@@ -341,7 +341,7 @@ def _run_job(
             return _run_script(context, joined.relauncher), False
         if isinstance(job.task, SeparateSpec):
             return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
-        worker = _make_worker(learner or _build_learner(job), hello, files, sender)
+        worker = _make_worker(learner or _build_learner(job), hello, files, sender, client)
     except (AgentFailed, AgentRefused):
         raise
     except CoterieError as error:
@@ -397,11 +397,21 @@ def _checked_end(client: ControlClient, reason: str) -> str:
 
 
 def _make_worker(
-    learner: ModelLearner, hello: Hello, files: dict[str, bytes], sender: FileSender
+    learner: ModelLearner,
+    hello: Hello,
+    files: dict[str, bytes],
+    sender: FileSender,
+    client: ControlClient,
 ) -> Worker:
     get_granted_cores = make_cores_reader(hello.device)
     worker = Worker(
-        hello.name, learner, hello=hello, get_granted_cores=get_granted_cores, file_sender=sender
+        hello.name,
+        learner,
+        hello=hello,
+        get_granted_cores=get_granted_cores,
+        get_waiting_orders=client.inbox.waiting,
+        times_input=True,
+        file_sender=sender,
     )
     if files:
         worker.resume(files)

@@ -27,7 +27,8 @@ Event = dict[str, Any]
 _SUMS = dict.fromkeys(("num_samples", "num_steps", "compute_s", "exchange_s", "cpu_s"), "sum")
 MERGE_RULES: dict[str, dict[str, str]] = {
     "progress": {"loss": "mean"},
-    "work": _SUMS | dict.fromkeys(("padding_s", "sync_s", "excess_cost"), "sum"),
+    "work": _SUMS
+    | dict.fromkeys(("padding_s", "input_s", "transfer_s", "sync_s", "excess_cost"), "sum"),
     "pace": dict.fromkeys(("batch", "step_s", "meeting_s"), "mean"),
     "memory": {"used_bytes": "max"},
     "checkpoint": {"seconds": "mean", "pause_s": "mean"},

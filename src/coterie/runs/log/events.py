@@ -171,6 +171,8 @@ class Summary(Record, kind="summary"):
     """The time of all steps on a single device."""
     padding_s: float = OPTIONAL
     """The part of `compute_s` that was spent on padding tokens."""
+    input_s: float = OPTIONAL
+    """The part of `compute_s` in which the device waited for its batches."""
     speed_up: float = OPTIONAL
     """The estimated speed-up of the whole command over running it on `fastest` alone."""
     fastest: str = OPTIONAL
@@ -510,6 +512,10 @@ class Ledger(Record, kind="books"):
     """The rounds that are assigned but not committed."""
     provisional: Sequence[Any]
     """The committed rounds that a failure could still undo."""
+    anchor_epoch: int = OPTIONAL
+    """The epoch whose order defines the chunks of samples, if agents keep received samples."""
+    kept_chunks: Mapping[str, Sequence[int]] = OPTIONAL
+    """The chunks that each of these agents keeps."""
 
 
 # -- Agents and failures ---------------------------------------------------------------------------
@@ -829,6 +835,10 @@ class Work(Record, kind="work"):
     """The CPU time of its process."""
     padding_s: float = OPTIONAL
     """The part of `compute_s` that went into the padding of a table's texts."""
+    input_s: float = OPTIONAL
+    """The part of `compute_s` in which the device waited for its batches."""
+    transfer_s: float = OPTIONAL
+    """The further time in which it waited for samples from another machine."""
     sync_s: float = OPTIONAL
     """The part of `compute_s` in which an exchange occupied the agent's only core."""
     excess_cost: float = OPTIONAL

@@ -71,6 +71,12 @@ class StoredFeed(Feed):
 
     task: StoredTask
 
+    async def begin(
+        self, learner: SplitLearner, num_steps: int, batches: Iterator[Sequence[int]]
+    ) -> None:
+        if (inputs := getattr(self.task, "inputs", None)) is not None:
+            inputs.expect(batches)
+
     async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
         return await learner.evaluate(self.task.score)
 

@@ -20,6 +20,7 @@ from coterie.stages.pool import RemoteAgent
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.tasks.building.kinds import from_spec_on
 from coterie.tasks.building.references import instantiate
+from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.supervised import Supervised
 from coterie.training.random_state import initial_seed
 from coterie.types import Batch, Layout
@@ -38,6 +39,7 @@ class SplitOwnModel:
     def __init__(self, job: Job) -> None:
         spec = _spec_of(job)
         self.data = _task(job, instantiate(spec.train, job.root), instantiate(spec.test, job.root))
+        self.inputs = InputPipeline()
         self._whole = _build(job, self.data)
         self.layout = Layout.of(self._whole.model)
         checked = self._check(job)
@@ -65,7 +67,9 @@ class SplitOwnModel:
 
     def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
         """Divide a batch. With dropout, each sample is a micro-batch with its own seed."""
-        batches = self._divide(self.data.fetch(indices).data, 1 if self._is_random else max_tokens)
+        with self.inputs.reading(indices):
+            data = self.data.fetch(indices).data
+        batches = self._divide(data, 1 if self._is_random else max_tokens)
         return [batch for batch in batches if batch.weight]  # a mean over no labels is NaN
 
     def validation_batches(self, max_tokens: int) -> list[StageBatch]:

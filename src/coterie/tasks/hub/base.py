@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import hashlib
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from itertools import pairwise
 from typing import Any, ClassVar
 
 from torch import Tensor, nn
@@ -15,15 +14,16 @@ from coterie.errors import JobError
 from coterie.llm.training_data.validation_split import held_out_records
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.runs.verdict import BASE_MODEL
-from coterie.tasks.datasets.samples import read_samples
+from coterie.tasks.datasets.samples import Collate, batches_between
 from coterie.tasks.hooks import NormClipping, Progress, TrainingHooks
 from coterie.tasks.hub.model import build_hub_model, processor_of
+from coterie.tasks.inputs.pipeline import read_batch
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.types import Batch
 
 
 class HubTraining(abc.ABC):
-    """A task whose batches are lists of samples, which its loss passes to the model's processor."""
+    """A task whose samples go through the model's processor, in `collate` or in its loss."""
 
     kind: ClassVar[str]
     score_batch_size: int
@@ -33,6 +33,7 @@ class HubTraining(abc.ABC):
         self.name, self.spec, self.root = name, spec, root
         self.args = spec.model_dump(exclude={"kind"})
         self.processor = processor_of(spec, root)
+        self.collate: Collate = list
         data = load_data(f"{spec.train} for {name}", self.read)
         (self.train, self.test), self.summary = data.datasets, data.summary
         self.num_train, self.num_test = map(len, data.datasets)
@@ -63,7 +64,7 @@ class HubTraining(abc.ABC):
         return model.train()
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        return Batch(read_samples(self.train, indices), len(indices))
+        return Batch(read_batch(self.train, indices, self.collate), len(indices))
 
     def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:
         return NormClipping(model, self.spec.max_grad_norm)
@@ -76,9 +77,8 @@ class HubTraining(abc.ABC):
         self, model: nn.Module, bounds: Sequence[int] = ()
     ) -> Iterator[tuple[int, Any]]:
         bounds = bounds or [*range(0, self.num_test, self.score_batch_size), self.num_test]
-        for start, stop in pairwise(bounds):
-            batch = Batch(read_samples(self.test, range(start, stop)), stop - start)
-            yield batch.size, self.score_batch(model, batch)
+        for size, data in batches_between(self.test, bounds, self.collate):
+            yield size, self.score_batch(model, Batch(data, size))
 
     def trivial_scores(self, model: nn.Module) -> tuple[str, dict[str, float]]:
         """Evaluate the pretrained model."""

@@ -32,6 +32,7 @@ class ImageFiles:
     """The bytes of image files with their annotations, which are smaller to send than pixels."""
 
     samples: Sequence[Annotated]
+    reads_in_threads = True
 
     def __len__(self) -> int:
         return len(self.samples)
@@ -42,12 +43,41 @@ class ImageFiles:
             return path.read_bytes(), boxes
 
 
+@dataclass(frozen=True)
+class DetectionBatch:
+    """The model's inputs, with the boxes, the height and the width of each image."""
+
+    inputs: dict[str, Any]
+    boxes: list[Any]
+    sizes: list[tuple[int, int]]
+
+
+@dataclass(frozen=True)
+class ProcessImages:
+    """Decodes the images of a batch, and passes them to the model's own processor."""
+
+    processor: Any
+    reads_in_threads = True
+
+    def __call__(self, samples: list[tuple[bytes, Any]]) -> DetectionBatch:
+        images = [convert_image(decode_image(content), "RGB") for content, _ in samples]
+        boxes = [own for _, own in samples]
+        annotations = [{"image_id": 0, "annotations": own} for own in boxes]
+        inputs = dict(self.processor(images=images, annotations=annotations, return_tensors="pt"))
+        inputs["labels"] = [*map(dict, inputs["labels"])]
+        return DetectionBatch(inputs, boxes, [each.size[::-1] for each in images])
+
+
 class ObjectDetection(HubTraining):
     """Trains a detector with its built-in loss, which each agent averages over its own images."""
 
     kind = "detection"
     spec: DetectionSpec
     score_batch_size = 1  # Padding would make the scores differ from those of `predict`.
+
+    def __init__(self, name: str, spec: DetectionSpec, root: str) -> None:
+        super().__init__(name, spec, root)
+        self.collate = ProcessImages(self.processor)
 
     def read(self) -> LoadedData:
         spec = self.spec
@@ -80,24 +110,19 @@ class ObjectDetection(HubTraining):
             for image, own in zip(coco.paths, coco.annotations, strict=True)
         ]
 
-    def _forward(self, model: nn.Module, batch: Batch) -> tuple[Any, list[tuple[int, int]]]:
-        """Return the model's outputs, and the height and width of each image."""
-        images = [convert_image(decode_image(content), "RGB") for content, _ in batch.data]
-        annotations = [{"image_id": 0, "annotations": boxes} for _, boxes in batch.data]
-        inputs = dict(self.processor(images=images, annotations=annotations, return_tensors="pt"))
-        inputs["labels"] = [*map(dict, inputs["labels"])]
-        return model(**to_device(inputs, device_of(model))), [each.size[::-1] for each in images]
+    def _forward(self, model: nn.Module, batch: Batch) -> Any:
+        return model(**to_device(batch.data.inputs, device_of(model)))
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        loss: Tensor = self._forward(model, batch)[0].loss
+        loss: Tensor = self._forward(model, batch).loss
         return loss
 
     def score_batch(self, model: nn.Module, batch: Batch) -> Any:
-        outputs, sizes = self._forward(model, batch)
-        (found,) = self.processor.post_process_object_detection(outputs, 0.0, sizes)
+        outputs = self._forward(model, batch)
+        (found,) = self.processor.post_process_object_detection(outputs, 0.0, batch.data.sizes)
         columns = found["labels"], found["scores"], found["boxes"].int()  # as its pipeline does
         objects = [*zip(*(each.tolist() for each in columns), strict=True)]
-        return outputs.loss.item(), batch.data[0][1], objects
+        return outputs.loss.item(), batch.data.boxes[0], objects
 
     def trivial_scores(self, model: nn.Module) -> tuple[str, dict[str, float]]:
         if self.spec.classes:  # The pretrained model does not know them.

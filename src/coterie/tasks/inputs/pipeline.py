@@ -21,6 +21,13 @@ from typing import Any
 import torch
 
 from coterie.machine.limits.input_workers import num_input_workers
+from coterie.tasks.inputs.idle_clock import IdleClock
+from coterie.tasks.inputs.starvation import (
+    MIN_WAITED_S,
+    NO_WORKERS,
+    SLOW_DATASET,
+    starvation_warning,
+)
 from coterie.tasks.inputs.workers import (
     Collate,
     Pending,
@@ -52,7 +59,10 @@ class InputPipeline:
 
     def __init__(self, device: torch.device | str = CPU) -> None:
         self.device = torch.device(device)
-        self.waited_s = 0.0  # the time in which the loop has waited for its batches
+        self.waited_s = 0.0  # the time in which the device has waited for its batches
+        self._clock = IdleClock(self.device)
+        self._began_s = 0.0  # when the first batch was read
+        self._num_batches = 0
         self._reported_s = 0.0
         self._expected: deque[Indices] = deque()
         self._later: Iterator[Indices] = iter(())
@@ -67,23 +77,30 @@ class InputPipeline:
     @contextmanager
     def reading(self, indices: Indices) -> Iterator[None]:
         """Let `read_batch` use workers while the block builds this batch, and time the block."""
-        began_s = time.perf_counter()
+        self._began_s = self._began_s or time.perf_counter()
+        self._num_batches += 1
+        self._clock.start()
         try:
             with _active(_Read(self, indices, lambda: self._after(indices), os.getpid())):
                 yield
         finally:
-            self.waited_s += time.perf_counter() - began_s
+            self._clock.stop()
+            self.waited_s += self._clock.take_idle_s()
 
     def take_waited_s(self) -> float:
-        """Return the time that the loop has waited since the last call."""
+        """Return the time that the device has waited since the last call."""
         waited_s = self.waited_s - self._reported_s
         self._reported_s = self.waited_s
         return waited_s
 
-    @property
-    def refusal(self) -> str:
-        """Why a slow dataset has no workers, as a sentence for the user, or ""."""
-        return next((each.refusal for each in self._readers.values() if each.refusal), "")
+    def warning(self) -> str:
+        """Return a warning with its remedy if the device waits too much for input, or else ""."""
+        if self.waited_s < MIN_WAITED_S:
+            return ""
+        slowest = max(self._readers.values(), key=lambda each: each.waited_s, default=None)
+        remedy = SLOW_DATASET if slowest is None else slowest.remedy
+        elapsed_s = time.perf_counter() - self._began_s
+        return starvation_warning(self.waited_s, elapsed_s, self._num_batches, remedy)
 
     def close(self) -> None:
         """End all workers. Later batches start new ones."""
@@ -153,6 +170,12 @@ def input_device() -> torch.device:
     return CPU if read is None else read.pipeline.device
 
 
+def end_wait() -> None:
+    """Declare that the batch has arrived, and that the rest of building it is the device's work."""
+    if (read := _current_read()) is not None:
+        read.pipeline._clock.stop()
+
+
 @contextmanager
 def reading_part(select: Callable[[Indices], Indices]) -> Iterator[None]:
     """Declare that the block reads the indices which `select` computes from those of a batch."""
@@ -187,14 +210,26 @@ class _Reader:
         self._has_chosen = False
         self._pending: dict[tuple[int, ...], Pending] = {}
         self._began_s = time.perf_counter()
-        self._read_s = 0.0
+        self.waited_s = 0.0
         self._num_reads = 0
 
     @property
-    def refusal(self) -> str:
-        return getattr(self._workers, "refusal", "")
+    def remedy(self) -> str:
+        """Why the loop waits for this dataset, and what the user can do."""
+        if not num_input_workers():
+            return NO_WORKERS
+        if reads_in_threads(self.dataset):  # Only such a dataset is one of ours.
+            return getattr(self.dataset, "starvation_remedy", SLOW_DATASET)
+        return getattr(self._workers, "refusal", "") or SLOW_DATASET
 
     def read(self, indices: Indices, following: Iterable[Indices]) -> Any:
+        began_s = time.perf_counter()
+        data = self._read(indices, following)
+        self.waited_s += time.perf_counter() - began_s
+        self._num_reads += 1
+        return data
+
+    def _read(self, indices: Indices, following: Iterable[Indices]) -> Any:
         if not self._has_chosen and (reads_in_threads(self.dataset) or self._is_slow()):
             self._has_chosen = True
             if num_workers := num_input_workers():
@@ -203,16 +238,12 @@ class _Reader:
             pending = self._advance(self._workers, indices, following)
             with suppress(Exception):
                 return pending.result()
-        began_s = time.perf_counter()
-        data = self.collate(read_samples(self.dataset, indices))
-        self._read_s += time.perf_counter() - began_s
-        self._num_reads += 1
-        return data
+        return self.collate(read_samples(self.dataset, indices))
 
     def _is_slow(self) -> bool:
         elapsed_s = time.perf_counter() - self._began_s
         allowed_s = max(SLOW_TOTAL_S, SLOW_BATCH_S * self._num_reads, SLOW_FRACTION * elapsed_s)
-        return self._read_s > allowed_s
+        return self.waited_s > allowed_s
 
     def _advance(self, workers: Workers, indices: Indices, following: Iterable[Indices]) -> Pending:
         """Have this batch and the next ones in flight, and return this one."""

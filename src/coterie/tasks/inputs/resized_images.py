@@ -17,7 +17,12 @@ from torch import Tensor
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.installed import require_package
-from coterie.data.samples.image_cache import BLOCK_BYTES, ImageCache, image_cache_limit_bytes
+from coterie.data.samples.image_cache import (
+    BLOCK_BYTES,
+    LIMIT_VARIABLE,
+    ImageCache,
+    image_cache_limit_bytes,
+)
 from coterie.data.samples.image_folder import LabelledImage
 from coterie.data.samples.images import convert_image, decode_image, on_white, read_image_file
 from coterie.errors import JobError
@@ -61,6 +66,26 @@ class ResizedImages:
         self._fits_memory = len(images) * image_bytes <= MAX_MEMORY_BYTES
         self._pixels_SCHW = np.empty((len(images) * self._fits_memory, *self._shape), np.uint8)
         self._is_in_memory = [False] * len(images)
+        self._has_new = False  # whether an image had to be decoded
+        self._has_uncached = False  # whether the cache had no room for one
+
+    @property
+    def starvation_remedy(self) -> str:
+        """What to tell a user whose device waits for these images."""
+        if self._has_uncached and not self._fits_memory:
+            return (
+                "The cache has no room for all prepared images, so some are decoded in every "
+                f"epoch. Raise {LIMIT_VARIABLE}, free some disk space, or add CPU cores."
+            )
+        if self._has_new:
+            return (
+                "Each image is decoded once, so later epochs and runs will wait less. More CPU "
+                "cores would shorten the first epoch."
+            )
+        return (
+            "The prepared images arrive too slowly. Add CPU cores, or set HF_ASSETS_CACHE to a "
+            "folder on a faster disk."
+        )
 
     def __len__(self) -> int:
         return len(self._paths)
@@ -93,7 +118,10 @@ class ResizedImages:
             pixels = self._decode(content)
             is_cached = self._cache.write(digest, pixels)
         self._digests[index] = digest if is_cached else None
+        if not is_cached:
+            self._has_uncached = True
         return pixels
 
     def _decode(self, content: bytes) -> bytearray:
+        self._has_new = True
         return bytearray(resize_image(decode_image(content), self._spec).numpy().data)

@@ -11,6 +11,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, fields, is_dataclass, replace
+from functools import partial
 from itertools import accumulate, compress
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
@@ -30,6 +31,7 @@ from coterie.tasks.base import DatasetTask, HeadTask, NamedTask
 from coterie.tasks.datasets.passes import Streamed, Transformed
 from coterie.tasks.datasets.samples import ModelSource, accept_single_sample, built, to_device
 from coterie.tasks.huggingface import LABELS, in_training_mode
+from coterie.tasks.inputs.pipeline import reading_part
 from coterie.tasks.keras import keep_mask
 from coterie.tasks.multi_task.network import MultiTaskNet, SingleTaskNet, call_trunk
 from coterie.tasks.multi_task.tables import Table, TableColumn
@@ -465,7 +467,14 @@ class MultiTask(DatasetTask):
 
     def fetch(self, indices: Sequence[int]) -> Batch:
         """Return the training samples at `indices`, grouped by source."""
-        return Batch([self._collate(*part) for part in self.by_source(indices)], len(indices))
+        parts = []
+        for source, rows in self.by_source(indices):
+            with reading_part(partial(self._rows_of, source)):
+                parts.append(self._collate(source, rows))
+        return Batch(parts, len(indices))
+
+    def _rows_of(self, source: SampleSource, indices: Sequence[int]) -> list[int]:
+        return next((rows for each, rows in self.by_source(indices) if each is source), [])
 
     def by_source(self, indices: Sequence[int]) -> list[tuple[SampleSource, list[int]]]:
         """Return the sources that contain these samples, each with its own indices of them."""

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS
 from coterie.errors import JobError
+from coterie.machine.compute.torch_device import move_tensor
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.datasets.samples import (
@@ -114,7 +115,7 @@ class Autoencoder(DatasetTask):
         return errors_B.mean()
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        inputs = batch.data[0].to(device_of(model))
+        inputs = move_tensor(batch.data[0], device_of(model))
         return self.criterion(model(inputs), inputs)
 
     def anomaly(self, model: nn.Module, inputs: Tensor) -> Tensor:

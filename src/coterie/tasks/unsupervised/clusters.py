@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS
 from coterie.errors import JobError
+from coterie.machine.compute.torch_device import move_tensor
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.datasets.samples import Collate, DatasetSource, UnlabelledSamples
@@ -310,7 +311,7 @@ class Clusters(DatasetTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Compute the mean cost of the batch on the model's device."""
-        return cast(ClusterModel, model).energy(batch.data.to(device_of(model))).mean()
+        return cast(ClusterModel, model).energy(move_tensor(batch.data, device_of(model))).mean()
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """Return `test_loss` and `negative_loss`, and `ami` if the task has labelled samples."""

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
-from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.compute.torch_device import fork_random_state, move_tensor
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.datasets.samples import (
@@ -27,8 +27,9 @@ from coterie.tasks.datasets.samples import (
     built,
 )
 from coterie.tasks.huggingface import in_training_mode
+from coterie.tasks.inputs.pipeline import end_wait, input_device
 from coterie.tasks.unsupervised.measures import alignment, linear_probe, uniformity
-from coterie.tasks.unsupervised.views import by_shape
+from coterie.tasks.unsupervised.views import by_shape, images
 from coterie.types import Batch
 
 ViewFunction = Callable[[Tensor], Tensor]
@@ -148,7 +149,11 @@ class Contrastive(DatasetTask):
 
     def fetch(self, indices: Sequence[int]) -> Batch:
         """Return two random views of each training sample at `indices`, with shape (B, 2, ...)."""
-        return self._draw_views(self.train_samples.inputs(indices))
+        inputs = self.train_samples.inputs(indices)
+        if self.views in (by_shape, images) and inputs.dim() == 4:  # These work on any device.
+            end_wait()
+            inputs = move_tensor(inputs, input_device())
+        return self._draw_views(inputs)
 
     def criterion(self, features_VE: Tensor, _: Tensor) -> Tensor:
         """Compute the mean loss over all views of a batch."""
@@ -156,7 +161,7 @@ class Contrastive(DatasetTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         views, unused = batch.data
-        return self.criterion(model(views.to(device_of(model))), unused)
+        return self.criterion(model(move_tensor(views, device_of(model))), unused)
 
     def embed(self, model: nn.Module, inputs: Tensor) -> Tensor:
         """Compute the encoder's features.

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import JobError
+from coterie.machine.compute.host_copies import to_device
 
 
 def by_shape(samples: Tensor) -> Tensor:
@@ -108,13 +109,16 @@ def images(
         _shifted_indices(size, height, shift),
         _shifted_indices(size, width, shift),
     )
-    image_B = torch.arange(size)
+    device = samples_BCHW.device
+    rows_BH, columns_BW = to_device(rows_BH, device), to_device(columns_BW, device)
+    image_B = torch.arange(size, device=device)
     shifted_BCHW = samples_BCHW[image_B[:, None, None], :, rows_BH[:, :, None], columns_BW[:, None]]
     shifted_BCHW = shifted_BCHW.movedim(-1, 1)
-    factor_B = 1 + contrast * (2 * torch.rand(size, 1, 1, 1) - 1).to(samples_BCHW)
-    is_covered = (
-        _draw_covered(size, height, cover)[:, :, None] & _draw_covered(size, width, cover)[:, None]
-    )
+    change_B = to_device((2 * torch.rand(size, 1, 1, 1) - 1).to(samples_BCHW.dtype), device)
+    factor_B = 1 + contrast * change_B
+    is_covered_BH = to_device(_draw_covered(size, height, cover), device)
+    is_covered_BW = to_device(_draw_covered(size, width, cover), device)
+    is_covered = is_covered_BH[:, :, None] & is_covered_BW[:, None]
     mean_B = samples_BCHW.mean((1, 2, 3), keepdim=True)
     return torch.where(is_covered[:, None], mean_B, shifted_BCHW * factor_B)
 

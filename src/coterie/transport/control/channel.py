@@ -95,6 +95,10 @@ class Inbox:
             self._condition.wait_for(lambda: bool(self._messages), timeout_s)
             return self._messages.popleft() if self._messages else None
 
+    def waiting(self) -> list[Any]:
+        """Return the messages that are waiting, without removing them."""
+        return list(self._messages)
+
     def has_message(self, kind: type = object) -> bool:
         """Check whether a message is waiting, optionally of a given type."""
         return any(isinstance(message, kind) for message in list(self._messages))

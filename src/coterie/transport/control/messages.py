@@ -8,6 +8,7 @@ Runs of separate tasks have no groups or rounds. Their agents are assigned learn
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
@@ -15,7 +16,15 @@ from pydantic import Field, model_validator
 
 from coterie.config.best_metric import WantedWeights
 from coterie.config.trackers import TrackerName
-from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block, cut_timed_block
+from coterie.leases import (
+    MAX_CHUNKS,
+    MIN_MEMBER_SAMPLES,
+    EpochPart,
+    Lease,
+    Span,
+    cut_block,
+    cut_timed_block,
+)
 from coterie.machine.processes.activity_meter import Activity
 from coterie.runs.comparison import BatchLosses
 from coterie.runs.signature import Signature
@@ -193,6 +202,7 @@ class StepProfile(WireMessage):
     frozen_bytes: Count = 0
     seconds: NonNegative = 0.0  # that the measurement took
     data_s: NonNegative | None = None  # see RoundReport
+    keeps_samples: bool = False  # see RoundReport
 
 
 class LinkMeasurements(WireMessage):
@@ -256,9 +266,12 @@ class RoundReport(WireMessage):
     cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
     learning_rate: float | None = None  # the first parameter group's rate
     padding_s: NonNegative = 0.0  # the part of `compute_s` that went into padding
+    input_s: NonNegative = 0.0  # the part of `compute_s` in which the device waited for batches
+    transfer_s: NonNegative = 0.0  # further waits for samples, which `compute_s` leaves out
     sync_s: NonNegative = 0.0  # the part of `compute_s` in which an exchange took the only core
     excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
     data_s: NonNegative | None = None  # to receive a sample; the other times do not include it
+    keeps_samples: bool = False  # whether it can keep received samples for later epochs
     trained: dict[str, tuple[Span, ...]] | None = None  # each agent's positions in a timed round
 
 
@@ -517,6 +530,13 @@ class ProbeLink(WireMessage):
     contact: Endpoint = ""
 
 
+class ChunksHeld(WireMessage):
+    """Lists the chunks of samples that have arrived at an agent."""
+
+    kind: Literal["chunks-held"] = "chunks-held"
+    chunks: Annotated[tuple[Count, ...], Field(max_length=MAX_CHUNKS)]
+
+
 class Block(WireMessage):
     """Assigns the next rounds: the sample positions, each agent's share, and the strategy."""
 
@@ -542,15 +562,26 @@ class Block(WireMessage):
     hands_out: bool = True  # whether gradients are reduced as they are computed, or all at the end
     first_step: int | None = None  # the run's steps before this block, if its rounds are timed
     round_s: float = 0.0  # the predicted length of a timed round
+    anchor_epoch: int | None = None  # see `epoch_order`
+    chunks: dict[str, tuple[int, ...]] = Field(default_factory=dict)  # that agents keep
+    # How many of its chunks an agent will have by the end of the block, if not all of them.
+    num_usable: dict[str, int] = Field(default_factory=dict)
 
     @cached_property
     def rounds(self) -> Sequence[dict[str, Lease]]:
         """The leases of each round, by agent."""
         if self.first_step is not None:
-            return cut_timed_block(self.spans, self.shares, self.every)
-        return cut_block(
-            self.spans, self.shares, self.every, self.batch, self.parts, self.least, self.grid
-        )
+            rounds = cut_timed_block(self.spans, self.shares, self.every)
+        else:
+            rounds = cut_block(
+                self.spans, self.shares, self.every, self.batch, self.parts, self.least, self.grid
+            )
+        if self.anchor_epoch is None:
+            return rounds
+        return [
+            {name: replace(lease, anchor_epoch=self.anchor_epoch) for name, lease in leases.items()}
+            for leases in rounds
+        ]
 
 
 class Evaluate(WireMessage):
@@ -660,7 +691,7 @@ AgentMessage = Annotated[
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
     | IndexMiscounted | StepLoss | MovePrepared
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
-    | FileOffer | CodeRaised | EpochOrder | BatchDivision,
+    | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[
