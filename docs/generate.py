@@ -217,6 +217,8 @@ VARIABLES = {
         "(../guides/quantized-models.md): `int8`, `float32` or `portable`.",
         "COTERIE_FORK": "With `off`, local agents on Linux are not forked from a process that has "
         "imported PyTorch.",
+        "COTERIE_INPUT_WORKERS": "The number of [workers](../guides/input.md) that read samples "
+        "ahead. The default is one for each core, up to 16, and 0 turns them off.",
         "COTERIE_KEEP_AWAKE": "With `off`, a working machine may sleep.",
         "COTERIE_LOG": "With `debug`, commands and agents log why they fell back to a slower path.",
         "COTERIE_HEALTH_FILE": "The file by which `coterie health` sees that a command responds.",
@@ -240,6 +242,8 @@ VARIABLES = {
         "caches. Set it for `submit` and `join`.",
         "COTERIE_MEASUREMENTS": "The folder in which measurements are kept for later runs, or "
         "`off`. The default is `~/.cache/coterie/measurements`.",
+        "COTERIE_IMAGE_CACHE": "The size limit of the [prepared images](../guides/input.md#images) "
+        "on disk, such as `50GB`, or `off`. The default is 20 GiB.",
         "XDG_CONFIG_HOME": "The folder to use in place of `~/.config`.",
         "XDG_CACHE_HOME": "The folder to use in place of `~/.cache`.",
     },

@@ -23,7 +23,12 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError, JobError, quoted
-from coterie.runs.folder.written_files import WORKSPACE_VARIABLE, WRITER_FILE, key_of
+from coterie.runs.folder.written_files import (
+    JOB_CACHE_VARIABLE,
+    WORKSPACE_VARIABLE,
+    WRITER_FILE,
+    key_of,
+)
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.workspaces import messages, overlay, roles
@@ -178,6 +183,8 @@ class Visit:
             return Setup(python, variables)
         (self.own_folder / LOCATION_FILE).write_text(location.model_dump_json(), "utf-8")
         variables |= {WORKSPACE_VARIABLE: str(self.own_folder), "PWD": str(path / terms.folder)}
+        if self._remote is not None:
+            variables[JOB_CACHE_VARIABLE] = str(self.own_folder / "cache")
         words = [*map(location.relocate, admission.words)]
         if words and roles.PYTHON.fullmatch(words[0]):
             is_found = shutil.which(words[0], path=variables.get("PATH")) or os.sep in words[0]

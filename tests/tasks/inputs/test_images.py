@@ -138,6 +138,13 @@ def test_a_cache_that_cannot_be_written_changes_no_sample(problem, monkeypatch):
     assert entries() == []
 
 
+def test_a_lent_machine_keeps_the_images_of_a_queued_job_in_its_workspace(monkeypatch):
+    monkeypatch.setenv("COTERIE_JOB_CACHE", os.path.abspath("job"))
+    epoch(task_of())
+    assert entries() == []
+    assert len(list(Path("job/images").glob("*/*/*"))) == NUM_TRAIN
+
+
 def test_a_wrong_limit_is_refused(monkeypatch):
     monkeypatch.setenv("COTERIE_IMAGE_CACHE", "large")
     with pytest.raises(JobError, match="COTERIE_IMAGE_CACHE is 'large'"):

@@ -19,6 +19,7 @@ from coterie.data.pretrained.model_cache import IMAGES, NAME_FILE, cache_folder,
 from coterie.errors import JobError
 from coterie.machine.compute.memory_limit import parse_size
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.runs.folder.written_files import JOB_CACHE_VARIABLE
 
 LIMIT_VARIABLE = "COTERIE_IMAGE_CACHE"
 DEFAULT_LIMIT_BYTES = 20 << 30
@@ -58,7 +59,7 @@ class ImageCache:
 
     def __init__(self, name: str, version: str, image_bytes: int, limit_bytes: int) -> None:
         self._name = name
-        self._folder = cache_folder() / IMAGES / version
+        self._folder = Path(os.environ.get(JOB_CACHE_VARIABLE) or cache_folder(), IMAGES, version)
         self._image_bytes = image_bytes
         self._limit_bytes = limit_bytes
         self._opened_s = time.time() - CLOCK_MARGIN_S

@@ -31,6 +31,8 @@ JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a 
 MOVES_FOLDER = "moves"  # beside the records, with the renames that the ranks have learned of
 SET_ASIDE = "set-aside"
 WORKSPACE_VARIABLE = "COTERIE_VISIT"  # names the folder with the state of a queued job's workspace
+# A folder that is deleted with the job, for what a lent machine prepares from another user's data.
+JOB_CACHE_VARIABLE = "COTERIE_JOB_CACHE"
 WRITER_FILE = "writer"  # appears there once the files of that machine count as the job's
 # While a restarted script catches up, these functions are replaced by ones that hide its changes.
 _lstat = os.lstat
