@@ -180,7 +180,9 @@ def test_no_failure_is_swallowed(path: Path) -> None:
 def test_no_input_is_executed(path: Path) -> None:
     module = tree(path)
     assert called_names(module) & RUNS_TEXT == set()
-    assert {name.split(".")[0] for name in imports(module)} & UNPICKLERS == set()
+    # A worker's batches come from a fork of the same process, over a socket that only they hold.
+    allowed = {"pickle"} if where(path).endswith("inputs/processes/packing.py") else set()
+    assert {name.split(".")[0] for name in imports(module)} & UNPICKLERS == allowed
     assert "torch.load" not in {*imports(module), *attributes(module)}
 
 

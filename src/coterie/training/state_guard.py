@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import functools
 import operator
-import sys
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path
 from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -20,10 +18,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from coterie.machine.dependencies.user_modules import is_user_module
 from coterie.tasks.base import IndexedTask, NamedTask
 
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
-_LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 
 
 class StateGuard:
@@ -101,10 +99,10 @@ class StateGuard:
         elif isinstance(item, MethodType):
             return item.__self__, item.__func__
         elif isinstance(item, FunctionType):
-            return self._save_function(item) if _is_users(item.__module__) else ()
+            return self._save_function(item) if is_user_module(item.__module__) else ()
         elif not isinstance(item, type | ModuleType | Dataset) and hasattr(item, "__dict__"):
             kind = type(item)
-            if _is_users(kind.__module__):
+            if is_user_module(kind.__module__):
                 members = (member for base in kind.__mro__ for member in vars(base).values())
                 return [vars(item), *(m for m in members if isinstance(m, FunctionType))]
             if isinstance(item, nn.Module | SimpleNamespace) or id(item) in self._root_ids:
@@ -149,13 +147,3 @@ def _is_writable(tensor: Tensor) -> bool:
     if tensor.layout != torch.strided or tensor.is_inference():
         return False
     return tensor.is_contiguous() or 0 not in tensor.stride()  # an expanded view is read-only
-
-
-@functools.cache
-def _is_users(module_name: str | None) -> bool:
-    """Return whether a module is the user's, rather than Python's or an installed package's."""
-    package = (module_name or "").partition(".")[0]
-    if package in ("coterie", "torch") or package in sys.stdlib_module_names:
-        return False
-    path = getattr(sys.modules.get(package), "__file__", None) or ""
-    return _LIBRARY_FOLDERS.isdisjoint(Path(path).parts)

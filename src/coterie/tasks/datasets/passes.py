@@ -19,6 +19,7 @@ from coterie.errors import JobError
 from coterie.machine.dependencies.python_random import seed_python_states, write_python_states
 from coterie.tasks.datasets.columns import Columnar
 from coterie.tasks.datasets.samples import MapStyle, resolve_dataset
+from coterie.tasks.inputs.processes import refusals
 
 SampleTransform = Callable[[Any], Any]
 
@@ -119,6 +120,8 @@ class Streamed(_EpochAware):
     >>> len(stream), stream.__getitems__([1, 3]), stream[0], stream[5 + 4]
     (5, [1, 3], 0, 4)
     """
+
+    workers_refusal = refusals.STREAM
 
     def __init__(self, stream: Iterable[Any], num_samples: int | None = None) -> None:
         if iter(stream) is stream:

@@ -1,0 +1,23 @@
+"""Tells the user's own modules from those of Python and of installed packages."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from pathlib import Path
+
+_LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
+
+
+@functools.cache
+def is_user_module(module_name: str | None) -> bool:
+    """Return whether a module is the user's, rather than Python's or an installed package's.
+
+    >>> is_user_module("__main__"), is_user_module("torch.nn"), is_user_module("json")
+    (True, False, False)
+    """
+    package = (module_name or "").partition(".")[0]
+    if package in ("coterie", "torch") or package in sys.stdlib_module_names:
+        return False
+    path = getattr(sys.modules.get(package), "__file__", None) or ""
+    return _LIBRARY_FOLDERS.isdisjoint(Path(path).parts)
