@@ -33,16 +33,16 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
 
     def run(name: str, *options: str) -> None:
         monkeypatch.setattr("sys.argv", [name, *options])
-        importlib.import_module(f"benchmarks.{name}").main()
+        module = f"{name}.__main__" if (FOLDER / name).is_dir() else name
+        importlib.import_module(f"benchmarks.{module}").main()
 
     return run
 
 
 def test_the_readme_lists_every_benchmark() -> None:
     scripts = (path for path in FOLDER.rglob("*.py") if "make_parser(__doc__" in path.read_text())
-    assert {".".join(path.relative_to(FOLDER).with_suffix("").parts) for path in scripts} == {
-        *NAMES
-    }
+    modules = (".".join(path.relative_to(FOLDER).with_suffix("").parts) for path in scripts)
+    assert {module.removesuffix(".__main__") for module in modules} == {*NAMES}
 
 
 def test_the_manual_cites_every_benchmark_and_no_other() -> None:
@@ -74,7 +74,7 @@ def test_documented_commands_are_accepted(
 
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("results/*.json")), ids=lambda path: path.stem)
 def test_stored_results_print(path: Path, run: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    (name,) = (name for name in NAMES if name.endswith(f".{path.stem.partition('.')[0]}"))
+    (name,) = (name for name in NAMES if name.rpartition(".")[2] == path.stem.partition(".")[0])
     run(name, "--show", str(path))
     assert "| runs |" in capsys.readouterr().out
 
