@@ -1,13 +1,9 @@
 # The first target that needs it creates .venv. Later calls work offline.
 #   demo              train on three unequal agents, one of which is killed
 #   test              the quick tests
-#   test-core         costlier tests, such as simulated runs and those with real processes
-#   test-libraries    tests with transformers, PEFT, TRL, Lightning and Keras
-#   test-gpu          tests on an emulated GPU, which needs g++
-#   test-smoke        the tests of Ray, clients, trackers and Flower that CI runs
-#   check             formatting, types, imports, doctests and the manual
-#   test-all          every test, in parts that are skipped if they have passed on this code
-#   release           build a release, if every part has passed on its code
+#   ci                every check that a change must pass
+#   release           run every test whose pass does not hold for this code, and build a release
+# CONTRIBUTING.md describes the steps of `ci` and the parts of `release`, which are targets too.
 
 PYTHON ?= $(shell sh .ci/choose-python || echo python3)
 WORKERS ?= 2
@@ -27,10 +23,12 @@ RAY_TESTS := tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/t
 CORE_TESTS := tests $(addprefix --ignore=,tests/libraries tests/gpu tests/clients tests/containers \
 	tests/grpc_clients tests/simulators tests/systems tests/unity tests/test_flower.py $(RAY_TESTS))
 LIBRARY_TESTS := tests/libraries --ignore=$(TRACKER_TESTS)
+ARCHITECTURE_TESTS := tests/libraries/test_all_architectures.py
 PYTEST := -m pytest -q -rfEs
 PARALLEL = -n $(WORKERS) --dist worksteal
-# The tests of a file may share a run, or the state of the emulated GPU.
-BY_FILE = -n $(WORKERS) --dist loadfile
+# The tests of a file may share a run, or the state of the emulated GPU. A costly file that starts
+# last would leave the other cores idle.
+BY_FILE = -n $(WORKERS) --dist loadfile --no-loadscope-reorder --costly-first
 
 # A quick test that is silent for two minutes hangs. It then prints its stacks and fails.
 END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
@@ -39,8 +37,8 @@ END_HANGS := -o faulthandler_timeout=120 -o faulthandler_exit_on_timeout=true
 LONG_CORE := 1 2 3 4 5 6 7 8
 LONG_LIBRARIES := 1 2 3 4
 ALL_PARTS := check quick core libraries gpu long-gpu $(LONG_CORE:%=long-core-%) \
-	$(LONG_LIBRARIES:%=long-libraries-%) trackers clients applications ray flower containers wine arm \
-	grpc kubernetes unity simulators oldest newest
+	$(LONG_LIBRARIES:%=long-libraries-%) architectures trackers clients applications ray flower \
+	containers wine arm grpc kubernetes unity simulators oldest newest
 PARTS ?= $(ALL_PARTS)
 
 # Each suite also spends so many CPU seconds on costly tests. `CHOOSE=` leaves those out.
@@ -48,7 +46,7 @@ CHOOSE = --choose $(1)
 
 .PHONY: demo setup libraries environments emulated-gpu test test-quick test-core test-libraries
 .PHONY: test-gpu test-long-gpu test-smoke test-trackers test-ray test-oldest test-newest test-check
-.PHONY: test-all list-parts list-results release
+.PHONY: ci test-architectures test-all list-parts list-results release
 .PHONY: check lint types arrows doctests fmt clean bench
 
 demo: $(READY)
@@ -58,6 +56,9 @@ setup: $(READY)
 
 test: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(PARALLEL) --tier quick $(END_HANGS)
+
+ci:
+	PYTHON=$(PYTHON) .ci/run
 
 test-core: $(READY)
 	$(BIN)/python $(PYTEST) $(CORE_TESTS) $(BY_FILE) --tier ci $(call CHOOSE,250)
@@ -78,6 +79,7 @@ test-quick: test
 test-oldest test-newest: test-%:
 	PYTHON=$(PYTHON) .ci/versions $*
 
+test-all: export SPARK = pyspark
 test-all:
 	@$(PYTHON) .ci/parts run $(PARTS)
 
@@ -87,12 +89,21 @@ list-parts:
 list-results:
 	@$(PYTHON) .ci/parts verify $(ALL_PARTS)
 
-# The docs and the version may have changed since the parts passed, so their checks run again.
-release:
+# Pages, docstrings and the version may have changed since the parts passed, so the tests that read
+# them run again. pytest loses the fixtures of a folder if a later argument names a file above it.
+READERS := tests/test_cli.py tests/test_docs.py tests/test_readme.py tests/architecture \
+	tests/benchmarks/test_commands.py tests/cli/test_help.py tests/pool/test_sweeps.py \
+	tests/scripts/test_file_layer.py tests/sync/test_recipes.py tests/serving/http/test_server.py \
+	tests/tasks/building/test_allowed_calls.py
+LIBRARY_READERS := $(addprefix tests/libraries/,test_tutorials.py \
+	test_examples.py::test_the_commands_of_the_calculator \
+	test_families.py::test_a_family_works_as_the_manual_says \
+	test_finetune_api.py::test_the_example_of_the_manual_runs)
+release: test-all
 	@$(PYTHON) .ci/parts release $(ALL_PARTS)
 	$(MAKE) check test libraries
-	$(BIN)/python $(PYTEST) tests/test_docs.py tests/architecture $(PARALLEL) --tier ci --tier long
-	$(WITH_LIBRARIES) tests/libraries/test_tutorials.py $(PARALLEL)
+	$(BIN)/python $(PYTEST) $(READERS) $(PARALLEL) --strict-skips
+	$(WITH_LIBRARIES) $(LIBRARY_READERS) $(PARALLEL) --strict-skips
 	rm -rf build/release && git clone --quiet . build/release
 	$(BIN)/python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir dist build/release
 
@@ -113,11 +124,20 @@ libraries: $(LIBRARIES)/.stamp
 test-libraries: libraries
 	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier quick --tier ci $(call CHOOSE,200)
 test-long-libraries-%: libraries
-	$(WITH_LIBRARIES) $(LIBRARY_TESTS) $(PARALLEL) --tier long --part $*/$(words $(LONG_LIBRARIES))
+	$(WITH_LIBRARIES) $(LIBRARY_TESTS) --ignore=$(ARCHITECTURE_TESTS) $(PARALLEL) --tier long \
+		--part $*/$(words $(LONG_LIBRARIES))
+test-architectures: libraries
+	$(WITH_LIBRARIES) $(ARCHITECTURE_TESTS) $(PARALLEL) --tier long
 test-gpu: libraries
 	$(WITH_LIBRARIES) tests/gpu $(BY_FILE) --tier quick --tier ci $(call CHOOSE,50)
 test-long-gpu: libraries
 	$(WITH_LIBRARIES) tests/gpu $(BY_FILE) --tier long
+# `long-gpu` needs this model in the cache, because the tests download nothing.
+.PHONY: small-model
+small-model: libraries
+	$(LIBRARIES)/bin/hf download $$($(LIBRARIES)/bin/python -c \
+		'from coterie.launch.self_test.setup import SMALL_MODEL; print(SMALL_MODEL)') \
+		--include '*.json' --include '*.txt' --include model.safetensors
 # The tests compile the device when they need it. CI does so earlier, while a core is free.
 emulated-gpu: $(READY)
 	$(BIN)/python -c 'from tests.support import emulated_cuda as e; e.missing_requirement() or e.build()'
@@ -176,7 +196,7 @@ $(APPLICATIONS)/.stamp: tests/clients/litellm.txt
 	node $(APPLICATIONS)/node_modules/opencode-ai/postinstall.mjs
 	touch $@
 
-# Add SPARK=pyspark to test Spark as well. It needs Java and half a gigabyte.
+# Add SPARK=pyspark to test Spark as well, as `test-all` does. It needs Java and half a gigabyte.
 RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))

@@ -51,6 +51,7 @@ pytest_plugins = [
     "tests.support.coordinator_harness",
     "tests.support.costs",
     "tests.support.history",
+    "tests.support.skips",
     "tests.support.tiers",
 ]
 

@@ -1,4 +1,4 @@
-# Runs the parts of `make test-all` side by side. A part that has passed on this code is skipped.
+# Runs the parts of `make test-all` side by side. Each part runs in full once on each commit.
 name: all
 
 on:
@@ -35,16 +35,17 @@ jobs:
       PART: ${{ matrix.part }}
     steps:
       - uses: actions/checkout@v6
+      - run: rm -f .ci/passed.json
       # New releases of libraries can break `newest` although the commit is the same.
       - if: matrix.part != 'newest'
         uses: actions/cache@v5
         with:
-          path: .ci/passed/${{ matrix.part }}
+          path: .ci/passed.json
           key: passed-${{ matrix.part }}-${{ github.sha }}
-      - if: matrix.part == 'newest'
-        run: rm -f .ci/passed/newest
       - uses: ./.github/actions/prepare
       - run: sudo apt-get update && sudo apt-get install -y iproute2 nftables openssh-server
+      - if: matrix.part == 'long-gpu'
+        run: sudo --preserve-env env "PATH=$PATH" make small-model
       - if: matrix.part == 'containers'
         run: sudo apt-get install -y podman runc catatonit netavark aardvark-dns iptables mmdebstrap debian-archive-keyring
       - if: matrix.part == 'wine'

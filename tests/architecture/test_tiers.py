@@ -140,3 +140,23 @@ def test_the_recorded_costs_leave_a_third_of_each_part_for_waiting(suite, num_wo
         is_long = key.endswith(" long") or total_s > tiers.CI_ALLOWANCE_S
         long_s[folder if folder in ("libraries", "gpu") else "core"] += total_s * is_long
     assert 0 < long_s[suite] / num_workers / num_parts < 20 * 60, "Add a part in the Makefile."
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(sys.platform != "linux", reason="The script is for Linux.")
+@pytest.mark.parametrize("failing", ["test-core", "check", "nothing"])
+def test_ci_runs_every_step_and_ends_with_their_times(tmp_path, failing):
+    # With these stand-ins, the script installs nothing.
+    for name in "make", "ip", "tc", "nft", "g++", "chromium", "python":
+        (tmp_path / name).write_text(f'#!/bin/sh\ncase " $* " in *" {failing} "*) exit 1;; esac\n')
+        (tmp_path / name).chmod(0o755)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHON": "python"}
+    done = subprocess.run([ROOT / ".ci/run"], env=variables, capture_output=True, text=True)
+    table = done.stdout.rpartition("\n\n")[2]
+    outcomes = dict(re.findall(r"^(\S+).* (passed|FAILED) +\d+ s$", table, re.MULTILINE))
+    assert {"check", "test", "test-core", "test-libraries", "test-gpu", "test-smoke"} <= {*outcomes}
+    assert table.splitlines()[-1].startswith("total")
+    if failing == "nothing":
+        assert (done.returncode, {*outcomes.values()}) == (0, {"passed"})
+    else:
+        assert (done.returncode, outcomes[failing], outcomes["test-gpu"]) == (1, "FAILED", "passed")

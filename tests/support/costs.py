@@ -17,8 +17,8 @@ import psutil
 import pytest
 
 from tests.support.reach import take_files
-from tests.support.warm_start import PR_SET_CHILD_SUBREAPER
 
+PR_SET_CHILD_SUBREAPER = 36
 REFERENCE_S = 0.8  # Costs are seconds on a machine that needs this long for the reference task.
 REFERENCE_INTERVAL_S = 60
 MIN_PROCESS_S = 0.05  # No test that ends sooner has waited for a process, so we need not look.

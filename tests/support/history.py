@@ -1,11 +1,10 @@
 """A pytest plugin that remembers when each case last passed on this machine, and on which code.
 
 The history lies in the user's cache, so that a fresh clone has it too. If `.ci/parts` sets
-TESTED_CODE, cases that have passed on that code and on their present file are not repeated.
+TESTED_CODE to the name of a snapshot, cases whose pass still holds for it are not repeated.
 """
 
 import functools
-import hashlib
 import os
 import sqlite3
 import subprocess
@@ -16,7 +15,9 @@ from typing import NamedTuple
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support import snapshots
+from tests.support.records import ROOT, Case, read_reach
+
 ENVIRONMENT = Path(sys.prefix).name
 SCHEMA = """
 PRAGMA journal_mode = WAL;
@@ -51,25 +52,21 @@ def changed_since(revision):
 
 class History:
     def __init__(self, config):
-        default = Path.home() / ".cache" / "coterie-tests" / "history.sqlite"
-        path = Path(os.environ.get("TEST_HISTORY") or default)
+        path = snapshots.HISTORY_FILE
         path.parent.mkdir(parents=True, exist_ok=True)
         self._database = sqlite3.connect(path, timeout=60, isolation_level=None)
         self._is_worker = hasattr(config, "workerinput")
         if not self._is_worker:
             self._database.executescript(SCHEMA)
-        self._root = config.rootpath
         self._revision = git("rev-parse", "HEAD")
         # Neither a test's own pytest nor its `make` may skip anything.
         self._code = os.environ.pop("TESTED_CODE", "")
-        self._skips_file = os.environ.pop("SKIPS_FILE", os.devnull)
         package = getattr(sys.modules.get("coterie"), "__file__", __file__)
-        if self._code and not Path(package).resolve().is_relative_to(self._root.resolve()):
+        if self._code and not Path(package).resolve().is_relative_to(config.rootpath.resolve()):
             raise pytest.UsageError(
                 f"{package} is not in this checkout. Unset PYTHONPATH and VENV."
             )
         self._skipped = set()
-        self._file_digests = {}
         self._passing = set()
         self._has_passes = False
         # All workers must choose the same cases, even if another run writes meanwhile.
@@ -82,11 +79,24 @@ class History:
     def passes(self):
         return {name: Pass(revision, passed_s) for name, revision, passed_s, _ in self._rows}
 
-    def _code_of(self, name):
-        file = name.partition("::")[0]
-        if file not in self._file_digests:
-            self._file_digests[file] = hashlib.sha256((self._root / file).read_bytes()).hexdigest()
-        return f"{self._code} {self._file_digests[file][:16]}"
+    def _still_passed(self, items, uses_records):
+        """Return the cases whose last pass holds for the tested code."""
+        _, reach = read_reach()
+        recorded_sources = set().union(*reach.values())
+        tested = snapshots.load(self._code)
+        changes = {}
+        for code in {code for *_, code in self._rows if code}:
+            if earlier := snapshots.load(code):
+                changes[code] = snapshots.compare(earlier, tested, recorded_sources)
+        codes = {name: code for name, _, _, code in self._rows}
+        passed = set()
+        for item in items:
+            case = Case(item.nodeid)
+            change = changes.get(codes.get(case.name))
+            reached = reach.get(case.function) if uses_records else None
+            if change and not change.voids(case.file, reached):
+                passed.add(item)
+        return passed
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node):
@@ -100,17 +110,13 @@ class History:
     def pytest_collection_modifyitems(self, config, items):
         if not self._code:
             return
-        codes = {name: code for name, _, _, code in self._rows}
-        passed = {item for item in items if codes.get(item.nodeid) == self._code_of(item.nodeid)}
+        # CI's tiers always repeat, and records do not describe other systems or versions.
+        passed = self._still_passed(items, uses_records=config.option.tier == ["long"])
         config.hook.pytest_deselected(items=[*passed])
         items[:] = [item for item in items if item not in passed]
         self._has_passes = bool(passed)
         if self._is_worker:
             config.workeroutput["has_passes"] = self._has_passes
-
-    def pytest_collectreport(self, report):
-        if report.skipped:
-            self._skipped.add(report.nodeid)
 
     def pytest_runtest_logreport(self, report):
         if self._is_worker:
@@ -120,18 +126,17 @@ class History:
             self._passing.discard(name)
             replace = "REPLACE INTO passes VALUES (?, ?, '', 0, 'failed')"
             self._database.execute(replace, [ENVIRONMENT, name])
-        elif report.skipped:
+        elif report.skipped and not hasattr(report, "wasxfail"):
             self._skipped.add(name)
-        elif report.when == "call" and report.passed:
+        elif report.when == "call":
             self._passing.add(name)
         elif report.when == "teardown" and name in self._passing:
             self._has_passes = True
-            code = self._code_of(name) if self._code else None
             self._database.execute(
                 "INSERT INTO passes VALUES (?, ?, ?, ?, ?) ON CONFLICT (environment, name) DO "
                 "UPDATE SET revision = excluded.revision, passed_s = excluded.passed_s, "
                 "code = coalesce(excluded.code, nullif(code, 'failed'))",
-                [ENVIRONMENT, name, self._revision, time.time(), code],
+                [ENVIRONMENT, name, self._revision, time.time(), self._code or None],
             )
 
     def pytest_sessionfinish(self, session, exitstatus):
@@ -139,8 +144,6 @@ class History:
         success, no_tests = pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED
         if self._code and not self._is_worker and exitstatus in (success, no_tests):
             session.exitstatus = success if self._has_passes else no_tests
-            with open(self._skips_file, "a", encoding="utf-8") as file:
-                file.writelines(f"skipped {name}\n" for name in sorted(self._skipped))
             if not self._has_passes:
                 print("\nEvery test was skipped. CONTRIBUTING.md lists what this part needs.")
             for name in self._skipped & {name for name, *_, code in self._rows if code == "failed"}:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 CHECKED_HASH_FLAGS = (0b11).to_bytes(4, "little")  # PEP 552
 
-# The package runs this before its own code. Each worker of pytest has its own marks.
+# The package runs this before its own code. It needs no variable, since tests clear them.
 PROLOGUE = """
 import builtins, mmap, os
 builtins.__reach_files__ = {names!r}
@@ -22,7 +22,7 @@ class Marks(mmap.mmap):
     def __reduce__(self):  # dill pickles the builtins.
         return bytearray, ({size},)
 try:
-    with open(os.path.join({folder!r}, os.environ.get("PYTEST_XDIST_WORKER", "main")), "a+b") as f:
+    with open(os.path.join({folder!r}, "marks"), "a+b") as f:
         f.truncate({size})
         builtins.__reach__ = Marks(f.fileno(), {size})
 except OSError:

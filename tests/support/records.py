@@ -21,6 +21,8 @@ COSTS_FILE = ROOT / "tests" / "costs.tsv"
 # It lists the source files, and then each function with a compressed mask of those that it runs.
 REACH_FILE = ROOT / "tests" / "reach.tsv"
 MIN_RECORDED_S = 0.1
+# These tests run other installations of Coterie, which leave no marks.
+UNOBSERVED = ("tests/containers/", "tests/systems/", "tests/pool/test_ssh_hosts.py")
 
 
 @dataclass(frozen=True)
@@ -84,7 +86,8 @@ def update_reach(logs):
     for log in logs:
         for name, files in files_of(log).items():
             function = Case(name).function
-            reach[function] = reach.get(function, frozenset()) | files
+            if not function.startswith(UNOBSERVED):
+                reach[function] = reach.get(function, frozenset()) | files
     sources += sorted(set().union(*reach.values()) - {*sources})  # Other masks stay as they are.
     lines = [*sources]
     for function in sorted(reach.keys() & {key.removesuffix(" long") for key in read_costs()}):
@@ -96,7 +99,9 @@ def update_reach(logs):
 def main(arguments):
     with tempfile.TemporaryDirectory() as folder, marking(ROOT / "src" / "coterie", ROOT):
         log = Path(folder) / "costs.jsonl"
-        done = subprocess.run([sys.executable, "-m", "pytest", f"--record-costs={log}", *arguments])
+        # With several workers, marks could not be assigned to their tests.
+        options = ["-p", "no:xdist", f"--record-costs={log}"]
+        done = subprocess.run([sys.executable, "-m", "pytest", *options, *arguments])
         if log.exists():
             update_costs([log])
             update_reach([log])

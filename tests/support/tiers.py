@@ -47,14 +47,18 @@ def candidates(cases, costs_s, passes):
         yield Candidate(case.name, costs_s.get(case.key, UNKNOWN_LONG_S), changed, last.passed_s)
 
 
-def divide(cases, costs_s, num_parts):
-    """Return the part of each file, such that all parts cost about the same."""
+def costs_of_files(cases, costs_s):
     files_s = Counter()
     for case in cases:
         files_s[case.file] += costs_s.get(case.key, UNKNOWN_LONG_S * ("long" in case.markers))
+    return files_s
+
+
+def divide(cases, costs_s, num_parts):
+    """Return the part of each file, such that all parts cost about the same."""
     parts = {}
     loads_s = [0.0] * num_parts
-    for file, cost_s in files_s.most_common():
+    for file, cost_s in costs_of_files(cases, costs_s).most_common():
         parts[file] = loads_s.index(min(loads_s))
         loads_s[parts[file]] += cost_s
     return parts
@@ -63,6 +67,7 @@ def divide(cases, costs_s, num_parts):
 def pytest_addoption(parser):
     parser.addoption("--tier", action="append", choices=TIERS, help="run the tests of this tier")
     parser.addoption("--part", metavar="K/N", help="run the Kth of N parts of the selected tests")
+    parser.addoption("--costly-first", action="store_true", help="order the files by their cost")
 
 
 @pytest.hookimpl(tryfirst=True)  # Tiers must not depend on `-k` or `-m`.
@@ -89,3 +94,6 @@ def pytest_collection_modifyitems(config, items):
     kept = set(chosen)
     config.hook.pytest_deselected(items=[item for item in items if cases[item] not in kept])
     items[:] = [item for item in items if cases[item] in kept]
+    if config.option.costly_first:
+        files_s = costs_of_files(chosen, costs_s)
+        items.sort(key=lambda item: -files_s[cases[item].file])

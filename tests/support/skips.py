@@ -1,0 +1,60 @@
+"""A pytest plugin that fails a run whose tests were skipped for a reason that can be removed.
+
+It is active with `--strict-skips`, and if `.ci/parts` sets SKIPS_FILE to receive the other skips.
+"""
+
+import os
+import re
+
+import pytest
+
+# No installation or download removes these reasons. All others count as failures.
+LASTING_REASONS = (
+    r"no GPU on this machine",
+    r"PyTorch has a GPU",
+    r"This CPU cannot imitate an older one",
+    r"this build of torch has no float16 kernel",
+    r"This version of \S+ has no ",
+    r"The script has no guard for `__main__`",
+    r"transformers cannot run a tiny one on text: (?!ImportError|ModuleNotFoundError)",
+)
+
+
+def is_lasting(reason):
+    return any(re.match(pattern, reason) for pattern in LASTING_REASONS)
+
+
+class Skips:
+    def __init__(self, skips_file):
+        self._skips_file = skips_file
+        self._reasons = {}
+
+    def pytest_runtest_logreport(self, report):
+        if report.skipped and not hasattr(report, "wasxfail"):
+            self._reasons[report.nodeid] = report.longrepr[2].removeprefix("Skipped: ")
+
+    pytest_collectreport = pytest_runtest_logreport
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_sessionfinish(self, session):
+        with open(self._skips_file, "a", encoding="utf-8") as file:
+            file.writelines(f"{name}\n" for name in sorted(self._reasons))
+        for name, reason in sorted(self._reasons.items()):
+            if not is_lasting(reason):
+                print(
+                    f"\n{name} was skipped, so it has not passed: {reason}\nProvide what it needs. "
+                    "If no installation can, add the reason to tests/support/skips.py."
+                )
+                session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--strict-skips", action="store_true", help="fail if a skip has no lasting reason"
+    )
+
+
+def pytest_configure(config):
+    skips_file = os.environ.pop("SKIPS_FILE", None)  # A test's own pytest must not write to it.
+    if (skips_file or config.option.strict_skips) and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Skips(skips_file or os.devnull))
