@@ -7,6 +7,7 @@ exactly one owner without further messages.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 MIN_MEMBER_SAMPLES = 2  # of a round, if another agent can give one or take one
 ABSORB_RATIO = 10  # a share this large takes one more sample in about the same time
+MAX_CHUNKS = 256  # of an epoch; checkpoints with an anchor epoch depend on this number
 Span = tuple[int, int]  # positions start..stop, stop excluded
 PoolKey = tuple[int, str]  # the index of a part of an epoch, and an owner in it
 K = TypeVar("K", str, int, PoolKey)
@@ -28,15 +30,54 @@ K = TypeVar("K", str, int, PoolKey)
 
 @lru_cache(maxsize=4)  # a returned lease keeps two epochs open at once
 def epoch_order(
-    num_train: int, seed: int, data_epoch: int, part_stops: tuple[int, ...] = ()
+    num_train: int,
+    seed: int,
+    data_epoch: int,
+    part_stops: tuple[int, ...] = (),
+    anchor_epoch: int | None = None,
 ) -> NDArray[np.int64]:
-    """Return the sample at each position of an epoch. Each part keeps its own samples."""
+    """Return the sample at each position of an epoch. Each part keeps its own samples.
+
+    After the anchor epoch, the samples stay in the chunks that they have formed in that epoch.
+
+    >>> start, stop = chunk_spans(768, seed=0, data_epoch=5, anchor_epoch=2)[0]
+    >>> set(epoch_order(768, 0, 5, (), 2)[start:stop]) == set(epoch_order(768, 0, 2)[:3])
+    True
+    """
     import numpy as np  # Most coordinators never need it.
 
     order = np.random.default_rng([seed, data_epoch]).permutation(num_train)
+    if anchor_epoch is not None and data_epoch > anchor_epoch:
+        starts = np.array(chunk_spans(num_train, seed, data_epoch, anchor_epoch))[:, 0]
+        by_chunk = np.argsort(starts[order // chunk_size(num_train)], kind="stable")
+        anchor = np.random.default_rng([seed, anchor_epoch]).permutation(num_train)
+        return anchor[order[by_chunk]]
     if not part_stops:
         return order
     return order[np.argsort(np.searchsorted(part_stops, order, side="right"), kind="stable")]
+
+
+def chunk_size(num_train: int) -> int:
+    """Return the number of samples in a chunk. The last chunk may have fewer."""
+    return -(-num_train // MAX_CHUNKS)
+
+
+@lru_cache(maxsize=4)
+def chunk_spans(num_train: int, seed: int, data_epoch: int, anchor_epoch: int) -> tuple[Span, ...]:
+    """Return the positions of each chunk in the anchor epoch or a later one.
+
+    >>> chunk_spans(3, seed=0, data_epoch=1, anchor_epoch=1)
+    ((0, 1), (1, 2), (2, 3))
+    """
+    import numpy as np
+
+    size = chunk_size(num_train)
+    sizes = [min(size, num_train - start) for start in range(0, num_train, size)]
+    sequence = list(range(len(sizes)))
+    if data_epoch > anchor_epoch:
+        sequence = np.random.default_rng([seed, data_epoch, 1]).permutation(len(sizes)).tolist()
+    spans = pairwise(accumulate((sizes[chunk] for chunk in sequence), initial=0))
+    return tuple(span for _, span in sorted(zip(sequence, spans, strict=True)))
 
 
 def count_positions(spans: Sequence[Span]) -> int:
@@ -100,15 +141,29 @@ def subtract_spans(spans: Sequence[Span], removed: Sequence[Span]) -> tuple[Span
     >>> subtract_spans([(0, 10)], [(2, 4), (8, 12)])
     ((0, 2), (4, 8))
     """
-    rest: list[Span] = list(spans)
-    for start, stop in removed:
-        rest = [
-            part
-            for a, b in rest
-            for part in ((a, min(b, start)), (max(a, stop), b))
-            if part[0] < part[1]
-        ]
-    return tuple(rest)
+    gaps = []
+    end = 0
+    for start, stop in sorted(removed):
+        if start < stop:
+            gaps.append((end, start))
+            end = max(end, stop)
+    gaps.append((end, max((stop for _, stop in spans), default=0)))
+    return intersect_spans(spans, gaps)
+
+
+def intersect_spans(spans: Sequence[Span], others: Sequence[Span]) -> tuple[Span, ...]:
+    """Return the positions of `spans` that are also in the disjoint `others`, in the same order.
+
+    >>> intersect_spans([(8, 12), (0, 4)], [(2, 9)])
+    ((8, 9), (2, 4))
+    """
+    ordered = sorted(span for span in others if span[0] < span[1])
+    common: list[Span] = []
+    for start, stop in spans:
+        first = bisect_right(ordered, start, key=lambda span: span[1])
+        last = bisect_right(ordered, stop, key=lambda span: span[0])
+        common += clip_spans(ordered[first:last], start, stop)
+    return tuple(common)
 
 
 def apportion(total: int, weights: Mapping[K, int]) -> dict[K, int]:
@@ -213,13 +268,15 @@ class Lease:
     """One agent's samples of one round, and its batch size.
 
     `part_stops` are the ends of the epoch's parts; empty if all positions are shuffled together.
-    With a `grid`, each step takes the positions between two of its multiples.
+    With a `grid`, each step takes the positions between two of its multiples. See `epoch_order` for
+    `anchor_epoch`.
     """
 
     spans: tuple[Span, ...]
     batch: int
     part_stops: tuple[int, ...] = ()
     grid: int = 0
+    anchor_epoch: int | None = None
 
     @cached_property
     def _step_stops(self) -> tuple[int, ...]:

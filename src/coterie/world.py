@@ -34,9 +34,14 @@ class Device:
     data_s: float | None = None  # to receive a sample, if the data is on another machine
     server_latency_s: float = 0.0  # of its link to the parameter server
     server_bytes_per_s: float | None = None  # None if that link was not measured
+    kept_factor: float = 1.0  # of `per_sample_s`, if it trains on samples that it keeps
 
-    def with_data_cost(self, data_s: float | None, batch: int) -> Device:
+    def with_data_cost(
+        self, data_s: float | None, batch: int, paid_fraction: float = 1.0
+    ) -> Device:
         """Return a copy that trains no faster than its samples arrive, which they do in parallel.
+
+        If it trains on samples that it keeps, it pays only `paid_fraction` of `data_s`.
 
         >>> [Device("pi", 2.0, 0.5).with_data_cost(s, batch=8).step_s(8) for s in (0.25, 2.0)]
         [6.0, 16.0]
@@ -44,7 +49,9 @@ class Device:
         if data_s is None:
             return self
         per_sample_s = max(self.per_sample_s, data_s - self.overhead_s / batch)
-        return replace(self, per_sample_s=per_sample_s, data_s=data_s)
+        kept_s = max(self.per_sample_s, paid_fraction * data_s - self.overhead_s / batch)
+        kept_factor = kept_s / per_sample_s
+        return replace(self, per_sample_s=per_sample_s, data_s=data_s, kept_factor=kept_factor)
 
     def step_s(self, batch: int) -> float:
         """Return the duration of an optimizer step on `batch` samples, or 0 without samples."""
@@ -177,6 +184,17 @@ class World:
         """Return a copy with these links replaced or added."""
         known = {frozenset((link.a, link.b)): link for link in (*self.links, *links)}
         return replace(self, links=tuple(sorted(known.values(), key=lambda k: (k.a, k.b))))
+
+    @cached_property
+    def with_kept_samples(self) -> World:
+        """The world under local steps, in which agents receive each of their samples only once."""
+        if all(device.kept_factor == 1 for device in self.devices):
+            return self
+        devices = tuple(
+            replace(each, per_sample_s=each.kept_factor * each.per_sample_s, kept_factor=1.0)
+            for each in self.devices
+        )
+        return replace(self, devices=devices)
 
     def subset(self, members: tuple[str, ...]) -> World:
         """Return a copy with only these agents and the links among them."""

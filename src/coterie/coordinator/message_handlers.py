@@ -69,6 +69,9 @@ def handle_message(run: Run, name: str, message: Any) -> None:
             handle_refused(run, name, message)
         case messages.RoundReport():
             _handle_report(run, name, message)
+        case messages.ChunksHeld():
+            if name in run.membership.members:
+                run.membership.members[name].arrival.held = frozenset(message.chunks)
         case messages.CodeRaised():
             handle_raised(run, name, message)
         case messages.Rejection() | messages.DataWarning():
@@ -116,6 +119,7 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     member.frozen_digest = profile.frozen_digest
     member.frozen_bytes = profile.frozen_bytes
     member.data_s = profile.data_s
+    member.keeps_samples = profile.keeps_samples
     if member.device is None:
         send_withheld_checkpoint(run, name)
     # Agents that are training are estimated from their reports instead.

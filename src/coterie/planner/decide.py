@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from coterie.errors import JobError
 from coterie.planner.candidates import MAX_ONE_BY_ONE, candidate_strategies, member_sets
 from coterie.planner.cost.communication import Cohort, StrategyProfile, cohort_of, profile_of
-from coterie.planner.cost.goodput import are_shares_even, predict_for_cohort, shares_for
+from coterie.planner.cost.goodput import are_shares_even, predict_for_cohort, shares_for, world_for
 from coterie.planner.cost.memory import displaced_bytes, with_strategy_memory
 from coterie.planner.listing import format_names
 from coterie.planner.partition.batch_shares import batch_capacity, check_capacity, check_devices
@@ -186,14 +186,16 @@ def _price_all(
 
     Strategies with the same rule for shares and the same memory reuse one cohort.
     """
-    cohorts: dict[tuple[bool, bool, int, int], tuple[Cohort, Refusal | None]] = {}
+    cohorts: dict[tuple[bool, bool, bool, int, int], tuple[Cohort, Refusal | None]] = {}
     for each in profiles:
-        rule = each.has_dynamic_steps, are_shares_even(world, each.strategy), each.min_members
+        seen = world_for(world, each.strategy)
+        is_even = are_shares_even(world, each.strategy)
+        rule = seen is world, each.has_dynamic_steps, is_even, each.min_members
         key = (*rule, displaced_bytes(world, each))
         if (*rule, 0) not in cohorts:
-            cohorts[*rule, 0] = _unconstrained_cohort(world, each), None
+            cohorts[*rule, 0] = _unconstrained_cohort(seen, each), None
         if key not in cohorts:
-            cohorts[key] = _constrained_cohort(world, each, cohorts[*rule, 0][0])
+            cohorts[key] = _constrained_cohort(seen, each, cohorts[*rule, 0][0])
         cohort, refusal = cohorts[key]
         if each.exchange.asynchronous and whole is not None:
             cohort = replace(cohort, known_links=whole.links)

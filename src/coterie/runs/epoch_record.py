@@ -41,6 +41,7 @@ class EpochRecord:
         self.data_epoch = 0  # the epoch that was begun last
         self.metrics: dict[str, float] = {}
         self._remaining: dict[int, tuple[Span, ...]] = {}  # the samples left in started epochs
+        self._anchor_epoch: int | None = None  # of a resumed group; see `epoch_order`
         self._uncommitted: tuple[Span, ...] = ()
         self._loss_sum, self._num_summed = 0.0, 0  # in the current epoch
         self._evaluated_epoch = 0
@@ -53,6 +54,7 @@ class EpochRecord:
     def restore(self, meta: Mapping[str, Any]) -> None:
         """Continue from a checkpoint, which may be that of several agents."""
         self.num_epochs, self._remaining = epoch_progress(meta, self.num_train)
+        self._anchor_epoch = meta.get("anchor_epoch")
         self.num_steps = meta["num_steps"]
         self._evaluated_epoch = meta.get("evaluated_epoch", self.num_epochs)
         self._loss_sum, self._num_summed = meta.get("loss_sum", 0.0), meta.get("num_summed", 0)
@@ -66,6 +68,7 @@ class EpochRecord:
             "num_train": self.num_train,
             "order_digest": order_digest,
             "free": {str(epoch): spans for epoch, spans in self._remaining.items() if spans},
+            **({} if self._anchor_epoch is None else {"anchor_epoch": self._anchor_epoch}),
             "loss_sum": 0.0 if self.is_epoch_complete else self._loss_sum,
             "num_summed": 0 if self.is_epoch_complete else self._num_summed,
             "evaluated_epoch": self._evaluated_epoch,
@@ -80,14 +83,17 @@ class EpochRecord:
         """Make the earliest unfinished epoch the `data_epoch`, and return its remaining samples."""
         self.data_epoch = min(self._remaining, default=self.num_epochs)
         spans = self._remaining.setdefault(self.data_epoch, ((0, self.num_train),))
-        return Lease(spans, self._job.batch)
+        return self._lease(spans)
+
+    def _lease(self, spans: tuple[Span, ...]) -> Lease:
+        return Lease(spans, self._job.batch, anchor_epoch=self._anchor_epoch)
 
     def later_leases(self) -> Iterator[tuple[int, Lease]]:
         """Return what `begin_epoch` will return from now on, with the number of each epoch."""
         begun = sorted(self._remaining.items())
         whole = ((0, self.num_train),)
         later = ((epoch, whole) for epoch in count(self.num_epochs + len(begun)))
-        return ((epoch, Lease(spans, self._job.batch)) for epoch, spans in chain(begun, later))
+        return ((epoch, self._lease(spans)) for epoch, spans in chain(begun, later))
 
     def add_step(self, number: int, num_samples: int, loss: float) -> None:
         """Record the step with this number, which has trained on the next samples of the epoch."""

@@ -8,10 +8,18 @@ trains exactly its own samples.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from coterie.leases import MIN_MEMBER_SAMPLES, Span, apportion, count_positions, split_spans
+from coterie.leases import (
+    MIN_MEMBER_SAMPLES,
+    Span,
+    apportion,
+    count_positions,
+    intersect_spans,
+    split_spans,
+)
+from coterie.sync.sample_chunks import deal
 
 LAST_ROUND_LENGTH = 0.5  # It cannot adapt to a change of speed, so it is shorter than the others.
 
@@ -25,6 +33,13 @@ class Tally(NamedTuple):
     num_reserved: int  # samples that it may train on before it knows the new queues
     samples_per_s: float
     ended_s: float  # since a moment that all agents have observed
+
+
+class KeptSamples(NamedTuple):
+    """The positions that agents keep if they receive their data, with one span for each chunk."""
+
+    spans: Queues
+    num_usable: Mapping[str, int]  # see `Block`
 
 
 def round_fraction(num_rounds_left: int) -> float:
@@ -67,7 +82,10 @@ def mean_end_s(tallies: Mapping[str, Tally]) -> float:
 
 
 def settle(
-    queues: Queues, tallies: Mapping[str, Tally], shares: Mapping[str, int]
+    queues: Queues,
+    tallies: Mapping[str, Tally],
+    shares: Mapping[str, int],
+    kept: KeptSamples | None = None,
 ) -> tuple[Queues, Queues]:
     """Return the samples that a round has trained, and queues that will run out together.
 
@@ -82,7 +100,12 @@ def settle(
     for name, tally in tallies.items():
         trained[name], rest = split_spans(queues[name], tally.num_trained)
         reserved[name], movable[name] = split_spans(rest, tally.num_reserved)
-    sizes = _movable_sizes(sum(map(count_positions, movable.values())), tallies, shares)
+    pool = [span for spans in movable.values() for span in spans]
+    if kept is not None:
+        sizes = _arrived_sizes(pool, tallies, shares, kept)
+        dealt = deal(pool, sizes, kept.spans, num_saved={})
+        return trained, {name: reserved[name] + dealt[name] for name in tallies}
+    sizes = _movable_sizes(count_positions(pool), tallies, shares)
     spare: tuple[Span, ...] = ()
     for name, size in sizes.items():
         movable[name], surplus = split_spans(movable[name], size)
@@ -91,6 +114,24 @@ def settle(
         drawn, spare = split_spans(spare, size - count_positions(movable[name]))
         movable[name] += drawn
     return trained, {name: reserved[name] + movable[name] for name in tallies}
+
+
+def _arrived_sizes(
+    pool: Sequence[Span], tallies: Mapping[str, Tally], shares: Mapping[str, int], kept: KeptSamples
+) -> dict[str, int]:
+    """Divide the pool like `_movable_sizes`, but give no agent samples that would arrive late."""
+    limits = {
+        name: count_positions(intersect_spans(kept.spans[name][:num], pool))
+        for name, num in kept.num_usable.items()
+    }
+    limited: dict[str, int] = {}
+    while True:
+        others = {name: tally for name, tally in tallies.items() if name not in limited}
+        sizes = _movable_sizes(count_positions(pool) - sum(limited.values()), others, shares)
+        late = [name for name, size in sizes.items() if size > limits.get(name, size)]
+        if not late or len(late) == len(others):
+            return sizes | limited
+        limited |= {n: limits[n] if limits[n] >= MIN_MEMBER_SAMPLES else 0 for n in late}
 
 
 def _movable_sizes(

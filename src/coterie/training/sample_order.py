@@ -35,15 +35,19 @@ class SampleOrder:
         return epoch_order(self.num_train, self.seed, data_epoch, part_stops)
 
     def indices(
-        self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
+        self,
+        data_epoch: int,
+        spans: Sequence[Span],
+        part_stops: tuple[int, ...] = (),
+        anchor_epoch: int | None = None,
     ) -> list[int]:
         """Return the dataset indices at these positions."""
-        order = self.order(data_epoch, part_stops)
+        order = epoch_order(self.num_train, self.seed, data_epoch, part_stops, anchor_epoch)
         return [i for start, stop in spans for i in order[start:stop].tolist()]
 
     def batches(self, data_epoch: int, lease: Lease) -> Iterator[list[int]]:
         """Yield a lease's dataset indices, one batch for each of its steps."""
-        indices = self.indices(data_epoch, lease.spans, lease.part_stops)
+        indices = self.indices(data_epoch, lease.spans, lease.part_stops, lease.anchor_epoch)
         for step in range(lease.num_steps):
             yield indices[lease.samples_before_step(step) : lease.samples_before_step(step + 1)]
 
@@ -61,11 +65,14 @@ class EpochNumberedOrder(SampleOrder):
     """
 
     def indices(
-        self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
+        self,
+        data_epoch: int,
+        spans: Sequence[Span],
+        part_stops: tuple[int, ...] = (),
+        anchor_epoch: int | None = None,
     ) -> list[int]:
-        return [
-            data_epoch * self.num_train + i for i in super().indices(data_epoch, spans, part_stops)
-        ]
+        indices = super().indices(data_epoch, spans, part_stops, anchor_epoch)
+        return [data_epoch * self.num_train + i for i in indices]
 
 
 class SequentialOrder(SampleOrder):
@@ -76,7 +83,11 @@ class SequentialOrder(SampleOrder):
     """
 
     def indices(
-        self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
+        self,
+        data_epoch: int,
+        spans: Sequence[Span],
+        part_stops: tuple[int, ...] = (),
+        anchor_epoch: int | None = None,
     ) -> list[int]:
         """Return the sample numbers at these positions, across epochs and ignoring parts."""
         first = data_epoch * self.num_train
@@ -91,7 +102,11 @@ class PositionOrder(SampleOrder):
     """Leaves positions as they are, for a script whose own sampler maps them to samples."""
 
     def indices(
-        self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
+        self,
+        data_epoch: int,
+        spans: Sequence[Span],
+        part_stops: tuple[int, ...] = (),
+        anchor_epoch: int | None = None,
     ) -> list[int]:
         return [position for start, stop in spans for position in range(start, stop)]
 

@@ -33,7 +33,7 @@ from coterie.agents.group.upcoming import queued_batches
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.errors import Aborted, NonFiniteError
-from coterie.leases import Lease, count_positions, merge_spans, split_spans
+from coterie.leases import count_positions, merge_spans, split_spans
 from coterie.sync.collective_ops import Collective
 from coterie.sync.exchange import SyncResult
 from coterie.sync.sample_queues import Tally, mean_end_s, next_batch_size, num_to_reserve, settle
@@ -148,7 +148,8 @@ def _take_step(
     mu = member.active_strategy.proximal_mu
     speeds = member.clock.speeds
     began_s = yield effects.WallTime()
-    batch = member.sample_order.indices(work.data_epoch, split_spans(block.own_spans, size)[0])
+    spans = split_spans(block.own_spans, size)[0]
+    batch = member.sample_order.indices(work.data_epoch, spans, (), block.order.anchor_epoch)
     if member.receives_samples:
         yield effects.AwaitSamples(batch)
     learner.inputs.expect(queued_batches(member, block.order, block.own_spans, size))
@@ -245,7 +246,7 @@ def _settle(member: GroupMember, block: TimedBlock, rows: Tensor) -> EffectGener
         name: Tally(int(row[0]), int(row[1]), *row[2:])
         for name, row in zip(block.queues, values, strict=True)
     }
-    trained, block.queues = settle(block.queues, tallies, block.order.shares)
+    trained, block.queues = settle(block.queues, tallies, block.order.shares, block.kept)
     block.num_left -= sum(map(count_positions, trained.values()))
     block.num_taken -= count_positions(trained.get(member.name, ()))
     block.schedule.advance_to(block.committed_step)
@@ -254,4 +255,4 @@ def _settle(member: GroupMember, block: TimedBlock, rows: Tensor) -> EffectGener
     clock.began_s = clock.anchor_s + mean_end_s(tallies)
     clock.anchor_s = yield effects.CollectiveEndTime()
     if member.receives_samples and block.num_left:
-        yield effects.ReviseLease(block.order, Lease(block.own_spans, block.share))
+        yield effects.ReviseLease(block.order, block.own_lease)

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from coterie.leases import Span, count_positions, count_steps, split_spans
-from coterie.sync.sample_queues import Queues, round_fraction
+from coterie.leases import Lease, Span, chunk_spans, count_positions, count_steps, split_spans
+from coterie.sync.sample_queues import KeptSamples, Queues, round_fraction
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner
 from coterie.training.step_schedule import StepSchedule
@@ -37,11 +37,17 @@ class TimedBlock:
         self.num_left = self.num_samples
         self.num_taken = 0  # from this agent's queue since then
         self.num_reserved = 0  # what it may take in a round until the previous result arrives
+        self.kept = _kept_samples(order, learner)
 
     @property
     def own_spans(self) -> tuple[Span, ...]:
         """The positions in this agent's queue that it has not trained on yet."""
         return split_spans(self.queues.get(self.name, ()), self.num_taken)[1]
+
+    @property
+    def own_lease(self) -> Lease:
+        """The rest of this agent's queue, as a lease."""
+        return Lease(self.own_spans, self.share, anchor_epoch=self.order.anchor_epoch)
 
     @property
     def committed_step(self) -> int:
@@ -56,6 +62,15 @@ class TimedBlock:
     def fraction_of(self, round_number: int) -> float:
         """Return a round's fraction of the time that is left when it begins."""
         return round_fraction(self.last_round - round_number + 1)
+
+
+def _kept_samples(order: Block, learner: ModelLearner) -> KeptSamples | None:
+    if not order.chunks or order.anchor_epoch is None:
+        return None
+    samples = learner.sample_order
+    positions = chunk_spans(samples.num_train, samples.seed, order.data_epoch, order.anchor_epoch)
+    spans = {name: tuple(positions[chunk] for chunk in own) for name, own in order.chunks.items()}
+    return KeptSamples(spans, order.num_usable)
 
 
 @dataclass

@@ -23,7 +23,7 @@ def queued_batches(
     size = first_size
     while size:
         taken, spans = split_spans(spans, size)
-        yield member.sample_order.indices(block.data_epoch, taken)
+        yield member.sample_order.indices(block.data_epoch, taken, (), block.anchor_epoch)
         size = (
             next_batch_size(count_positions(spans), block.shares.get(member.name, 1))
             if spans

@@ -57,6 +57,7 @@ def record_prediction_error(run: Run) -> None:
         for each in world.devices
     )
     follows_plan = not (run.batch_division and run.batch_division.cuts == "untested")
+    follows_plan &= not run.is_data_arriving
     if follows_plan and num_samples > 0 and len(devices) == len(plan.shares):
         world = replace(world, devices=devices, time_factors=())
         predicted_per_s = predict(world, run.layout, strategy, plan.shares).throughput_per_s

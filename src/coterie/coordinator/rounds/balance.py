@@ -41,7 +41,7 @@ def balance_block(run: Run, block: LeasedBlock) -> LeasedBlock:
     costs = next((member.ready.sample_costs for member in members if member and member.ready), ())
     if len(costs) != ledger.num_train or not 1 < len(devices) == len(members):
         return block
-    order = epoch_order(ledger.num_train, run.job.seed, block.data_epoch)
+    order = epoch_order(ledger.num_train, run.job.seed, block.data_epoch, (), ledger.anchor_epoch)
     speeds = {
         name: device.samples_per_s(lease.batch)
         for (name, lease), device in zip(rounds[0].items(), devices, strict=True)

@@ -16,6 +16,7 @@ from coterie.coordinator.rounds.compare_weights import (
     may_round_differently,
     send_realignment,
 )
+from coterie.coordinator.rounds.kept_samples import KeptPlan, deal_block, plan_kept_samples
 from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_ledger
@@ -24,6 +25,7 @@ from coterie.coordinator.state.sample_ledger import LeasedBlock
 from coterie.coordinator.waits import Steps, Wait
 from coterie.leases import MIN_MEMBER_SAMPLES, count_positions, count_steps
 from coterie.planner.cost.communication import profile_of
+from coterie.planner.cost.goodput import world_for
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.partition.batch_shares import uniform_batch
 from coterie.runs.log import events
@@ -64,9 +66,18 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
     num_rounds, num_steps = _block_size(run)
     may_issue = num_steps > 0 and not run.is_epoch_end_awaited
-    leased = _lease(run, shares, num_rounds, num_steps, min_samples) if may_issue else None
+    has_samples = ledger.next_epoch in ledger.free or ledger.next_epoch < max_epochs(run)
+    if not (may_issue and has_samples):
+        return first_round
+    kept = _plan_kept(run, shares, num_rounds, num_steps)
+    shares = kept.shares if kept else shares
+    leased = _lease(run, shares, num_rounds, num_steps, min_samples)
     if leased is None:
         return first_round
+    if kept:
+        leased = deal_block(run, leased, kept)
+    elif not (leased.grid or strategy.is_timed):
+        leased = balance_block(run, leased)
     membership.has_equal_optimizers &= not strategy.has_local_steps
     run.progress.issued_strategy = repr(strategy)
     announce_approximation(run, strategy, len(membership.group.members))
@@ -91,10 +102,23 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         grid=leased.grid,
         keeps_whole=keeps_whole,
         hands_out=not run.progress.edits_gradients,
+        anchor_epoch=ledger.anchor_epoch,
+        chunks=dict(kept.chunks) if kept else {},
+        num_usable=dict(kept.num_usable) if kept else {},
         **timing,
     )
     _send_block(run, block)
     return first_round
+
+
+def _plan_kept(
+    run: Run, shares: Mapping[str, int], num_rounds: int, round_steps: int
+) -> KeptPlan | None:
+    if not any(map(run.keeps_samples, run.membership.group.members)):
+        return None
+    is_timed = run.planning.is_timed
+    num_steps = _timed_block_steps(run, round_steps) if is_timed else num_rounds * round_steps
+    return plan_kept_samples(run, shares, num_steps, group_world(run).subset(tuple(shares)).devices)
 
 
 def _send_block(run: Run, block: messages.Block) -> None:
@@ -120,9 +144,10 @@ def _timed_block_steps(run: Run, round_steps: int) -> int:
     ledger = run.progress.ledger
     plan = run.planning.plan
     assert plan is not None
-    free = ledger.free.get(ledger.next_epoch, ((0, ledger.num_train),))
     num_allowed = run.job.until.get("steps", math.inf) - ledger.num_issued_steps
-    num_left = math.ceil(min(count_steps(count_positions(free), run.job.batch), num_allowed))
+    num_left = math.ceil(
+        min(count_steps(count_positions(ledger.next_free), run.job.batch), num_allowed)
+    )
     num_rounds = count_steps(num_left, round_steps)
     num_blocks = max(1, round(num_rounds / max(MIN_TIMED_ROUNDS, TIMED_BLOCK_S / plan.round_s)))
     return min(num_left, round_steps * (num_rounds // num_blocks))
@@ -194,10 +219,9 @@ def _lease(
     follows_loader = run.job.script is not None and run.job.script.order == "loader"
     if follows_loader and is_whole and batch is None and min_samples > 1:
         return ledger.lease_batches(shares, num_steps, num_rounds, max_epochs(run))
-    block = ledger.lease_rounds(
+    return ledger.lease_rounds(
         shares, num_steps, num_rounds, max_epochs(run), batch, parts, min_samples
     )
-    return block and balance_block(run, block)
 
 
 def is_next_block_due(run: Run, awaited_round: int) -> bool:
@@ -228,13 +252,14 @@ def _awaited_round(run: Run, first_round: int) -> int:
 
 
 def _is_change_expected(run: Run) -> bool:
-    """Return whether to schedule long rounds one at a time, because an agent is about to join."""
+    """Return whether to schedule long rounds one at a time, because agents or samples arrive."""
     plan, strategy = run.planning.plan, run.planning.strategy
     assert plan is not None
     assert strategy is not None
     if plan.round_s < LONG_ROUND_S or strategy.overlap or strategy.is_timed or run.job.script:
         return False
-    return bool(run.membership.members.keys() - plan.shares.keys() - run.planning.left_out)
+    newcomers = run.membership.members.keys() - plan.shares.keys() - run.planning.left_out
+    return bool(newcomers) or run.is_data_arriving
 
 
 def _report_round(run: Run, first_round: int, last_round: int) -> int:
@@ -341,7 +366,7 @@ def group_world(run: Run) -> World:
     layout = run.layout
     assert strategy is not None
     assert layout is not None
-    world = run.world.subset(run.membership.group.members)
+    world = world_for(run.world.subset(run.membership.group.members), strategy)
     return with_strategy_memory(world, profile_of(strategy, layout))
 
 
@@ -396,5 +421,6 @@ def reissue_async_rounds(run: Run) -> None:
                     batch=lease.batch,
                     epoch_loss=run.progress.epoch_loss,
                     epoch_scores=run.epoch_scores,
+                    anchor_epoch=run.progress.ledger.anchor_epoch,
                 )
                 run.send_to_group(block)

@@ -34,7 +34,7 @@ def find_alternative(run: Run) -> Option | None:
     is_barred = planning.requested_strategy or run.job.deterministic or planning.is_asynchronous
     if is_barred or run.is_interrupted or planning.plan is None or not planning.decisions:
         return None
-    if run.fraction() > LATEST_TRIAL_FRACTION:
+    if run.fraction() > LATEST_TRIAL_FRACTION or run.is_data_arriving:
         return None
     plan = planning.plan
     if len(plan.shares) == 1:  # Another strategy would alter the updates and save no time.

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
+from coterie.coordinator.state.arrival import Arrival
 from coterie.planner.cost.speed_update import OnlineRegression
 from coterie.transport.control.encoding import release_series
 from coterie.transport.control.messages import HEARTBEAT_S, Heartbeat, Hello, TaskReady
@@ -52,6 +53,8 @@ class AgentRecord:
     frozen_digest: str = ""  # see StepProfile
     frozen_bytes: int = 0
     data_s: float | None = None  # see RoundReport
+    keeps_samples: bool = False  # see RoundReport
+    arrival: Arrival = field(default_factory=Arrival)
     is_leaving: bool = False  # it has received SIGTERM, and waits to be dismissed
     # An agent reports the following when it reconnects.
     last_round: int = 0  # the last round that it committed

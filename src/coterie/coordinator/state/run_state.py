@@ -7,6 +7,7 @@ out what is in the outbox.
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Literal
 
@@ -16,7 +17,8 @@ from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import Measurements, PlanningState, uses_server
 from coterie.coordinator.state.progress import RunResults, TrainingProgress
-from coterie.planner.cost.goodput import sizes_to_time
+from coterie.leases import chunk_size
+from coterie.planner.cost.goodput import sizes_to_time, solo_samples_per_s
 from coterie.planner.deterministic import (
     check_deterministic,
     check_owner_strategy,
@@ -33,6 +35,7 @@ from coterie.types import Layout
 from coterie.world import Link, World
 
 PROBE_S = 0.6  # how long agents time their steps
+MAX_PRICED_EPOCHS = 100.0  # assumed for a run without a limit in epochs, steps or minutes
 
 
 class Run(BaseRun):
@@ -126,7 +129,12 @@ class Run(BaseRun):
         """The estimated devices with the links as probed, not corrected by synchronisations."""
         members = self.membership.members.values()
         batch = self.job.batch
-        measured = [m.device.with_data_cost(m.data_s, batch) for m in members if m.device]
+        paid = self._paid_data_fractions()
+        measured = [
+            m.device.with_data_cost(m.data_s, batch, paid.get(m.device.name, 1.0))
+            for m in members
+            if m.device
+        ]
         devices = [self.membership.as_observed(device) for device in measured]
         devices = [self.membership.survey.with_server_link(device) for device in devices]
         names = frozenset(device.name for device in devices)
@@ -151,6 +159,66 @@ class Run(BaseRun):
             num_whole_parts=self.num_whole_parts,
             share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
         )
+
+    def keeps_samples(self, name: str) -> bool:
+        """Return whether local steps lease an agent mostly the samples that it has received."""
+        member = self.membership.members.get(name)
+        has_own_order = self.job.script or self.job.deterministic or len(self.task_sources) > 1
+        return member is not None and member.keeps_samples and not has_own_order
+
+    def _paid_data_fractions(self) -> dict[str, float]:
+        """Return which fraction of its further samples each agent that keeps them must receive."""
+        members = self.membership.members
+        keepers = [name for name in members if members[name].device and self.keeps_samples(name)]
+        if not keepers:
+            return {}
+        speeds = self._solo_speeds()
+        total_per_s = sum(speeds.values())
+        num_train = self.progress.ledger.num_train
+        num_epochs = max(1.0, self._num_epochs_left(total_per_s))
+        fractions = {}
+        for name in keepers:
+            num_held = len(members[name].arrival.held) * chunk_size(num_train)
+            num_needed = num_train * speeds[name] / total_per_s
+            fractions[name] = max(0.0, 1 - num_held / num_needed) / num_epochs
+        return fractions
+
+    def _solo_speeds(self) -> dict[str, float]:
+        members = self.membership.members.items()
+        return {n: solo_samples_per_s(m.device, self.job.batch) for n, m in members if m.device}
+
+    def _num_epochs_left(self, samples_per_s: float) -> float:
+        num_train = self.progress.ledger.num_train
+        epochs_per_unit = {
+            "epochs": 1.0,
+            "steps": self.job.batch / num_train,
+            "minutes": 60 * samples_per_s / num_train,
+        }
+        left = (
+            (self.job.until.get(unit, math.inf) - done) * epochs_per_unit[unit]
+            for unit, done in self.done().items()
+        )
+        return min(MAX_PRICED_EPOCHS, *left)
+
+    @property
+    def is_data_arriving(self) -> bool:
+        """Whether a transfer of samples distorts what is measured, and will end in time to matter.
+
+        The links and the plan are judged as they are if it lasts for most of the remaining run.
+        """
+        plan = self.planning.plan
+        ledger = self.progress.ledger
+        if plan is None or not ledger.kept_chunks:
+            return False
+        per_s = plan.throughput_per_s
+        left_s = self._num_epochs_left(per_s) * ledger.num_train / per_s
+        for name in filter(self.keeps_samples, plan.shares):
+            arrival = self.membership.members[name].arrival
+            if arrival.began_s is not None:
+                num_missing = len(set(ledger.kept_chunks.get(name, ())) - arrival.held)
+                if num_missing < arrival.chunks_per_s(self.now_s) * left_s / 2:
+                    return True
+        return False
 
     @property
     def elapsed_s(self) -> float:

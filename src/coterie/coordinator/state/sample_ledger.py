@@ -130,6 +130,8 @@ class SampleLedger:
     unlogged_epochs: list[int] = field(default_factory=list)
     num_epochs: int = 0  # complete
     has_unlogged_release: bool = field(default=False, compare=False)
+    anchor_epoch: int | None = None  # see `epoch_order`; it never changes once it is set
+    kept_chunks: Mapping[str, tuple[int, ...]] = field(default_factory=dict)  # by agent
 
     @property
     def is_idle(self) -> bool:
@@ -198,7 +200,7 @@ class SampleLedger:
         grid = sum(shares.values())
         if data_epoch not in self.free and data_epoch >= max_epochs:
             return None
-        free = self.free.get(data_epoch, ((0, self.num_train),))
+        free = self.next_free
         batches = islice(split_at_grid(free, grid), num_rounds * steps_per_sync)
         spans, self.free[data_epoch] = split_spans(free, sum(map(count_positions, batches)))
         rounds = cut_block(spans, shares, steps_per_sync, grid=grid)
@@ -212,7 +214,7 @@ class SampleLedger:
         batch = sum(shares.values())
         if data_epoch not in self.free and data_epoch >= max_epochs:
             return None
-        free = self.free.get(data_epoch, ((0, self.num_train),))
+        free = self.next_free
         num = num_to_take(num_steps * batch, count_positions(free), batch)
         spans, self.free[data_epoch] = split_spans(free, num)
         return self._issue_timed(data_epoch, spans, shares, steps_per_sync)
@@ -236,14 +238,31 @@ class SampleLedger:
         return LeasedBlock(first, self.next_round - 1, data_epoch, spans)
 
     def reassign(self, block: LeasedBlock, rounds: Sequence[Mapping[str, Lease]]) -> LeasedBlock:
-        """Replace the leases of an unsent block by ones with the same samples and sizes.
+        """Replace the leases of an unsent block by ones of the same sizes.
 
-        The returned block lists its positions in the order from which `cut_block` gives these.
+        They may exchange samples for free ones. The returned block lists its positions in the order
+        from which `cut_block` gives these leases.
         """
         for number, leases in enumerate(rounds, start=block.first_round):
-            self.issued[number] = RoundLeases(block.data_epoch, leases)
-        spans = (span for leases in rounds for lease in leases.values() for span in lease.spans)
+            self.issued[number] = replace(self.issued[number], leases=leases)
+        spans = [span for leases in rounds for lease in leases.values() for span in lease.spans]
+        available = merge_spans([*self.free[block.data_epoch], *block.spans])
+        self.free[block.data_epoch] = subtract_spans(available, spans)
         return replace(block, spans=tuple(spans))
+
+    def keep_chunks(self, kept_chunks: Mapping[str, tuple[int, ...]]) -> None:
+        """Record which chunks agents keep. The first call makes the newest epoch the anchor.
+
+        An anchor epoch has the usual order, so no position that was leased changes its meaning.
+        """
+        self.kept_chunks = kept_chunks
+        if self.anchor_epoch is None:
+            self.anchor_epoch = max([self.next_epoch, *self.free])
+
+    @property
+    def next_free(self) -> tuple[Span, ...]:
+        """The free positions of the next epoch."""
+        return self.free.get(self.next_epoch, ((0, self.num_train),))
 
     @property
     def next_epoch(self) -> int:
@@ -371,7 +390,12 @@ class SampleLedger:
             "in_parts": sorted(self.partitioned_epochs),
             "issued": [_round_to_entry(n, r) for n, r in self.issued.items()],
             "provisional": [_round_to_entry(n, r) for n, r in self.provisional.items()],
+            **self._anchor_field(),
+            **({"kept_chunks": self.kept_chunks} if self.kept_chunks else {}),
         }
+
+    def _anchor_field(self) -> dict[str, Any]:
+        return {} if self.anchor_epoch is None else {"anchor_epoch": self.anchor_epoch}
 
     @classmethod
     def from_event(cls, event: Mapping[str, Any]) -> SampleLedger:
@@ -382,6 +406,8 @@ class SampleLedger:
             partitioned_epochs=set(event.get("in_parts", ())),
             issued=dict(map(_entry_to_round, event["issued"])),
             provisional=dict(map(_entry_to_round, event["provisional"])),
+            anchor_epoch=event.get("anchor_epoch"),
+            kept_chunks={name: tuple(own) for name, own in event.get("kept_chunks", {}).items()},
         )
 
     def copy(self) -> SampleLedger:
@@ -401,6 +427,7 @@ class SampleLedger:
             "num_train": self.num_train,
             "free": {str(epoch): [list(span) for span in spans] for epoch, spans in free},
             "in_parts": sorted(self.partitioned_epochs),
+            **self._anchor_field(),
         }
 
     @classmethod
@@ -421,6 +448,7 @@ class SampleLedger:
             free=free,
             partitioned_epochs=set(meta.get("in_parts", ())) & free.keys(),
             num_epochs=num_epochs,
+            anchor_epoch=meta.get("anchor_epoch"),
         )
 
     def replay(self, event: Mapping[str, Any]) -> None:

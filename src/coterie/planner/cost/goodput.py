@@ -112,9 +112,16 @@ def predict(world: World, layout: Layout, strategy: Strategy, shares: Mapping[st
     (3.0, 0.0, 1.0)
     """
     profile = profile_of(strategy, layout)
+    world = world_for(world, strategy)
     return predict_for_cohort(
         profile, cohort_of(with_strategy_memory(world, profile), shares, profile.has_dynamic_steps)
     )
+
+
+def world_for(world: World, strategy: Strategy) -> World:
+    """Return the world with the cost that received samples have under a strategy."""
+    is_local = strategy.has_local_steps and strategy.worker_grouping is None
+    return world.with_kept_samples if is_local else world
 
 
 def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
@@ -192,7 +199,7 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
     >>> shares_for(World(devices, (), 10, 100), Layout(("w",), ((10,),)), recipes.dylu(4))
     {'a': 8, 'b': 2}
     """
-    world = with_strategy_memory(world, profile_of(strategy, layout))
+    world = with_strategy_memory(world_for(world, strategy), profile_of(strategy, layout))
     if are_shares_even(world, strategy):
         return pipeline_shares(world.batch, tuple(device.name for device in world.devices))
     if strategy.has_dynamic_steps:

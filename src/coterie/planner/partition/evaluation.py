@@ -28,6 +28,8 @@ def divide_evaluation(
     if len(bounds) < 3 or output_bytes > MAX_OUTPUT_BYTES or not (world.links and alone_s):
         return {}
     devices = sorted(world.devices, key=lambda d: (d.name != first, d.per_sample_s, d.name))
+    if any(device.data_s is not None for device in devices):
+        devices.sort(key=lambda d: (d.name != first, d.name))  # Each keeps its test samples.
     latency_s = max(link.latency_s for link in world.links)
     # The speeds are in test sets per second. An agent without the data waits for each batch.
     speeds = []

@@ -215,6 +215,7 @@ class GroupRunMeta(_RunMeta):
     num_train: Count
     free: dict[Epoch, list[Annotated[list[Count], Field(min_length=2, max_length=2)]]]
     in_parts: list[Count] = Field(default_factory=list)
+    anchor_epoch: Count | None = None
     loss_sum: float = 0.0  # of `num_summed` samples of the unfinished epoch
     num_summed: Count = 0
     evaluated_epoch: Count = 0

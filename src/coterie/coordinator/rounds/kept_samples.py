@@ -1,0 +1,166 @@
+"""Under local steps, leases each agent that receives its data the samples that it keeps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+
+from coterie.coordinator.state.run_report import log_ledger
+from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state.sample_ledger import LeasedBlock
+from coterie.leases import (
+    Lease,
+    Span,
+    chunk_size,
+    chunk_spans,
+    count_positions,
+    intersect_spans,
+    merge_spans,
+    split_spans,
+)
+from coterie.planner.candidates import steps_on_own_gradients
+from coterie.planner.partition.arriving_data import Supply, supplied_shares
+from coterie.planner.partition.batch_shares import step_s
+from coterie.sync.sample_chunks import KeptChunks, assign_chunks, deal
+from coterie.world import Device
+
+MIN_TRANSFER_S = 1e-6  # of a sample
+RATE_MARGIN = 0.9  # Leasing too few samples costs less than making all agents wait.
+
+
+@dataclass(frozen=True)
+class KeptPlan:
+    """How the next block uses the samples that agents keep."""
+
+    shares: Mapping[str, int]
+    chunks: KeptChunks  # in the order of use, so those that have arrived come first
+    num_usable: Mapping[str, int]  # the chunks that will have arrived, if some are still missing
+    spans: Mapping[str, tuple[Span, ...]]  # the positions of `chunks`
+
+
+def plan_kept_samples(
+    run: Run, shares: Mapping[str, int], num_steps: int, devices: Sequence[Device]
+) -> KeptPlan | None:
+    """Prepare a block of at most `num_steps` steps, or return None if it ignores who keeps what."""
+    ledger = run.progress.ledger
+    names = _assign(run)
+    if not names or ledger.anchor_epoch is None or ledger.next_epoch < ledger.anchor_epoch:
+        return None
+    positions = chunk_spans(ledger.num_train, run.job.seed, ledger.next_epoch, ledger.anchor_epoch)
+    chunks = {}
+    for name in names:
+        held = run.membership.members[name].arrival.held
+        own = ledger.kept_chunks.get(name, ())
+        arrived = sorted(held.intersection(own), key=positions.__getitem__)
+        chunks[name] = (*arrived, *(chunk for chunk in own if chunk not in held))
+    spans = {name: tuple(positions[chunk] for chunk in own) for name, own in chunks.items()}
+    _follow_transfers(run, chunks)
+    plan = KeptPlan(shares, chunks, {}, spans)
+    is_known = shares.keys() == {device.name for device in devices}
+    if run.planning.is_asynchronous or not is_known:  # Asynchronous agents wait for nobody.
+        return plan
+    return _limit_to_arrivals(run, plan, num_steps, devices)
+
+
+def _assign(run: Run) -> list[str]:
+    """Assign chunks to the plan's agents that keep samples, and return their names."""
+    plan, strategy = run.planning.plan, run.planning.strategy
+    ledger = run.progress.ledger
+    assert plan is not None
+    assert strategy is not None
+    shares = {name: share for name, share in plan.shares.items() if run.keeps_samples(name)}
+    if not any(shares.values()) or not steps_on_own_gradients(strategy):
+        return []
+    num_chunks = math.ceil(ledger.num_train / chunk_size(ledger.num_train))
+    kept = assign_chunks(ledger.kept_chunks, shares, sum(plan.shares.values()), num_chunks)
+    if ledger.anchor_epoch is None or kept != ledger.kept_chunks:
+        ledger.keep_chunks(kept)
+        log_ledger(run)
+    return list(shares)
+
+
+def _follow_transfers(run: Run, chunks: KeptChunks) -> None:
+    members = run.membership.members
+    lacking = [n for n, own in chunks.items() if not members[n].arrival.held.issuperset(own)]
+    size = chunk_size(run.progress.ledger.num_train)
+    for name in chunks:
+        member = members[name]
+        if name not in lacking:
+            member.arrival.began_s = None
+        elif member.arrival.began_s is None:  # All transfers share the first machine's link.
+            chunk_s = size * len(lacking) * max(MIN_TRANSFER_S, member.data_s or 0.0)
+            member.arrival.begin(run.now_s, 1 / chunk_s)
+
+
+def _limit_to_arrivals(
+    run: Run, plan: KeptPlan, max_steps: int, devices: Sequence[Device]
+) -> KeptPlan:
+    """Move samples from agents that would have to wait for them to the others."""
+    ledger = run.progress.ledger
+    strategy = run.planning.strategy
+    members = run.membership.members
+    assert strategy is not None
+    # The supplies replace the planner's estimate of what the links cost.
+    devices = [
+        replace(members[each.name].device or each, max_batch=each.max_batch)
+        if each.name in plan.chunks
+        else each
+        for each in devices
+    ]
+    free = ledger.next_free
+    num_steps_left = count_positions(free) / sum(plan.shares.values())
+    num_steps = min(max_steps, num_steps_left)
+    start_s = run.now_s if ledger.is_idle else max(run.now_s, run.progress.busy_until_s)
+
+    def num_arrived(name: str, one_step_s: float) -> int:
+        arrival = members[name].arrival
+        num = len(arrival.held.intersection(plan.chunks[name]))
+        if arrival.began_s is not None:
+            ahead_s = start_s - run.now_s + num_steps * one_step_s
+            num += int(RATE_MARGIN * arrival.chunks_per_s(run.now_s) * ahead_s)
+        return min(num, len(plan.chunks[name]))
+
+    def supply_of(name: str) -> Supply:
+        sizes = (count_positions(intersect_spans([span], free)) for span in plan.spans[name])
+        totals = list(accumulate(sizes, initial=0))
+        most = max(plan.shares[name], int(totals[-1] / num_steps_left))
+
+        def supply(one_step_s: float) -> int:
+            num = num_arrived(name, one_step_s)
+            return (
+                most if num == len(plan.chunks[name]) else min(most, int(totals[num] / num_steps))
+            )
+
+        return supply
+
+    needs_all = strategy.is_timed or strategy.min_members > 1
+    needs_all |= strategy.exchange.required_members() > 1
+    supplies = {name: supply_of(name) for name in plan.chunks}
+    shares = supplied_shares(plan.shares, devices, supplies, needs_all)
+    one_step_s = step_s(shares, devices)
+    usable = {name: num_arrived(name, one_step_s) for name in plan.chunks}
+    run.progress.busy_until_s = start_s + num_steps * one_step_s
+    lacking = {name: num for name, num in usable.items() if num < len(plan.chunks[name])}
+    return replace(plan, shares=shares, num_usable=lacking)
+
+
+def deal_block(run: Run, block: LeasedBlock, plan: KeptPlan) -> LeasedBlock:
+    """Exchange the positions of a block that was just leased for those that its agents keep."""
+    ledger = run.progress.ledger
+    assert run.planning.plan is not None
+    planned = run.planning.plan.shares
+    rounds = [ledger.issued[n].leases for n in range(block.first_round, block.last_round + 1)]
+    sizes = {name: sum(leases[name].num_samples for leases in rounds) for name in plan.shares}
+    later = ledger.free[block.data_epoch]
+    batch = sum(planned.values())
+    num_saved = {name: count_positions(later) * planned[name] // batch for name in plan.spans}
+    queues = deal(merge_spans([*later, *block.spans]), sizes, plan.spans, num_saved)
+
+    def refill(name: str, lease: Lease) -> Lease:
+        spans, queues[name] = split_spans(queues[name], lease.num_samples)
+        return replace(lease, spans=spans)
+
+    dealt = [{name: refill(name, lease) for name, lease in leases.items()} for leases in rounds]
+    return ledger.reassign(block, dealt)
