@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
@@ -13,6 +14,7 @@ Collate = Callable[[list[Any]], Any]
 
 THREAD_DEPTH = 3  # All threads share each batch, so more batches would only take memory.
 MIN_CHUNK_SAMPLES = 4
+THREAD_PREFIX = "coterie-input"
 POLL_S = 0.2  # On Windows, Ctrl-C does not end a wait without a time-out.
 
 
@@ -53,6 +55,11 @@ def reads_in_threads(source: object) -> bool:
     return False
 
 
+def is_worker_thread() -> bool:
+    """Return whether this thread reads ahead, so that no step waits for it yet."""
+    return threading.current_thread().name.startswith(THREAD_PREFIX)
+
+
 def workers_for(dataset: Any, collate: Collate, num_workers: int) -> Workers | None:
     """Return workers that cannot change this dataset's batches, or None if there are none."""
     if reads_in_threads(dataset):
@@ -69,7 +76,7 @@ class ThreadWorkers:
         self._dataset = dataset
         self._collate = collate
         self._num_workers = num_workers
-        self._threads = ThreadPoolExecutor(num_workers, thread_name_prefix="input")
+        self._threads = ThreadPoolExecutor(num_workers, thread_name_prefix=THREAD_PREFIX)
 
     def submit(self, indices: Sequence[int]) -> Pending:
         size = max(MIN_CHUNK_SAMPLES, -(-len(indices) // self._num_workers))
