@@ -16,10 +16,10 @@ from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import Aborted, JobError
 from coterie.leases import Lease
 from coterie.tasks.building.kinds import load_task_data
-from coterie.tasks.sharing.cache import ENTRY_BYTES
 from coterie.tasks.sharing.codec import decode
 from coterie.tasks.sharing.loading import loading_with
 from coterie.tasks.sharing.source import SampleSource
+from coterie.tasks.sharing.storage import ENTRY_BYTES
 from coterie.transport.control import messages
 from coterie.transport.control.channel import Inbox
 from tests.support.coordinator_harness import CoordinatorHarness
@@ -56,9 +56,38 @@ def agent(tmp_path):
             yield agent
 
 
-def test_only_leased_samples_are_prefetched_and_only_into_half_of_the_cache(agent):
+def test_the_whole_lease_is_prefetched_and_nothing_else(agent):
+    order = agent.learner.sample_order
+    fields = {"term": 1, "first_round": 1, "data_epoch": 0, "every": 1, "strategy": ""}
+    agent.learner.task.train.cache.storage.limits.memory_bytes = 1
+    agent.inbox.put(messages.Block(spans=((24, 48),), shares={"a": 4, "pi": 4}, **fields))
+    leased = order.indices(0, [(28, 32), (36, 40), (44, 48)])
+    assert agent.requests.get(timeout=60) == leased
+    agent.execute(effects.AwaitSamples(leased))
+    assert agent.execute(effects.HasSamples(leased))
+    assert not agent.execute(effects.HasSamples(order.indices(0, [(24, 32)])))
+    assert agent.requests.empty()
+
+
+@pytest.mark.parametrize(("bounds", "num"), [({}, 200), ({"a": (40, 200), "pi": (0, 8, 40)}, 40)])
+def test_the_own_part_of_the_test_set_is_prefetched(agent, bounds, num):
+    agent.inbox.put(messages.Evaluate(group_version=1, bounds=bounds))
+    assert agent.requests.get(timeout=60) == list(range(num))
+
+
+def test_the_wait_for_samples_counts_as_a_wait_for_input(agent):
+    before_s, inputs = agent.execute(effects.Now()), agent.learner.inputs
+    inputs.waited_s = 0.0
+    agent.execute(effects.AwaitSamples([50]))
+    assert inputs.waited_s == before_s - agent.execute(effects.Now()) > 0
+
+
+def test_without_a_disk_the_prefetched_samples_take_half_of_the_memory(agent):
     data, order = agent.learner.task.train, agent.learner.sample_order
-    data.cache.limit_bytes = 16 * (data.store.sample_bytes + ENTRY_BYTES)
+    data.store.is_reused = False
+    (storage := data.cache.storage).close()
+    buffer_bytes = 16 * (data.store.sample_bytes + ENTRY_BYTES)
+    storage.limits.memory_bytes = storage.memory_bytes + buffer_bytes
     fields = {"term": 1, "first_round": 1, "data_epoch": 0, "every": 1, "strategy": ""}
     agent.inbox.put(messages.Block(spans=((24, 48),), shares={"a": 4, "pi": 4}, **fields))
     first, second, third = (order.indices(0, [(n, n + 4)]) for n in (28, 36, 44))

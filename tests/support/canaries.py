@@ -110,8 +110,8 @@ class Project:
             monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
         self._samples, provide = SampleSource(), FetchBroker.provide
 
-        def note_service(broker: FetchBroker, service: str, handler: Any) -> None:
-            provide(broker, service, handler)
+        def note_service(broker: FetchBroker, service: str, *given: Any) -> None:
+            provide(broker, service, *given)
             self.services.add(service)
 
         monkeypatch.setattr(FetchBroker, "provide", note_service)

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from collections import namedtuple
 from contextlib import closing
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from PIL import Image
 
-import coterie
 from coterie.errors import JobError, JoinError, UserCodeError
 from coterie.launch.jobs.table_job import table_job
-from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.codec import decode, encode
-from coterie.tasks.sharing.loading import LoadedData, loading_with
+from coterie.tasks.sharing.loading import LoadedData
 from coterie.tasks.sharing.receiver import Receiver, is_remote
-from coterie.tasks.sharing.source import SampleSource
-from tests.support.shared_data import assert_same_training, build, moved, receiving
+from tests.support.shared_data import Link, assert_same_training, build, moved, receiving
 from tests.support.shared_datasets import (
     LINEAR,
     Computed,
@@ -82,39 +78,17 @@ def test_values_keep_their_types():
     assert repr(decode(encode(value))) == repr(value)
 
 
-class Link:
-    """A source and a cache, with the requests between them."""
-
-    def __init__(self):
-        self.source, self.requests = SampleSource(), []
-        self.cache = SampleCache(self.send, 1 << 30)
-        self.receiver = Receiver("pi", self.cache, pytest.fail)
-
-    def send(self, body):
-        if "indices" in (request := decode(body)):
-            self.requests.append(request["indices"].tolist())
-        return self.source.respond(body)
-
-    def share(self, samples, own=lambda: Path("missing.npy").read_bytes()):
-        with loading_with(self.source.load):
-            coterie.shared_dataset("data", lambda: samples)
-        with loading_with(self.receiver.load):
-            return coterie.shared_dataset("data", own)
-
-
 @pytest.fixture
 def link():
-    with closing((made := Link()).cache):
+    with closing(Link()) as made:
         yield made
 
 
-def test_the_cache_evicts_old_samples_and_is_not_changed_by_its_readers(link):
+def test_the_cache_is_not_changed_by_its_readers(link):
     remote = link.share([torch.full((1000,), n) for n in range(9)])
-    link.cache.limit_bytes = 20_000
-    for index in (0, 1, 0, 2, 3, 0):
+    for index in (0, 1, 0):
         assert remote[index].add_(1)[0] == index + 1
-    assert link.requests == [[0], [1], [2], [3], [0]]
-    assert 16_000 < link.cache.num_bytes <= 20_000
+    assert link.requests == [[0], [1]]
 
 
 def test_an_augmentation_with_its_own_generator_is_not_cached(link):

@@ -8,28 +8,41 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from itertools import chain, islice
 from typing import Any
 
 from coterie.agents.group.recovery import Stopped
+from coterie.agents.kept_chunks import ChunkWatch
 from coterie.agents.runtime import effects
 from coterie.config.job import Job
 from coterie.errors import Aborted, JobError, quoted
-from coterie.leases import Lease
+from coterie.leases import Lease, count_positions
 from coterie.machine.compute.memory_limit import own_limit_bytes
 from coterie.machine.limits.resources import memory_available_bytes
-from coterie.tasks.sharing.cache import RemoteBatch, SampleCache
+from coterie.tasks.sharing.cache import REQUEST_BYTES, RemoteBatch, SampleCache
 from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
-from coterie.tasks.sharing.receiver import Receiver, locate_batch
+from coterie.tasks.sharing.receiver import Receiver, locate_batch, locate_test
+from coterie.tasks.sharing.storage import StorageLimits
 from coterie.training.learner import ModelLearner
 from coterie.transport.control.channel import ControlClient
-from coterie.transport.control.messages import Block, DataWarning, RoundReport, StepProfile, Stop
+from coterie.transport.control.messages import (
+    Block,
+    DataWarning,
+    Evaluate,
+    RoundReport,
+    StepProfile,
+    Stop,
+)
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE
 
 Execute = Callable[[Any], Any]
 DEFAULT_CACHE_BYTES = 1 << 30
 DEFAULT_MEMORY_FRACTION = 0.1
+DEFAULT_SPILL_BYTES = 32 << 20  # The system's page cache keeps the rest in memory while it is free.
 NUM_KEPT_BLOCKS = 4  # more than the coordinator issues in advance
+PLANNED_BATCH = 128  # samples of a chunk, which may be much larger than a request should be
+MIN_PLANNED_SAMPLES, MAX_PLANNED_SAMPLES = 1 << 15, 1 << 20  # Each block renews the plan.
 NUM_SPREAD = 64  # indices that estimate how often a task reads each of its datasets
 
 
@@ -47,7 +60,8 @@ def data_access(
         with loading_with(_read_or_explain if may_read else lambda key, read: _refuse_read()):
             yield execute
         return
-    feed = DataFeed(job.get("data_cache"), name, client, connect, execute)
+    limits = _limits(job.get("data_cache"), bool(job.get("keep_samples")))
+    feed = DataFeed(limits, name, client, connect, execute)
 
     def load(key: str, read: Read) -> LoadedData:
         return feed.receiver.load(key, read if may_read else _refuse_read)
@@ -66,15 +80,18 @@ def rank_data_access(
     def send(body: bytes) -> bytes:
         return connection_of(os.getpid()).request(SAMPLES_SERVICE, body).result()
 
-    cache = SampleCache(send, _cache_bytes(job.data_cache), lambda: None)
+    cache = SampleCache(send, _limits(job.data_cache, job.keep_samples))
     load = Receiver(name, cache, warn).load if job.share_data else _read_or_explain
     with closing(cache), loading_with(load):
         yield
 
 
-def _cache_bytes(limit_bytes: int | None) -> int:
+def _limits(cache_bytes: int | None, keeps_samples: bool) -> StorageLimits:
+    if cache_bytes:
+        return StorageLimits(cache_bytes, keeps_samples=keeps_samples)
     memory_bytes = own_limit_bytes() or memory_available_bytes()
-    return limit_bytes or min(DEFAULT_CACHE_BYTES, int(DEFAULT_MEMORY_FRACTION * memory_bytes))
+    default_bytes = min(DEFAULT_CACHE_BYTES, int(DEFAULT_MEMORY_FRACTION * memory_bytes))
+    return StorageLimits(default_bytes, DEFAULT_SPILL_BYTES, keeps_samples)
 
 
 def _refuse_read() -> LoadedData:
@@ -97,7 +114,7 @@ class DataFeed:
 
     def __init__(
         self,
-        limit_bytes: int | None,
+        limits: StorageLimits,
         name: str,
         client: ControlClient,
         connect: Callable[[], FetchClient],
@@ -108,17 +125,22 @@ class DataFeed:
         self._connect = connect
         self._execute = execute
         self._connections = {os.getpid(): connect()}  # A forked process needs its own.
-        self._cache = SampleCache(self._send, _cache_bytes(limit_bytes), self._check_stop)
+        self._cache = SampleCache(self._send, limits, self._check_stop)
         self.receiver = Receiver(name, self._cache, lambda t: client.send(DataWarning(text=t)))
         self._learner: ModelLearner | None = None
         self._spread: list[RemoteBatch] = []
         self._blocks: deque[Block] = deque(maxlen=NUM_KEPT_BLOCKS)
+        self._watch: ChunkWatch | None = None
         self._stop: Stop | None = None
         self._is_loading = False  # whether the source is still reading its data
         client.inbox.observe = self._observe
 
     def close(self) -> None:
         """Disconnect from the source."""
+        if self._watch is not None:
+            self._watch.close()
+        if self._learner is not None:
+            self._learner.inputs.await_samples = None
         self._cache.close()
         self._connections[os.getpid()].close()
 
@@ -138,20 +160,33 @@ class DataFeed:
             case effects.AwaitSamples(indices):
                 return self._await(indices)
             case effects.HasSamples(indices):
-                return all(self._cache.holds(*batch) for batch in self._locate(indices))
+                return self._holds(indices)
             case effects.SendMessage(StepProfile() | RoundReport() as message) if self._spread:
                 cost_s = self._cost_s(should_probe=isinstance(message, StepProfile))
-                effect = effects.SendMessage(message.model_copy(update={"data_s": cost_s}))
+                fields = {"data_s": cost_s, "keeps_samples": self._can_keep()}
+                effect = effects.SendMessage(message.model_copy(update=fields))
         return self._execute(effect)
 
     def _start(self, learner: ModelLearner) -> None:
         self._learner, num = learner, learner.task.num_train
         self._spread = self._locate([num * at // NUM_SPREAD for at in range(NUM_SPREAD)])
+        # If a step waited for workers that wait for the link, it would count as a slow step.
+        learner.inputs.await_samples = self._wait
 
     def _cost_s(self, should_probe: bool) -> float:
         for store, _ in self._spread if should_probe else ():
             self._cache.probe(store)
         return sum(store.cost_s * len(indices) for store, indices in self._spread) / NUM_SPREAD
+
+    def _can_keep(self) -> bool:
+        stores = [store for store, _ in self._spread]
+        if any(store.varies or not store.is_reused for store in stores):
+            return False
+        has_all = self._watch is not None and not any(self._watch.missing())
+        return has_all or all(self._cache.storage.has_room(each, REQUEST_BYTES) for each in stores)
+
+    def _holds(self, indices: Sequence[int]) -> bool:
+        return all(self._cache.holds(*batch) for batch in self._locate(indices))
 
     def _locate(self, indices: Sequence[int]) -> list[RemoteBatch]:
         assert self._learner is not None
@@ -161,9 +196,35 @@ class DataFeed:
         """Prefetch samples once they are assigned to this agent, and remember a Stop message."""
         if isinstance(message, Stop):
             self._stop = message
+        elif isinstance(message, Evaluate) and self._learner and not self._learner.setup.user_loop:
+            located = locate_test(self._learner.task, message.bounds.get(self._name, ()))
+            self._cache.plan(((each.store, rows) for each, rows in located), is_next=True)
         elif isinstance(message, Block) and self._learner and not self._learner.setup.user_loop:
             self._blocks.append(message)
-            self._cache.plan(self._leased_batches(self._learner, message))
+            if self._name in message.chunks:
+                self._keep_chunks(self._learner, message)
+            elif self._name in message.shares:
+                self._cache.plan(self._leased_batches(self._learner, message))
+
+    def _keep_chunks(self, learner: ModelLearner, block: Block) -> None:
+        """Fetch the leased samples that are missing, and then the rest of this agent's chunks."""
+        assert block.anchor_epoch is not None
+        if self._watch is None:
+            order = learner.sample_order
+            self._watch = ChunkWatch(order, block.anchor_epoch, self._holds, self._client.send)
+        self._watch.wanted = block.chunks[self._name]
+        blocks = [each for each in self._blocks if each.term == block.term]
+        leased = (batch for each in blocks for batch in self._leased_batches(learner, each))
+        self._cache.plan(chain(leased, self._missing_chunks(block)), replaces=True)
+
+    def _missing_chunks(self, block: Block) -> Iterator[RemoteBatch]:
+        """Yield enough of the missing chunks to keep the link busy until the next block."""
+        if self._watch is None or self._name not in block.chunks:
+            return
+        num = min(MAX_PLANNED_SAMPLES, max(MIN_PLANNED_SAMPLES, 2 * count_positions(block.spans)))
+        indices = list(islice(chain.from_iterable(own for _, own in self._watch.missing()), num))
+        for start in range(0, len(indices), PLANNED_BATCH):
+            yield from self._locate(indices[start : start + PLANNED_BATCH])
 
     def _leased_batches(self, learner: ModelLearner, block: Block) -> Iterator[RemoteBatch]:
         order = learner.sample_order
@@ -178,6 +239,7 @@ class DataFeed:
         for later in self._blocks.copy():
             if (later.term, later.first_round) > (block.term, block.first_round):
                 yield from self._leased_batches(self._learner, later)
+        yield from self._missing_chunks(block)
 
     def _await(self, indices: Sequence[int]) -> None:
         def check() -> None:
@@ -185,19 +247,26 @@ class DataFeed:
                 raise Aborted("a new membership was announced")
 
         self._client.computing_since_s = time.monotonic()  # The source's dataset may hang.
+        before_s = self._cache.waited_s
         try:
-            for store, rows in self._locate(indices):
-                self._cache.load(store, rows, check)
+            self._wait(indices, check)
         finally:
+            assert self._learner is not None
+            self._learner.inputs.waited_s += self._cache.waited_s - before_s
             self._client.computing_since_s = None
+
+    def _wait(self, indices: Sequence[int], check: Callable[[], None] = lambda: None) -> None:
+        for store, rows in self._locate(indices):
+            self._cache.wait(store, rows, check)
 
     def _check_stop(self) -> None:
         is_connected = self._client.is_connected
         if self._stop is not None and (self._stop.at_once or not is_connected):
             raise Stopped(self._stop)
+        now_s = time.monotonic()
         # An agent that waits for a restarting source or coordinator is not stuck.
         if (self._is_loading or not is_connected) and self._client.computing_since_s is not None:
-            self._client.computing_since_s = time.monotonic()
+            self._client.computing_since_s = now_s
 
     def _send(self, body: bytes) -> bytes:
         if os.getpid() not in self._connections:

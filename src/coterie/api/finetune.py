@@ -82,6 +82,7 @@ class Options(TypedDict, total=False):
     exact: bool
     invite: bool
     share_data: bool
+    keep_samples: bool
     backup_on: str
     encrypt: bool
     dashboard: bool
@@ -107,8 +108,8 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
             `steps`, `lora`, `full`, `batch`, `lr`, `max_length`, `seed`, `bits`, `teacher_bits`,
             `group_size`, `max_new_tokens`, `temperature`, `kl_penalty`, `skip_cut_off`,
             `trust_remote_code`, `agents`, `stages`, `memory`, `speeds`, `strategy`, `exact`,
-            `invite`, `share_data`, `backup_on`, `encrypt`, `dashboard` and `runs`. An option that
-            is None has its default.
+            `invite`, `share_data`, `keep_samples`, `backup_on`, `encrypt`, `dashboard` and `runs`.
+            An option that is None has its default.
 
     Keyword Args:
         validation: The fraction of the records to hold out, or records in any form of `data`.

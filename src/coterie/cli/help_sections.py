@@ -32,7 +32,8 @@ OTHERS = "More options"
 _TRAINING = {
     "Several agents": "agents device strategy exact ranks script-mode restore-from stages memory "
     "speeds",
-    "Other machines": "invite listen engine share-data backup-on no-encrypt key-minutes keys",
+    "Other machines": "invite listen engine share-data keep-samples backup-on no-encrypt "
+    "key-minutes keys",
     "Resuming": "resume resume-from continue",
 }
 _DATA = (

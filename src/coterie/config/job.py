@@ -337,8 +337,12 @@ class Job(JobSection):
     """Whether to send samples to agents on other machines that lack the data. By default, samples
     are sent only in a pool, or if the run is started with `--invite`."""
     data_cache: Size | None = None
-    """The memory in which an agent keeps the samples that it has received, such as `4GB`. The
-    default is a tenth of its free memory, but at most 1 GiB."""
+    """The memory for the samples that an agent receives, such as `4GB`. Half of it is reserved for
+    prefetching, and samples beyond the other half go to its disk. By default, those beyond 32 MiB
+    go to the disk, and the limit is a tenth of the free memory, but at most 1 GiB."""
+    keep_samples: Flag = False
+    """Whether machines may keep the samples that they receive after the run, for later runs on the
+    same data. By default, the samples disappear with the run."""
     checkpoint_every_s: Positive | Literal["auto"] = "auto"
     """The seconds between checkpoints. `auto` balances the cost of saving against the work that a
     failure would lose."""

@@ -82,6 +82,7 @@ class TrainOptions(RunOptions, total=False):
     listen: str
     keys_folder: str
     share_data: bool
+    keep_samples: bool
     data_cache: int | str
     encrypt: bool
     backup_on: str
@@ -115,8 +116,8 @@ def train(
         **options: The keyword arguments below, and these keys of the job file: `name`, `seed`,
             `agents`, `strategy`, `exact`, `deterministic`, `score_every`, `best`,
             `checkpoint_every_s`, `keep_checkpoints`, `track`, `knowledge`, `engine`, `listen`,
-            `keys_folder`, `share_data`, `data_cache`, `encrypt`, `backup_on`, `baselines`,
-            `drill` and `root`. An option that is None has its default.
+            `keys_folder`, `share_data`, `keep_samples`, `data_cache`, `encrypt`, `backup_on`,
+            `baselines`, `drill` and `root`. An option that is None has its default.
 
     Keyword Args:
         scheduler: A function that creates a learning-rate scheduler from the optimizer.

@@ -223,6 +223,11 @@ class LanguageModel:
         return True
 
     @property
+    def test_samples(self) -> Any:
+        """The validation examples, which an agent may have to receive before it evaluates."""
+        return self._validation
+
+    @property
     def num_test(self) -> int:
         """The number of validation examples."""
         return len(self._validation)

@@ -33,6 +33,10 @@ REFUSES_CODE = (
     "Without --accept-code, this machine runs only built-in tasks and code of which it has a copy. "
     "To take it back for a while, run: coterie pause"
 )
+STORES_SAMPLES = (
+    "Runs may store samples on this machine's disk, where its other users cannot read them. They "
+    "disappear with the run, unless its owner passes --keep-samples. `coterie cache` lists those."
+)
 
 
 def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
@@ -98,6 +102,7 @@ def pair(text: str, at: str, name: str, waits: bool, arguments: list[str], **rul
     )
     print(f"Paired with {grant.pairing.peer.name}. After a reboot, run: coterie join --stay")
     print(ACCEPTS_CODE if "--accept-code" in arguments else REFUSES_CODE)
+    print(STORES_SAMPLES)
 
 
 def _redeem(code: Code, at: str, request: Request, waits: bool) -> tuple[str, Grant]:

@@ -59,6 +59,14 @@ class MachineOptions:
             show_default=False,
         ),
     ] = None
+    keep_samples: Annotated[
+        bool,
+        typer.Option(
+            "--keep-samples",
+            help="Let machines keep the samples that they receive, for later runs on the same "
+            "data. By default, the samples disappear with the run.",
+        ),
+    ] = False
     backup_on: Annotated[
         str | None,
         typer.Option(

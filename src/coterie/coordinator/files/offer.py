@@ -14,6 +14,8 @@ from coterie.coordinator.files.models import ModelOffer
 from coterie.runs.log.event_text import printable
 
 MAX_LISTED_NAMES = 8  # in one line of the summary
+TEMPORARY_SAMPLES = ", which they store privately and delete when the run ends"
+KEPT_SAMPLES = ", which they store privately and keep after the run"
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,7 @@ class RunOffer:
     ships_code: bool = False
     models: ModelOffer = field(default_factory=ModelOffer)
     shares_samples: bool = False
+    samples_on_disk: str = ""  # for how long they may stay on another machine's disk, in words
     backup_on: str | None = None
     backup_data: Mapping[str, list[str]] = field(default_factory=dict)  # by job key
     shares_written_files: bool = False
@@ -41,6 +44,7 @@ class RunOffer:
             ships_code=job.agents.ship,
             models=ModelOffer.of(job),
             shares_samples=bool(job.share_data) and not isinstance(job.task, ReinforcementSpec),
+            samples_on_disk=KEPT_SAMPLES if job.keep_samples else TEMPORARY_SAMPLES,
             backup_on=job.backup_on,
             backup_data=data_paths(job) if job.backup_on and job.share_data else {},
             shares_written_files=job.script is not None,
@@ -51,7 +55,9 @@ class RunOffer:
         """Return the offer of a split model or of post-training, whose agents read no data."""
         state = "the job's settings, and the weights and the training state of their layers"
         models = _models_for_stages(job, needs_whole=job.backup_on is not None)
-        return replace(cls.of(job), state=state, models=models, shares_samples=True)
+        return replace(
+            cls.of(job), state=state, models=models, shares_samples=True, samples_on_disk=""
+        )
 
     @classmethod
     def of_server(cls, job: Job | None, ships_code: bool, models: ModelOffer | None) -> RunOffer:
@@ -79,7 +85,7 @@ class RunOffer:
         if self.code and self.models.names:
             yield f"any {'other ' * bool(models)}pretrained model that the code names"
         if self.shares_samples:
-            yield "the samples of the data"
+            yield f"the samples of the data{self.samples_on_disk}"
         if self.shares_written_files:
             yield "the files that the script writes below the project folder"
         if self.backup_on is not None:

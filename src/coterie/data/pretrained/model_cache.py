@@ -5,6 +5,7 @@ weights/HASH/    the tensors of a split model
 rounded/HASH/    the weights of a model in 8 or 4 bits
 tokens/HASH/     tokenized fine-tuning data
 images/SIZE/     decoded and resized images
+samples/HASH/    received samples, if their owner allows keeping them
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ LAYERS = "weights"
 ROUNDED = "rounded"
 TOKENS = "tokens"
 IMAGES = "images"
+SAMPLES = "samples"
 NAME_FILE = ".name"
 DISK_REMEDY = (
     "Free some space, for example with `coterie cache clear`, or set HF_ASSETS_CACHE to another "
@@ -106,7 +108,7 @@ class CachedModel:
 def cached_models() -> list[CachedModel]:
     """List the cache, the most recently used model first."""
     folders: dict[str, list[Path]] = {}
-    for kind in (MODELS, LAYERS, ROUNDED, TOKENS, IMAGES):
+    for kind in (MODELS, LAYERS, ROUNDED, TOKENS, IMAGES, SAMPLES):
         for folder in filter(Path.is_dir, (cache_folder() / kind).glob("*")):
             file = folder / NAME_FILE
             name = file.read_text(encoding="utf-8", errors="replace") if file.exists() else ""

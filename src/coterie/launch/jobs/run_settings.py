@@ -18,6 +18,7 @@ class RunSettings:
 
     invite: bool = False
     share_data: bool | None = None
+    keep_samples: bool = False
     backup_on: str | None = None
     encrypt: bool = True
     epochs: float | None = None
@@ -47,6 +48,7 @@ class RunSettings:
         agents = len(speeds) if speeds is not None and self.agents is None else self.agents
         keys = {
             "share_data": self.share_data,
+            "keep_samples": self.keep_samples or None,
             "backup_on": self.backup_on,
             "encrypt": None if self.encrypt else False,
             "until.epochs": self.epochs,

@@ -6,12 +6,15 @@ coordinator. With a third argument, its input is a socket, which also carries th
 
 from __future__ import annotations
 
+import math
 import os
 import runpy
 import signal
 import sys
+import threading
 import traceback
-from typing import IO, NoReturn
+from queue import PriorityQueue
+from typing import IO, NamedTuple, NoReturn
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -20,17 +23,19 @@ from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.config.job import Job, load_job
 from coterie.errors import quoted
 from coterie.machine.console.standard_streams import take_input, take_output
+from coterie.machine.limits.resources import granted_cores
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.scripts.user_loop.api import current_agent
 from coterie.scripts.user_loop.main_module import as_main
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
 from coterie.tasks.building.kinds import load_task_data
 from coterie.tasks.datasets.passes import get_rng_states, set_rng_states
-from coterie.tasks.sharing.codec import decode
+from coterie.tasks.sharing.codec import decode, encode
 from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
 from coterie.tasks.sharing.source import SampleSource
-from coterie.transport.fetch.source_pipe import read_message, write_message
+from coterie.transport.fetch.source_pipe import LOADED, read_message, write_message
 
+MAX_THREADS = 8
 TOO_LATE = (
     "Move every call of `coterie.shared_dataset` before `coterie.join()`, `init_process_group()` "
     "and any training."
@@ -41,26 +46,72 @@ class _TrainingBegan(BaseException):
     """Ends a script, even if it catches exceptions."""
 
 
-class SourceServer:
-    """Responds to the requests in a pipe."""
+class _Request(NamedTuple):
+    is_prefetch: bool  # Requests that a step waits for go first.
+    number: int
+    key: str
+    body: bytes
 
-    def __init__(self, requests: IO[bytes], responses: IO[bytes]) -> None:
+
+_END = _Request(False, LOADED, "", b"")
+
+
+class SourceServer:
+    """Responds to the requests in a pipe. Users' datasets are read only by the calling thread."""
+
+    def __init__(self, requests: IO[bytes], responses: IO[bytes], num_threads: int) -> None:
         self.source = SampleSource()
         self._requests = requests
         self._responses = responses
-        self._request: bytes | None = None  # received, but not yet responded to
+        self._num_threads = num_threads
+        self._writing = threading.Lock()
+        self._has_started = False
+        self._in_order = PriorityQueue[_Request]()
+        self._in_threads = PriorityQueue[_Request]()
 
     def serve(self, is_complete: bool) -> None:
-        """Serve until data is requested that may still be loaded, or exit once the pipe closes."""
-        if self._request is None:
-            write_message(self._responses, b"")  # The coordinator waits for this message.
-            self._request = read_message(self._requests)
-        while self._request is not None:
-            if not is_complete and decode(self._request)["key"] not in self.source.descriptions:
+        """Serve until data is requested that may still be loaded, or until the pipe closes."""
+        if not self._has_started:
+            self._has_started = True
+            self._send(LOADED, b"")
+            for work in (self._receive, *[self._serve_in_thread] * self._num_threads):
+                threading.Thread(target=work, daemon=True).start()
+        while (request := self._in_order.get()) is not _END:
+            if not is_complete and request.key not in self.source.descriptions:
+                self._in_order.put(request)
                 return
-            write_message(self._responses, self.source.respond(self._request))
-            self._request = read_message(self._requests)
+            self._send(request.number, self.source.respond(request.body))
         os._exit(0)
+
+    def _receive(self) -> None:
+        try:
+            while (message := read_message(self._requests)) is not None:
+                self._enqueue(*message)
+        finally:
+            self._in_order.put(_END)
+
+    def _enqueue(self, number: int, body: bytes) -> None:
+        try:
+            fields = decode(body)
+            request = _Request(bool(fields.get("is_prefetch")), number, str(fields["key"]), body)
+            allows_threads = self.source.allows_threads(fields)
+        except Exception as error:
+            self._send(number, encode({"error": f"The request is invalid: {quoted(error)}"}))
+        else:
+            (self._in_threads if allows_threads else self._in_order).put(request)
+
+    def _serve_in_thread(self) -> None:
+        try:
+            while True:
+                request = self._in_threads.get()
+                self._send(request.number, self.source.respond(request.body))
+        finally:  # The coordinator restarts this process, and repeats its requests.
+            traceback.print_exc()
+            os._exit(1)
+
+    def _send(self, number: int, response: bytes) -> None:
+        with self._writing:
+            write_message(self._responses, number, response)
 
     def load_and_serve(self, key: str, read: Read) -> LoadedData:
         """Pause a script after it has created a dataset, until an agent needs a later one."""
@@ -91,7 +142,8 @@ def main(job_file: str, coordinator_pid: str, has_socket: str = "") -> None:
         signal.signal(number, lambda *_: None)
     requests = take_input()
     responses = os.dup(requests) if has_socket else take_output()
-    server = SourceServer(os.fdopen(requests, "rb"), os.fdopen(responses, "wb"))
+    num_threads = min(MAX_THREADS, math.ceil(granted_cores()))
+    server = SourceServer(os.fdopen(requests, "rb"), os.fdopen(responses, "wb"), num_threads)
     torch.set_flush_denormal(True)  # as agents do
     inherit_backup_models()
     job = load_job(job_file)

@@ -60,6 +60,7 @@ class InputPipeline:
     def __init__(self, device: torch.device | str = CPU) -> None:
         self.device = torch.device(device)
         self.waited_s = 0.0  # the time in which the device has waited for its batches
+        self.await_samples: Callable[[Indices], None] | None = None  # if they come from elsewhere
         self._clock = IdleClock(self.device)
         self._began_s = 0.0  # when the first batch was read
         self._num_batches = 0
@@ -81,6 +82,8 @@ class InputPipeline:
         self._num_batches += 1
         self._clock.start()
         try:
+            if self.await_samples is not None:
+                self.await_samples(indices)
             with _active(_Read(self, indices, lambda: self._after(indices), os.getpid())):
                 yield
         finally:

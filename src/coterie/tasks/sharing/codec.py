@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import hashlib
 import json
 from collections.abc import Mapping
 from typing import Any
@@ -34,6 +35,34 @@ def decode(data: bytes) -> Any:
     """Decode a value into new memory, which the caller may modify."""
     start = LENGTH_BYTES + int.from_bytes(data[:LENGTH_BYTES])
     return _rebuild(json.loads(data[LENGTH_BYTES:start].decode()), memoryview(data)[start:])
+
+
+def digest_of(data: bytes) -> bytes:
+    """Return the digest by which two machines compare an encoded sample."""
+    return hashlib.sha256(data).digest()
+
+
+def find_image(data: bytes) -> tuple[int, list[int]] | None:
+    """Return the position and the shape of the largest 3D tensor or array of bytes in a value.
+
+    >>> find_image(encode([torch.ones(1), torch.ones(3, 2, 2, dtype=torch.uint8)]))
+    (86, [3, 2, 2])
+    """
+    images: list[tuple[int, int, list[int]]] = []
+
+    def visit(described: dict[str, Any]) -> None:
+        match described.get("tensor") or described.get("array"):
+            case [start, stop, "torch.uint8" | "|u1", [_, _, _] as shape]:
+                images.append((stop - start, start, shape))
+
+    header_end = LENGTH_BYTES + int.from_bytes(data[:LENGTH_BYTES])
+    header = data[LENGTH_BYTES:header_end]
+    if b'"torch.uint8"' in header or b'"|u1"' in header:  # Parsing a list of tokens takes time.
+        json.loads(header, object_hook=visit)
+    if not images:
+        return None
+    _, start, shape = max(images)
+    return header_end + start, shape
 
 
 def raw_bytes(tensor: Tensor) -> np.ndarray[Any, Any]:

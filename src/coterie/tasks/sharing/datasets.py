@@ -15,8 +15,9 @@ from coterie.errors import JobError
 from coterie.tasks.datasets.columns import BatchedDataset, ColumnDataset
 from coterie.tasks.datasets.passes import Streamed, Transformed
 from coterie.tasks.multi_task.tables import Table
-from coterie.tasks.sharing.cache import RemoteStore, SampleCache
+from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.codec import decode, to_tensor
+from coterie.tasks.sharing.link import RemoteStore
 
 RECEIVED = "This agent receives the dataset from another machine"
 
@@ -33,8 +34,14 @@ class RemoteSamples(Dataset[Any]):
     ) -> None:
         num, size, varies = (description[n] for n in ("num_samples", "sample_bytes", "varies"))
         store = RemoteStore(address, num, size, varies, not isinstance(self, _EpochNumbered))
+        cache.storage.add_store(store, description["digest"])
         attributes = {name: decode(data) for name, data in description["attributes"].items()}
         vars(self).update(attributes, cache=cache, store=store, description=description)
+
+    @property
+    def reads_in_threads(self) -> bool:
+        """Whether workers may read ahead. Random samples use this machine's generators."""
+        return not self.store.varies
 
     def __len__(self) -> int:
         return self.store.num_samples

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Sized
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,6 +21,17 @@ from coterie.tasks.sharing.datasets import RemoteSamples, remote_dataset
 from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
 from coterie.tasks.sharing.source import SampleSource
 
+TEMPORARY = (
+    "Received samples may use this machine's disk. Its other users cannot read them, and they "
+    "disappear with the run."
+)
+KEPT = (
+    "Received samples stay on this machine's disk for later runs, and its other users cannot read "
+    "them. To delete them, run: coterie cache clear"
+)
+TEST_NAMES = ("test_samples", "held_out", "test")  # of the attribute that holds a test set
+TEST_BATCH_SIZE = 64  # for prefetching, whatever the size of the evaluated batches
+
 Located = tuple[RemoteSamples, list[int]]
 
 
@@ -32,6 +43,7 @@ class Receiver:
     cache: SampleCache
     warn: Callable[[str], None]
     _script_keys: set[str] = field(default_factory=set)
+    _has_explained: bool = False
 
     def load(self, key: str, read: Read) -> LoadedData:
         """Return the local data if it equals the source's, and otherwise remote datasets."""
@@ -66,11 +78,17 @@ class Receiver:
                 f"The copy of {key} on {self.name} {relation} the first machine's, so {self.name} "
                 "receives the samples from there."
             )
+        self._explain_storage()
         set_rng_states(offered["rng_states"] or states)
         address = {"key": key, "digest": offered["digest"]}
         parts = enumerate(offered["datasets"])
         datasets = [remote_dataset(self.cache, address | {"part": n}, part) for n, part in parts]
         return LoadedData(datasets, offered["summary"], offered["notes"])
+
+    def _explain_storage(self) -> None:
+        if not self._has_explained:
+            self._has_explained = True
+            print(KEPT if self.cache.storage.limits.keeps_samples else TEMPORARY, flush=True)
 
     def _check_unique(self, key: str) -> None:
         if key in self._script_keys:
@@ -96,6 +114,20 @@ def locate_batch(task: Any, indices: Sequence[int]) -> Iterator[Located]:
             yield from locate_batch(task.tasks[source.tasks[0]], rows)
         else:
             yield from locate(source.table.inputs, rows)
+
+
+def locate_test(task: Any, bounds: Sequence[int] = ()) -> Iterator[Located]:
+    """Yield the remote samples of an evaluation in batches: those within `bounds`, or else all."""
+    if isinstance(task, MultiTask):
+        for each in task.tasks.values():
+            yield from locate_test(each)
+        return
+    test = next((getattr(task, name) for name in TEST_NAMES if hasattr(task, name)), None)
+    if not isinstance(test, Sized):
+        return
+    start, stop = (bounds[0], bounds[-1]) if bounds else (0, len(test))
+    for first in range(start, stop, TEST_BATCH_SIZE):
+        yield from locate(test, range(first, min(first + TEST_BATCH_SIZE, stop)))
 
 
 def locate(dataset: Any, indices: Sequence[int]) -> Iterator[Located]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -26,9 +26,11 @@ from coterie.tasks.datasets.passes import (
     set_rng_states,
 )
 from coterie.tasks.datasets.samples import read_samples
+from coterie.tasks.inputs.workers import reads_in_threads
 from coterie.tasks.multi_task.tables import Table
-from coterie.tasks.sharing.codec import decode, encode, raw_bytes
+from coterie.tasks.sharing.codec import decode, digest_of, encode, raw_bytes
 from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
+from coterie.tasks.sharing.packing import pack
 
 NUM_PROBED = 64  # samples that are compared if a dataset is not in memory
 CHECK_EVERY = 16  # One in this many samples is read twice.
@@ -44,6 +46,7 @@ class SampleReader:
     def __init__(self, dataset: Any) -> None:
         self.dataset = dataset
         self.varies = False
+        self.is_thread_safe = reads_in_threads(dataset)
         self._num_read = 0
 
     def describe(self) -> dict[str, Any]:
@@ -92,6 +95,8 @@ class SampleReader:
         """Read samples for a cache, or return None if a cache would freeze their augmentation."""
         if self.varies:
             return None
+        if self.is_thread_safe:  # It draws no random numbers, but another thread may.
+            return self.read(indices)
         before = encode(get_rng_states())
         samples = self.read(indices)
         checked = range(-self._num_read % CHECK_EVERY, len(indices), CHECK_EVERY)
@@ -100,6 +105,10 @@ class SampleReader:
             self.read([indices[at]]) != [samples[at]] for at in checked
         )
         return None if self.varies else samples
+
+    def pack(self, sample: bytes) -> bytes | None:
+        """Return the compact form of a sample, or None if it has none."""
+        return pack(sample)
 
 
 class TensorReader(SampleReader):
@@ -118,6 +127,9 @@ class TensorReader(SampleReader):
         return [row.tobytes() for row in np.hstack([p.reshape(len(indices), -1) for p in parts])]
 
     read_fixed = read
+
+    def pack(self, sample: bytes) -> None:
+        return None
 
 
 class ColumnReader(SampleReader):
@@ -232,6 +244,14 @@ class SampleSource:
         digest = hashlib.sha256(encode([content, data.summary])).hexdigest()
         return {"datasets": parts, "summary": data.summary, "notes": data.notes, "digest": digest}
 
+    def allows_threads(self, request: Mapping[str, Any]) -> bool:
+        """Return whether any thread may respond to a decoded request, beside other threads."""
+        readers = (
+            self._readers.get(request["key"], []) if request["key"] in self.descriptions else []
+        )
+        is_safe = any(n == request.get("part") and r.is_thread_safe for n, r in enumerate(readers))
+        return is_safe and request.get("rng_states") is None
+
     def respond(self, body: bytes) -> bytes:
         """Respond to a request for a description or for samples."""
         request = decode(body)
@@ -248,12 +268,24 @@ class SampleSource:
     def _read(self, request: dict[str, Any]) -> dict[str, Any]:
         reader = self._readers[request["key"]][request["part"]]
         states = request["rng_states"]
+        indices = request["indices"].tolist()
         if states is None:
-            samples = reader.read_fixed(request["indices"].tolist())
+            samples = reader.read_fixed(indices)
         else:  # The augmentation draws the numbers that it would have drawn on the agent.
             set_rng_states(states)
-            samples, states = reader.read(request["indices"].tolist()), get_rng_states()
+            samples, states = reader.read(indices), get_rng_states()
         if samples is None:
             return {"varies": True}
-        sizes = np.array([*map(len, samples)], np.int64)
-        return {"samples": b"".join(samples), "sizes": sizes, "rng_states": states}
+        known = request.get("known", {})  # the digests of what the agent has kept
+        samples = [
+            b"" if index in known and known[index] == digest_of(sample) else sample
+            for index, sample in zip(indices, samples, strict=True)
+        ]
+        packed = [reader.pack(sample) for sample in samples]
+        sent = [compact or sample for compact, sample in zip(packed, samples, strict=True)]
+        return {
+            "samples": b"".join(sent),
+            "sizes": np.array([*map(len, sent)], np.int64),
+            "is_packed": np.array([compact is not None for compact in packed]),
+            "rng_states": states,
+        }

@@ -48,9 +48,9 @@ class FetchBroker(Endpoint):
         forwarder.forward(FETCH, self.address)
         self._thread.start()
 
-    def provide(self, service: str, handler: Handler) -> None:
-        """Respond to the requests for a service one at a time, in a thread of its own."""
-        self._services[service] = handler, ThreadPoolExecutor(1, "fetch-service")
+    def provide(self, service: str, handler: Handler, num_threads: int = 1) -> None:
+        """Respond to the requests for a service in threads of its own, by default one at a time."""
+        self._services[service] = handler, ThreadPoolExecutor(num_threads, "fetch-service")
 
     def _on_message(self) -> None:
         first, head, *body = self._socket.recv_multipart(copy=False)

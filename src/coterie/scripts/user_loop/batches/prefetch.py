@@ -181,7 +181,7 @@ class BatchFetcher:
     def _receive(self, indices: Sequence[int]) -> None:
         """Wait for this batch's remote samples, and request those of the next batch."""
         for dataset, rows in locate(self._samples, indices):
-            dataset.cache.load(dataset.store, rows)
+            dataset.cache.wait(dataset.store, rows)
         for dataset, rows in locate(self._samples, self._likely_next_batch(indices)):
             dataset.cache.plan([(dataset.store, rows)])
 
