@@ -3,6 +3,7 @@
 import io
 import json
 import string
+import threading
 import wave
 from pathlib import Path
 
@@ -16,8 +17,12 @@ import coterie
 from coterie.data.samples.audio import decode_audio
 from coterie.errors import JobError
 from coterie.launch.jobs.image_job import image_job
+from coterie.machine.limits.input_workers import WORKERS_VARIABLE
+from coterie.serving.batch import predictor
 from coterie.serving.http.app import ServingApp
+from coterie.serving.inputs import choose_preprocessing
 from coterie.serving.loading.open import open_model
+from coterie.serving.models import hub_tasks
 from tests.libraries.tiny_models import save_with_words, transformers
 
 pd = pytest.importorskip("pandas")
@@ -279,3 +284,73 @@ def test_an_id_may_have_the_name_of_a_field_of_the_task(capsys):
 def test_a_tagger_says_that_a_pair_gets_no_entities():
     save_bert("Token", ["O", "B-PER"])
     assert "no entities" in post(json={"instances": [["w3", "w4"]]})["warnings"][0]
+
+
+@pytest.fixture
+def watch(monkeypatch):
+    """Records for each call of a function in a job whether a worker has made it."""
+
+    def begin(owner, name):
+        in_worker, function = [], getattr(owner, name)
+        start = predictor.Predictor.__init__
+
+        def watched(*arguments, **options):
+            in_worker.append(threading.current_thread() is not own)
+            return function(*arguments, **options)
+
+        def forget_probes(*arguments):
+            start(*arguments)
+            in_worker.clear()
+
+        monkeypatch.setattr(owner, name, watched)
+        monkeypatch.setattr(predictor.Predictor, "__init__", forget_probes)
+        return in_worker
+
+    own = threading.current_thread()
+    return begin
+
+
+def predict_with_workers(monkeypatch, data, **options):
+    """Predict with workers, after checking that the rows are the same without any."""
+    monkeypatch.setenv(WORKERS_VARIABLE, "0")
+    expected = coterie.predict("model", data, **options)
+    monkeypatch.setenv(WORKERS_VARIABLE, "3")
+    assert coterie.predict("model", data, **options) == expected
+    return expected
+
+
+def test_workers_do_all_the_tokenizing(watch, monkeypatch, capsys):
+    save_bert("Sequence", ["a", "b"])
+    monkeypatch.setattr(predictor, "MAX_ROWS", 4)
+    in_worker = watch(transformers.PreTrainedTokenizerBase, "__call__")
+    texts = [f"w{3 + n % 20} " * (1 + n % 23) for n in range(90)]
+    assert len(predict_with_workers(monkeypatch, table(text=texts))) == len(texts)
+    assert set(in_worker) == {True}
+    num_long = sum(len(text.split()) > 16 for text in texts)
+    assert capsys.readouterr().err.count(f"{num_long - 1} more: The model reads only 16") == 2
+
+
+def test_workers_decode_images_for_a_processor(watch, monkeypatch):
+    config = transformers.ViTConfig(image_size=8, patch_size=4, **SIZES)
+    transformers.ViTForImageClassification(config).save_pretrained("model")
+    processor = transformers.ViTImageProcessor(size={"height": 8, "width": 8})
+    processor.save_pretrained("model")
+    Path("photos").mkdir()
+    for number in range(6):
+        Image.new("RGB", (9, 7), (40 * number, 0, 0)).save(f"photos/{number}.png")
+    decodes = watch(choose_preprocessing, "decode_image")
+    processes = watch(choose_preprocessing, "convert_image")
+    predict_with_workers(monkeypatch, "photos")
+    assert (decodes, processes) == ([True] * 6, [False] * 6)
+
+
+def test_workers_decode_audio(watch, monkeypatch):
+    for part in ctc_parts():
+        part.save_pretrained("model")
+    Path("sounds").mkdir()
+    for number in range(4):
+        samples = np.random.default_rng(number).integers(-9000, 9000, 4000)
+        Path(f"sounds/{number}.wav").write_bytes(as_wav(samples))
+    in_worker = watch(hub_tasks, "decode_audio")
+    predict_with_workers(monkeypatch, "sounds")
+    assert in_worker == [True] * 4

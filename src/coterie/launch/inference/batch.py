@@ -121,7 +121,8 @@ class Batch:
             (done := Future[bytes]()).set_result(result)
             return done
 
-        self.replicas.ready.append(Replica("", predictor.info, submit))
+        read = predictor.reader.read if predictor.reader.has_workers else None
+        self.replicas.ready.append(Replica("", predictor.info, submit, read))
 
     @contextmanager
     def _recording(self, runs: Path, name: str) -> Iterator[RunRecorder]:

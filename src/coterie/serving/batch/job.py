@@ -6,7 +6,7 @@ import heapq
 import time
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,13 +22,16 @@ from coterie.serving.batch.reading import too_many_errors
 from coterie.serving.batch.schedule import CHUNK_S, MAX_GROWTH, Chunk, Load, Schedule
 from coterie.serving.batch.spool import Spool
 from coterie.serving.batch.store import START_AGAIN, Store, digest_of
-from coterie.serving.models.model import NOTICE
+from coterie.serving.models.model import NOTICE, Arrays
 
 TICK_S = 0.5
 # Texts get larger chunks, in which more of them have the same length.
 TEXT_CHUNK_S = 8.0
 TEXT_BYTES = 1024  # for which a model states its `chunk_rows`
 FIRST_SHARE = 8  # A new agent may be slow, so it starts with this fraction of a usual chunk.
+CHUNKS_AHEAD = 2
+
+Read = Callable[[Sequence[Span], Callable[[int, int], Arrays]], bytes]
 
 
 @dataclass(eq=False)
@@ -38,6 +41,7 @@ class Replica:
     name: str  # It is empty for a model in this process.
     model: ModelInfo
     submit: Callable[[int, bytes], Future[bytes]]
+    read: Read | None = None  # It packs the first of several spans, and reads the others ahead.
     is_gone: bool = False
     has_crashed: bool = False
 
@@ -129,7 +133,7 @@ class BatchJob:
             self._follow(replicas, schedule)
             replica: Any
             for replica, chunk in schedule.assign():
-                inputs = pack(self.spool.inputs(chunk.start, chunk.stop))
+                inputs = self._packed(replica, chunk, schedule)
                 self._calls[replica, chunk] = (call := replica.submit(chunk.start, inputs)), inputs
                 call.add_done_callback(replicas.inbox.put)
             replicas.wait()
@@ -140,6 +144,12 @@ class BatchJob:
                 due_s = time.monotonic() + TICK_S
         if len(self.errors) == len(self.spool):
             raise JobError(self.errors[0])
+
+    def _packed(self, replica: Replica, chunk: Chunk, schedule: Schedule) -> bytes:
+        if replica.read is None:
+            return pack(self.spool.inputs(chunk.start, chunk.stop))
+        spans = [(chunk.start, chunk.stop), *schedule.upcoming(replica, CHUNKS_AHEAD)]
+        return replica.read(spans, self.spool.inputs)
 
     def _follow(self, replicas: Replicas, schedule: Schedule) -> None:
         for replica in [*replicas.ready]:

@@ -15,14 +15,17 @@ from coterie.errors import JobError, quoted
 from coterie.machine.compute.device_failure import has_device_failed
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.serving.batch import messages
+from coterie.serving.batch.chunk_reader import ChunkReader, Measure
 from coterie.serving.batch.messages import ModelInfo, Order, Part, count_rows, pack, take, unpack
 from coterie.serving.batch.responder import Responder
 from coterie.serving.inputs.input_forms import input_forms
-from coterie.serving.inputs.preprocessing import as_tensor
+from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import EMBEDDING, NOTICE, SPEECH, Arrays
 from coterie.serving.models.results_model import with_results
 from coterie.serving.rows import batching_warning, predict_rows
+from coterie.tasks.host_inputs import takes_host_inputs
+from coterie.tasks.table_features import text_columns_lengths
 
 MAX_ROWS, MIN_ROWS, IMAGE_ROWS = 256, 16, 32
 CPU_IMAGE_ROWS = 4  # The activations of more images would not fit into a CPU's caches.
@@ -57,6 +60,7 @@ class Predictor:
         if order.is_pooled and getattr(model, "pooled", None):
             model = replace(model.pooled, name=model.name)
         self._model, task = with_results(model), getattr(model, "hub_task", None)
+        self._plain = model
         self._device = device_of(model.module)
         self._kept = {*order.outputs}
         self._responder = Responder(model, order, num_replicas)
@@ -91,8 +95,10 @@ class Predictor:
             model.version,
             "split" if self._device.type == "meta" else self._device.type,
         )
+        self.reader = ChunkReader(model, self._batches)
 
     def close(self) -> None:
+        self.reader.close()
         self._responder.close()
 
     def compute(self, start: int, data: bytes) -> bytes | Coroutine[Any, Any, bytes]:
@@ -108,19 +114,26 @@ class Predictor:
         if self._responder.accepts(inputs):
             return respond()
         rows: list[Arrays | str] = [""] * count_rows(inputs)
-        for batch in self._batches(inputs):
-            for row, result in zip(batch, self._predict(take(inputs, batch)), strict=True):
+        for batch in self.reader.batches(start, data, inputs):
+            results = self._predict(batch.inputs, batch.preprocessing)
+            batch.discard()
+            for row, result in zip(batch.rows, results, strict=True):
                 rows[row] = result
         return finish(rows)
 
-    def _batches(self, inputs: Arrays) -> Sequence[Sequence[int]]:
+    def _batches(self, inputs: Arrays, measure: Measure | None) -> Sequence[Sequence[int]]:
         rows, batching = [*range(count_rows(inputs))], self._model.batching
         size, is_cpu = self.info.chunk_rows, self._device.type == "cpu"
         if batching.obstacle or messages.EXAMPLE in inputs:
             size = len(rows) if batching.is_coupled else 1
         elif self._reads_images and is_cpu:
             size = CPU_IMAGE_ROWS
-        elif measure := getattr(getattr(self._model, "preprocessing", None), "lengths", None):
+        elif messages.ENCODED in inputs and not is_cpu and takes_host_inputs(self._model.module):
+            # On a CPU, the model groups the texts of a batch itself.
+            columns = text_columns_lengths(self.info.encoding, as_tensor(inputs[messages.ENCODED]))
+            lengths = np.sum([own for _, own in columns], axis=0).tolist()
+            return batches_by_length(lengths, *GPU_TOKENS)
+        elif measure:
             try:
                 limit = self._model.preprocessing.max_tokens
                 lengths = [min(each, limit or each) for each in measure(inputs)]
@@ -130,11 +143,18 @@ class Predictor:
                 size = MIN_ROWS
         return [rows[start : start + size] for start in rows[::size]]
 
-    def _predict(self, inputs: Arrays) -> list[Arrays | str]:
-        """Return each row's outputs or error. A batch that fails is halved."""
+    def _predict(
+        self, inputs: Arrays, preprocessing: Preprocessing | None = None
+    ) -> list[Arrays | str]:
+        """Return each row's outputs or error. A batch that fails is halved.
+
+        `preprocessing` replaces that of the model for the whole batch, but not for its halves.
+        """
         size = count_rows(inputs)
         try:
-            outputs = self._outputs({name: each.copy() for name, each in inputs.items()})
+            outputs = self._outputs(
+                {name: each.copy() for name, each in inputs.items()}, preprocessing
+            )
         except Exception as error:
             if self._device.type not in ("cpu", "meta") and has_device_failed(self._device):
                 raise
@@ -152,7 +172,7 @@ class Predictor:
         halves = slice(size // 2), slice(size // 2, size)
         return [row for half in halves for row in self._predict(take(inputs, half))]
 
-    def _outputs(self, inputs: Arrays) -> Arrays:
+    def _outputs(self, inputs: Arrays, preprocessing: Preprocessing | None) -> Arrays:
         model = self._model
         if messages.EXAMPLE in inputs:
             from coterie.llm.training.loss import mean_loss
@@ -161,9 +181,9 @@ class Predictor:
             return {"loss": np.array([mean_loss(module, [*inputs[messages.EXAMPLE]])])}
         if messages.ENCODED in inputs:
             tensor = as_tensor(inputs[messages.ENCODED])
-            model = replace(
-                model, preprocessing=replace(model.preprocessing, prepare=lambda _: tensor)
-            )
+            preprocessing = replace(model.preprocessing, prepare=lambda _: tensor)
+        if preprocessing is not None:
+            model = with_results(replace(self._plain, preprocessing=preprocessing))
         return predict_rows(model, inputs)
 
 

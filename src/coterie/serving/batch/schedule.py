@@ -60,6 +60,22 @@ class Schedule:
         while given := [(key, chunk) for key in self.loads if (chunk := self._take(key))]:
             yield from given
 
+    def upcoming(self, replica: Hashable, num_chunks: int) -> list[Span]:
+        """Return the next chunks of a replica that works alone, on chunks of a fixed size.
+
+        >>> schedule = Schedule([(0, 5), (7, 20)])
+        >>> schedule.loads["own"] = Load(4, 1, adapts=False)
+        >>> schedule.upcoming("own", 3)
+        [(0, 4), (4, 5), (7, 11)]
+        """
+        size = self.loads[replica].chunk_rows
+        spans = (
+            (start, min(start + size, rest.stop))
+            for rest in reversed(self._waiting)
+            for start in range(rest.start, rest.stop, size)
+        )
+        return [*islice(spans, num_chunks)] if self._is_divisible else []
+
     def _take(self, replica: Hashable) -> Chunk | None:
         load = self.loads[replica]
         if len(load.chunks) >= load.max_chunks or any(each.is_suspect for each in load.chunks):

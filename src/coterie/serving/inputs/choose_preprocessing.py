@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import functools
 import sys
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -31,9 +33,11 @@ from coterie.serving.inputs.preprocessing import (
     as_text,
     encode_columns,
     read_tensors,
+    resize_images,
     transform_records,
     transform_samples,
 )
+from coterie.serving.inputs.read_ahead import decoded
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
 from coterie.serving.models.huggingface import (
@@ -49,7 +53,7 @@ from coterie.serving.models.sentence_embeddings import SentenceEncoder, TextSett
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.building.references import resolve_function
 from coterie.tasks.datasets.data_signature import INPUT, find_image_modes, find_transform
-from coterie.tasks.images import prepare_image
+from coterie.tasks.images import finish_images, resize_image
 
 TEXT, TEXT_PAIR = "text", "text_pair"  # as in the pipelines of transformers
 TEXTS = (TensorSpec(INPUT, "BYTES", (-1,), "text"),)
@@ -78,11 +82,11 @@ def choose_preprocessing(
     elif (
         isinstance(source.spec, ImagesSpec) and use.content in (None, "image") and not use.tokenizer
     ):
-        transform = functools.partial(prepare_image, spec=source.spec)
-        content = "image"
-        shape = ()
-        if use.image_mode is None:  # It reads every mode itself.
-            return transform_samples(transform, "image")
+        transform = functools.partial(resize_image, spec=source.spec)
+        if use.image_mode is not None:  # Otherwise, it reads every mode itself.
+            transform = ImageTransform(transform, (use.image_mode,))
+        finish = functools.partial(finish_images, spec=source.spec, maps_B23=None)
+        return resize_images(transform, finish)
     elif signature.content and use.tokenizer is None:
         transform, modes = _transform_of_data(source)
         content = signature.content
@@ -159,18 +163,20 @@ def tokenize_texts(
     if accepts(module, MASK):  # Padding needs a mask, even if training had none.
         names.add(MASK)
     options = {"return_token_type_ids": SEGMENTS in names} if TOKENS in names else {}
+    lock = threading.Lock()
 
     def encode(inputs: Arrays, fits: bool) -> Any:
         first, *second = ([as_text(raw) for raw in each] for each in _text_columns(inputs))
-        return tokenizer(
-            [settings.apply(text) for text in first],
-            *second,
-            padding=fits and len(first) > 1,
-            truncation=fits and max_tokens is not None,
-            max_length=max_tokens if fits else None,
-            verbose=False,
-            **options,
-        )
+        with lock:  # Padding and truncation change the tokenizer's settings.
+            return tokenizer(
+                [settings.apply(text) for text in first],
+                *second,
+                padding=fits and len(first) > 1,
+                truncation=fits and max_tokens is not None,
+                max_length=max_tokens if fits else None,
+                verbose=False,
+                **options,
+            )
 
     def prepare(inputs: Arrays) -> Mapping[str, Tensor]:
         kept = (e for e in encode(inputs, True).items() if e[0] in names or TOKENS not in names)
@@ -179,12 +185,14 @@ def tokenize_texts(
     def lengths(inputs: Arrays) -> list[int]:
         return [*map(len, encode(inputs, False)[TOKENS])]
 
+    texts = Preprocessing(
+        TEXTS, prepare, (), max_tokens, lengths=lengths, tokenizes_in_threads=True
+    )
     if len(columns or ()) == 2:
-        return Preprocessing(PAIRS, prepare, (NAMED_PAIRS,), max_tokens, lengths=lengths)
+        return replace(texts, inputs=PAIRS, other_inputs=(NAMED_PAIRS,))
     if is_encoder:
-        counter = _token_counter(tokenizer, settings)
-        return Preprocessing(TEXTS, prepare, (), max_tokens, count_tokens=counter, lengths=lengths)
-    return Preprocessing(TEXTS, prepare, (PAIRS, NAMED_PAIRS), max_tokens, lengths=lengths)
+        return replace(texts, count_tokens=_token_counter(tokenizer, settings))
+    return replace(texts, other_inputs=(PAIRS, NAMED_PAIRS))
 
 
 def _token_counter(tokenizer: Any, settings: TextSettings) -> Callable[[str], int]:
@@ -224,7 +232,7 @@ def choose_image_inputs(
     mode = use.image_mode or ("L" if is_grey else "RGB")
 
     def process(raw: Any) -> Mapping[str, Tensor]:
-        image = decode_image(raw)
+        image = decoded(decode_image, raw)
         image = convert_image(on_white(image) if hasattr(processor, "on_white") else image, mode)
         # The processor would take the height of a tiny image for its channels.
         layout = {"input_data_format": "channels_last"} if image.height in (1, 3) else {}
@@ -242,4 +250,4 @@ def choose_image_inputs(
             )
         return {name: torch.cat([sample[name] for sample in samples]) for name in samples[0]}
 
-    return Preprocessing(IMAGE_FILES, prepare, (tensors.inputs,))
+    return Preprocessing(IMAGE_FILES, prepare, (tensors.inputs,), decode=decode_image)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
@@ -25,7 +26,9 @@ from coterie.data.features.text_tokens import Tokenize
 from coterie.data.samples.arrays import TensorSpec
 from coterie.data.samples.images import decode_image
 from coterie.errors import JobError, quoted
+from coterie.machine.compute.host_copies import hand_over, stack_for
 from coterie.runs.signature import Signature
+from coterie.serving.inputs.read_ahead import Decode, decoded
 from coterie.serving.models.model import Arrays
 from coterie.tasks.datasets.data_signature import INPUT
 
@@ -44,6 +47,10 @@ class Preprocessing:
     encoding: tuple[ColumnSpec, ...] = ()  # the columns of a table task
     count_tokens: Callable[[str], int] | None = None  # before truncation; safe in any thread
     lengths: Callable[[Arrays], list[int]] | None = None  # each row's tokens before truncation
+    decode: Decode | None = None  # what `prepare` does first with each file; safe in any thread
+    tokenizes_in_threads: bool = False  # whether workers may call `prepare` and `lengths`
+    # Returns the result of `prepare` on a device, to which it copies a more compact form.
+    prepare_on: Callable[[Arrays, torch.device], Any] | None = None
 
 
 def read_tensors(signature: Signature) -> Preprocessing:
@@ -88,15 +95,36 @@ def transform_samples(
         spec = TensorSpec(INPUT, "FP32", (-1, *shape))
 
     def prepare(inputs: Arrays) -> Any:
-        # Decoded images are large, so only one is held at a time.
-        return _transform_all(transform, map(decoders[content], inputs[INPUT]))
+        # Decoded images are large, so each is transformed before the next one is taken.
+        return _transform_all(transform, map(partial(decoded, decoders[content]), inputs[INPUT]))
 
-    return Preprocessing((spec,), prepare)
+    return Preprocessing((spec,), prepare, decode=decode_image if content == "image" else None)
 
 
-def _transform_all(transform: SampleTransform, samples: Iterable[Any]) -> Any:
+def resize_images(
+    resize: Callable[[Any], Tensor], finish: Callable[[Tensor], Tensor]
+) -> Preprocessing:
+    """Return preprocessing whose images stay bytes until `finish` gets a batch on the device."""
+
+    def decode(raw: Any) -> Tensor:
+        return resize(decode_image(raw))
+
+    def prepare_on(inputs: Arrays, device: torch.device) -> Tensor:
+        pixels = _transform_all(partial(decoded, decode), inputs[INPUT], partial(stack_for, device))
+        return finish(hand_over(pixels, device))
+
+    prepare = partial(prepare_on, device=torch.device("cpu"))
+    spec = TensorSpec(INPUT, "BYTES", (-1,), "image")
+    return Preprocessing((spec,), prepare, decode=decode, prepare_on=prepare_on)
+
+
+def _transform_all(
+    transform: SampleTransform,
+    samples: Iterable[Any],
+    collate: Callable[[list[Any]], Any] = default_collate,
+) -> Any:
     try:
-        return default_collate([transform(sample) for sample in samples])
+        return collate([transform(sample) for sample in samples])
     except JobError:
         raise
     except Exception as error:
@@ -138,7 +166,12 @@ def encode_columns(
         values = request_values(request_table(inputs, columns, as_text), inputs, columns)
         return torch.from_numpy(encode(values, columns, tokenize))
 
-    return Preprocessing(input_specs(columns), prepare, encoding=tuple(columns))
+    return Preprocessing(
+        input_specs(columns),
+        prepare,
+        encoding=tuple(columns),
+        tokenizes_in_threads=tokenize is not None,
+    )
 
 
 def as_tensor(array: NDArray[Any] | np.generic) -> Tensor:

@@ -25,6 +25,7 @@ from coterie.data.samples.images import convert_image, decode_image
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_modules import base_model, device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_text
+from coterie.serving.inputs.read_ahead import Decode, decoded
 from coterie.serving.loading.load import say_once
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
@@ -129,6 +130,10 @@ class PipelineTask(HubTask):
     def find(self, raw: Any) -> list[dict[str, Any]]:
         raise NotImplementedError
 
+    def decoder(self) -> Decode | None:
+        """Return the function that decodes each file before the pipeline, in any thread."""
+        return None
+
     def _pipeline(self, kind: str, **parts: Any) -> Any:
         import transformers
 
@@ -174,8 +179,11 @@ class Detection(PipelineTask):
         processor = huggingface.load_image_processor(self.place, ".")
         return self._pipeline("ObjectDetection", image_processor=processor)
 
+    def decoder(self) -> Decode:
+        return decode_image
+
     def find(self, raw: Any) -> list[dict[str, Any]]:
-        image = convert_image(decode_image(raw), "RGB")
+        image = convert_image(decoded(decode_image, raw), "RGB")
         return [*self.pipeline(image, threshold=self.use.min_score)]
 
 
@@ -207,12 +215,19 @@ class Transcription(PipelineTask):
         rows = [*map(self._transcribe, inputs[INPUT], languages)]
         return {name: as_objects(row[name] for row in rows) for name in rows[0]}
 
+    def decoder(self) -> Decode:
+        return self._decode
+
+    def _decode(self, raw: Any) -> Any:
+        return decode_audio(raw, self.pipeline.feature_extractor.sampling_rate)
+
     def _count_pass(self, *_: object) -> None:
         self.num_passes += 1
 
     def _transcribe(self, raw: Any, language: str) -> dict[str, Any]:
         pipeline, config = self.pipeline, self.module.config
-        samples = decode_audio(raw, rate_hz := pipeline.feature_extractor.sampling_rate)
+        samples = decoded(self._decode, raw)
+        rate_hz = pipeline.feature_extractor.sampling_rate
         is_long = (duration_s := len(samples) / rate_hz) > WINDOW_S
         options = self.language_options(language or self.use.language)
         if config.model_type == "whisper":  # It finds the start of each window by its timestamps.

@@ -72,9 +72,13 @@ class TorchModel:
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         with torch.inference_mode():
-            found = name_outputs(
-                call_module(self.module, self.preprocessing.prepare(inputs), self._device)
+            prepare_on = self.preprocessing.prepare_on
+            data = (
+                prepare_on(inputs, self._device)
+                if prepare_on
+                else self.preprocessing.prepare(inputs)
             )
+            found = name_outputs(call_module(self.module, data, self._device))
             outputs = {name: as_array(output) for name, output in found.items()}
         return fit_outputs(outputs, self.outputs, len(next(iter(inputs.values()))))
 
