@@ -28,7 +28,7 @@ from coterie.machine.processes.parent_process import is_alive
 from coterie.tasks.datasets.passes import Streamed, Transformed, seeded_rng
 from coterie.tasks.datasets.samples import gather
 from coterie.tasks.inputs import pipeline, workers
-from coterie.tasks.inputs.processes import process_workers, refusals
+from coterie.tasks.inputs.processes import forks, process_workers, refusals
 from coterie.tasks.inputs.processes.packing import is_same, pack
 from coterie.tasks.inputs.processes.state_watch import global_random_state
 
@@ -156,13 +156,13 @@ def closure(_):
 def hidden_by_a_fork(_):
     def change(dataset):
         dataset.values[LARGE // 2] += 1
-        forks.append(isolated_fork.IsolatedFork(lambda connection, _: connection.recv(1)))
+        others.append(isolated_fork.IsolatedFork(lambda connection, _: connection.recv(1)))
 
-    forks = []
+    others = []
     case = changed_at(
         [7], Samples(lambda s, i: s.values[LARGE // 2], values=np.ones(LARGE)), change
     )
-    return dataclasses.replace(case, effects=lambda: forks.pop().wait())
+    return dataclasses.replace(case, effects=lambda: others.pop().wait())
 
 
 def open_file(folder, read=lambda self, i: (self.file.seek(i * 1000), self.file.read(1)[0])):
@@ -260,6 +260,25 @@ def own_classes(_):
     return Case(Samples(lambda self, i: i), collate=collate)
 
 
+class Forgetful(collections.UserDict):
+    def __getstate__(self):
+        return self.data
+
+    def __setstate__(self, data):
+        self.data = data
+
+
+def forgetful_batch(samples):
+    batch = Forgetful(inputs=torch.tensor(samples))
+    batch.size = len(samples)
+    return batch
+
+
+def with_lock(self, index):
+    with self.lock:
+        return index
+
+
 def augment(value):
     return value + torch.rand(1) + np.random.normal() + random.random()
 
@@ -288,6 +307,8 @@ CASES = {
     "pure": lambda _: Case(Samples(lambda self, i: (torch.full((3,), i), i, f"{i}"))),
     "subset": lambda _: Case(Subset(ConcatDataset([range(9), range(30)]), range(5, 35))),
     "own classes": own_classes,
+    "lossy pickle": lambda _: Case(range(NUM_SAMPLES), collate=forgetful_batch),
+    "lock": lambda _: Case(Samples(with_lock, lock=multiprocessing.Lock())),
     "generator of each sample": lambda _: Case(
         Samples(lambda self, i: np.random.default_rng(i).random(2))
     ),
@@ -486,6 +507,16 @@ def test_workers_survive_ctrl_c_and_are_collected_when_they_are_closed(started):
     train(Case(range(NUM_SAMPLES), before_step=before_step), EPOCH)
     assert (len(children), started[0].num_delivered) == (2, len(EPOCH) - 1)
     wait_until(lambda: not any(map(psutil.pid_exists, children)))
+
+
+def test_no_receiving_thread_outlives_the_interpreter(started):
+    inputs = pipeline.InputPipeline()
+    inputs.expect(EPOCH)
+    with inputs.reading(EPOCH[0]):
+        gather(range(NUM_SAMPLES), EPOCH[0])
+    assert "coterie-relay" in [thread.name for thread in threading.enumerate()]
+    forks._end_all()
+    assert "coterie-relay" not in [thread.name for thread in threading.enumerate()]
 
 
 def test_a_busy_worker_dies_with_its_parent():

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import mmap
 import os
 import signal
 import socket
@@ -21,12 +22,12 @@ from coterie.machine.dependencies.openmp import release_workers
 from coterie.machine.processes.fork_safety import OWN_PROCESS
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.signals import SIGKILL, SIGSEGV, send_signal
-from coterie.machine.processes.written_pages import shared_mappings
+from coterie.machine.processes.written_pages import semaphore_mappings, shared_mappings
 
 # The exit codes of a copy that was stopped before it could have an effect.
 WROTE_FILE, WROTE_SHARED_MEMORY, CONNECTED, STARTED_PROCESS = 25, SIGSEGV, 71, 72
 
-_PROT_READ = 1
+_MAP_FIXED = 0x10
 _STATELESS_DEVICES = ("/dev/null", "/dev/zero", "/dev/random", "/dev/urandom")
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _CODES_BY_EVENT = {
@@ -140,8 +141,10 @@ def _forbid_effects() -> None:
     import resource
 
     libc = ctypes.CDLL(None)
+    for start, stop in semaphore_mappings():  # Even a hidden progress bar takes such a lock.
+        _make_private(libc, start, stop - start)
     for start, stop in shared_mappings():
-        if libc.mprotect(ctypes.c_void_p(start), ctypes.c_size_t(stop - start), _PROT_READ):
+        if libc.mprotect(ctypes.c_void_p(start), ctypes.c_size_t(stop - start), mmap.PROT_READ):
             os._exit(WROTE_SHARED_MEMORY)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))  # This also stops libraries written in C.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -151,6 +154,16 @@ def _forbid_effects() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {*faults, signal.SIGTSTP})
     sys.dont_write_bytecode = True
     sys.addaudithook(_audit)
+
+
+def _make_private(libc: ctypes.CDLL, start: int, num_bytes: int) -> None:
+    content = ctypes.string_at(start, num_bytes)
+    access = mmap.PROT_READ | mmap.PROT_WRITE
+    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
+    libc.mmap.restype = ctypes.c_void_p
+    place = (ctypes.c_void_p(start), ctypes.c_size_t(num_bytes))
+    if libc.mmap(*place, access, flags, -1, ctypes.c_long(0)) == start:
+        ctypes.memmove(start, content, num_bytes)
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:

@@ -101,9 +101,16 @@ def shared_mappings() -> list[Range]:
     return _mappings(b"rw-s")
 
 
-def _mappings(*permissions: bytes) -> list[Range]:
+def semaphore_mappings() -> list[Range]:
+    """Return the shared memory that holds the locks of `multiprocessing`."""
+    return _mappings(b"rw-s", path=b" /dev/shm/sem.")
+
+
+def _mappings(*permissions: bytes, path: bytes = b"") -> list[Range]:
     lines = (line.split(None, 2) for line in (OWN_PROCESS / "maps").read_bytes().splitlines())
-    found = [words[0].split(b"-") for words in lines if words[1] in permissions]
+    found = [
+        words[0].split(b"-") for words in lines if words[1] in permissions and path in words[2]
+    ]
     return [(int(start, 16), int(stop, 16)) for start, stop in found]
 
 

@@ -215,6 +215,7 @@ class _Reader:
         self._began_s = time.perf_counter()
         self.waited_s = 0.0
         self._num_reads = 0
+        self._num_samples = 0
 
     @property
     def remedy(self) -> str:
@@ -230,13 +231,15 @@ class _Reader:
         data = self._read(indices, following)
         self.waited_s += time.perf_counter() - began_s
         self._num_reads += 1
+        self._num_samples += len(indices)
         return data
 
     def _read(self, indices: Indices, following: Iterable[Indices]) -> Any:
         if not self._has_chosen and (reads_in_threads(self.dataset) or self._is_slow()):
             self._has_chosen = True
             if num_workers := num_input_workers():
-                self._workers = workers_for(self.dataset, self.collate, num_workers)
+                sample_s = self.waited_s / max(1, self._num_samples)
+                self._workers = workers_for(self.dataset, self.collate, num_workers, sample_s)
         if self._workers is not None:
             pending = self._advance(self._workers, indices, following)
             with suppress(Exception):

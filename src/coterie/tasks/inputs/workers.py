@@ -10,6 +10,8 @@ from typing import Any, Protocol
 
 from torch.utils.data import default_collate
 
+from coterie.tasks.inputs.processes.process_workers import ProcessWorkers
+
 Collate = Callable[[list[Any]], Any]
 
 THREAD_DEPTH = 3  # All threads share each batch, so more batches would only take memory.
@@ -60,11 +62,15 @@ def is_worker_thread() -> bool:
     return threading.current_thread().name.startswith(THREAD_PREFIX)
 
 
-def workers_for(dataset: Any, collate: Collate, num_workers: int) -> Workers | None:
-    """Return workers that cannot change this dataset's batches, or None if there are none."""
+def workers_for(dataset: Any, collate: Collate, num_workers: int, sample_s: float) -> Workers:
+    """Return workers that cannot change this dataset's batches. A sample takes `sample_s`."""
     if reads_in_threads(dataset):
         return ThreadWorkers(dataset, collate, num_workers)
-    return None
+
+    def read(indices: Sequence[int]) -> Any:
+        return collate(read_samples(dataset, indices))
+
+    return ProcessWorkers(read, {"dataset": dataset, "collate": collate}, num_workers, sample_s)
 
 
 class ThreadWorkers:

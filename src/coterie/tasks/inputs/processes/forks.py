@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
+import os
 import queue
 import threading
+import weakref
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -16,6 +19,10 @@ from coterie.tasks.inputs.processes.worker import Worker
 
 Outcome = Packed | int  # a response, or the exit code of the worker that should have sent it
 
+JOIN_TIMEOUT_S = 5.0
+
+_running: weakref.WeakSet[Forks] = weakref.WeakSet()  # Their threads keep them alive.
+
 
 class Forks:
     """Gives each request to the next idle worker. It raises OSError if a fork fails."""
@@ -25,7 +32,7 @@ class Forks:
         self._requests = queue.SimpleQueue[tuple[Packed, Future[Outcome]] | None]()
         self._lock = threading.Lock()  # A process must not be killed after it has been collected.
         self._forks: list[IsolatedFork] = []
-        self._num_threads = 0
+        self._pid = os.getpid()
         try:
             for _ in range(num_workers):
                 self._forks.append(IsolatedFork(worker.serve))
@@ -33,9 +40,13 @@ class Forks:
             if not self._forks:
                 raise
         worker.watch.start()
-        for fork in list(self._forks):
-            threading.Thread(target=self._relay, args=(fork,), name="input", daemon=True).start()
-            self._num_threads += 1
+        self._threads = [
+            threading.Thread(target=self._relay, args=(fork,), name="coterie-relay", daemon=True)
+            for fork in self._forks
+        ]
+        for thread in self._threads:
+            thread.start()
+        _running.add(self)
 
     def request(self, indices: Sequence[int], must_repeat: bool) -> Future[Outcome]:
         future = Future[Outcome]()
@@ -55,8 +66,15 @@ class Forks:
         with self._lock:
             for fork in self._forks:
                 fork.kill()
-        for _ in range(self._num_threads):
+        for _ in self._threads:
             self._requests.put(None)
+
+    def end(self) -> None:
+        """Close the workers and wait for their threads, unless another process owns them."""
+        if os.getpid() == self._pid:
+            self.close()
+            for thread in self._threads:
+                thread.join(JOIN_TIMEOUT_S)
 
     def _relay(self, fork: IsolatedFork) -> None:
         exit_code = None
@@ -80,3 +98,10 @@ class Forks:
             fork.kill()
             self._forks.remove(fork)
         return fork.wait()
+
+
+@atexit.register
+def _end_all() -> None:
+    """A thread that is still within PyTorch when Python ends would abort the process."""
+    for forks in list(_running):
+        forks.end()

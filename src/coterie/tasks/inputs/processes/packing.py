@@ -10,12 +10,13 @@ import pickle
 import socket
 import struct
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 ALIGNMENT_BYTES = 64  # Kernels may round differently on memory with another alignment.
@@ -77,13 +78,11 @@ def pack(value: object, known: Known) -> Packed:
     return Packed(file.getvalue(), pickler.blocks)
 
 
-def describe(value: object, on_buffer: Callable[[memoryview], object]) -> bytes:
-    """Return the pickled form of a value, without the arrays that are passed to `on_buffer`."""
-
-    def divert(buffer: pickle.PickleBuffer) -> None:
-        on_buffer(buffer.raw())
-
-    return pickle.dumps(value, 5, buffer_callback=divert)
+def describe(value: object) -> tuple[bytes, list[NDArray[np.uint8]]]:
+    """Return the pickled form of a value, and the memory of its arrays, which is left out of it."""
+    buffers: list[pickle.PickleBuffer] = []
+    pickled = pickle.dumps(value, 5, buffer_callback=buffers.append)
+    return pickled, [np.asarray(each.raw()) for each in buffers]
 
 
 @dataclass(frozen=True)
@@ -104,6 +103,8 @@ class _Pickler(pickle.Pickler):
         return ("known", id(value)) if id(value) in self._known else None
 
     def reducer_override(self, value: object) -> Any:
+        if _has_only_attributes(value):  # `__getstate__` may omit some, as `BatchEncoding` does.
+            return _new, (type(value),), vars(value), None, None, _set_attributes
         if not isinstance(value, Tensor):
             return NotImplemented
         if value.requires_grad or not value.is_cpu:
@@ -130,6 +131,22 @@ class _Unpickler(pickle.Unpickler):
 
     def persistent_load(self, key: Any) -> Any:
         return self._objects[key[0]][key[1]]
+
+
+def _has_only_attributes(value: object) -> bool:
+    kind: Any = type(value)
+    if kind.__new__ is not object.__new__ or not hasattr(kind, "__setstate__"):
+        return False
+    has_slots = any(vars(base).get("__slots__") for base in kind.__mro__)
+    return kind.__reduce__ is object.__reduce__ and hasattr(value, "__dict__") and not has_slots
+
+
+def _new(kind: type) -> object:
+    return object.__new__(kind)
+
+
+def _set_attributes(value: object, attributes: dict[str, object]) -> None:
+    vars(value).update(attributes)
 
 
 def _view(block: Tensor, dtype: torch.dtype, layout: tuple[Any, ...]) -> Tensor:

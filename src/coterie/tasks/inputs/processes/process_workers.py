@@ -64,7 +64,7 @@ class ProcessWorkers:
         read: A function that reads the batch with the given indices.
         roots: The dataset and the collate function that `read` uses, by their names.
         num_workers: The largest number of processes.
-        read_s: The time that `read` has taken so far for one batch.
+        sample_s: The time that `read` has taken so far for one sample.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class ProcessWorkers:
         read: Callable[[Sequence[int]], Any],
         roots: dict[str, object],
         num_workers: int,
-        read_s: float,
+        sample_s: float,
     ) -> None:
         self.refusal = "" if can_fork_isolated() else refusals.NO_FORK
         self.depth = num_workers + 1
@@ -81,7 +81,7 @@ class ProcessWorkers:
         self._roots = roots
         self._num_workers = num_workers
         self._num_threads = 1
-        self._read_s = read_s
+        self._sample_s = sample_s
         self._forks: Forks | None = None
         self._batches: list[_Batch] = []
         self._namespaces: dict[int, Namespace] = {}
@@ -169,11 +169,12 @@ class ProcessWorkers:
         if self._forks is None or batch.future is None:
             raise Declined
         watch = self._forks.worker.watch
+        read_s = self._sample_s * len(batch.indices)
         # The death of the last worker looks like a change of all large arrays.
         if not batch.future.done() or isinstance(batch.future.result(), Packed):
-            self._check(watch)
+            self._check(watch, read_s)
         # A cancelled batch may precede this one, and a part of the first one is read twice.
-        if not wait([batch.future], MIN_PATIENCE_S + PATIENCE_READS * self._read_s).done:
+        if not wait([batch.future], MIN_PATIENCE_S + PATIENCE_READS * read_s).done:
             self.close()
             self._num_failures += MAX_FAILURES / 2 - 1  # Each attempt costs the whole wait.
             self._fail(refusals.HANGS)
@@ -189,11 +190,11 @@ class ProcessWorkers:
             self._refuse(refusals.unsendable(error))
         return response
 
-    def _check(self, watch: StateWatch) -> None:
+    def _check(self, watch: StateWatch, read_s: float) -> None:
         """Discard the workers if their copy of the dataset is outdated."""
         began_s = time.thread_time()
         changed = watch.change()
-        allowed_s = max(NEGLIGIBLE_CHECK_S, MAX_CHECK_FRACTION * self._read_s)
+        allowed_s = max(NEGLIGIBLE_CHECK_S, MAX_CHECK_FRACTION * read_s)
         is_slow = time.thread_time() - began_s > allowed_s
         self._num_slow_checks = self._num_slow_checks + 1 if is_slow else 0
         if self._num_slow_checks >= MAX_FAILURES:
@@ -206,10 +207,11 @@ class ProcessWorkers:
         """Read a batch here too, which the worker has shown to be free of side effects."""
         began_s = time.monotonic()
         own = self._read(indices)
-        self._read_s = max(self._read_s, time.monotonic() - began_s)
+        read_s = time.monotonic() - began_s
+        self._sample_s = max(self._sample_s, read_s / len(indices))
         if is_same(own, received):
             self._has_matched = True
-            interval_s = max(MIN_COMPARISON_INTERVAL_S, READS_BETWEEN_COMPARISONS * self._read_s)
+            interval_s = max(MIN_COMPARISON_INTERVAL_S, READS_BETWEEN_COMPARISONS * read_s)
             self._next_comparison_s = time.monotonic() + interval_s
             self._limit_memory()
             return own

@@ -170,8 +170,7 @@ class StateWatch:
         elif kind.__module__ == "sqlite3" and hasattr(kind, "fetchone"):  # Each query resets it.
             self._follow(label, [item.connection])
         elif kind.__module__.partition(".")[0] == "pandas" and hasattr(kind, "to_numpy"):
-            describe(item, lambda buffer: self._visit_array(label, np.asarray(buffer)))
-            self._probe(label, functools.partial(_table_state, item))
+            self._visit_table(label, item)
         else:
             self._visit_contents(label, item, kind)
             if kind not in _CONTAINERS and kind not in (tuple, np.ndarray, Tensor):
@@ -251,6 +250,15 @@ class StateWatch:
             self._follow(label, item.__bases__)
             self._watch(f"a class attribute of `{item.__name__}`", lambda: _class_values(item))
 
+    def _visit_table(self, label: str, table: object) -> None:
+        # Some columns are pickled from their own memory, and others from a new copy each time.
+        first, second = describe(table)[1], describe(table)[1]
+        own = {each.ctypes.data for each in first} & {each.ctypes.data for each in second}
+        for values in first:
+            if values.ctypes.data in own:
+                self._visit_array(label, values)
+        self._probe(label, functools.partial(_table_state, table, own))
+
     def _visit_tensor(self, label: str, tensor: Tensor) -> None:
         if not tensor.is_cpu:
             raise Unwatchable(unwatchable(f"a tensor on an accelerator in {label}"))
@@ -276,8 +284,8 @@ def generator_state(generator: Any) -> object:
         return generator.get_state().numpy().tobytes()
     if isinstance(generator, random.Random):
         return generator.getstate()
-    buffers: list[memoryview] = []
-    return describe(generator, buffers.append), b"".join(buffers)
+    pickled, arrays = describe(generator)
+    return pickled, [each.tobytes() for each in arrays]
 
 
 def global_random_state() -> list[object]:
@@ -299,9 +307,11 @@ def _addresses(tensors: list[Tensor]) -> list[int]:
     return [*map(Tensor.data_ptr, tensors)]
 
 
-def _table_state(table: object) -> object:
-    buffers: list[memoryview] = []
-    return describe(table, buffers.append), [np.asarray(each).ctypes.data for each in buffers]
+def _table_state(table: object, watched: set[int]) -> object:
+    pickled, arrays = describe(table)
+    return pickled, [
+        a.ctypes.data if a.ctypes.data in watched else zlib.crc32(a.data) for a in arrays
+    ]
 
 
 def _are_identical(now: Collection[Any], before: list[Any]) -> bool:
