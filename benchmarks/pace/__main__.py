@@ -65,7 +65,10 @@ def parse_arguments() -> argparse.Namespace:
     add("--samples", type=int, help="in the training set; the default depends on the shape")
     add("--speeds", type=float, nargs="+", default=[1.0], help="of the accelerators in turn")
     add("--round-trip-ms", type=float, default=0.0, help="between two hosts")
-    return parser.parse_args()
+    args = parser.parse_args()
+    if "memory" in args.rows and args.images < (least := 10 * SHAPES["photos"].batch):
+        parser.error(f"A tenth of the images must fill a batch. Pass --images {least} or more.")
+    return args
 
 
 def chosen_cells(args: argparse.Namespace) -> list[tuple[str | None, Cell]]:

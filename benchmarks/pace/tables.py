@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Iterator, Sequence
 from statistics import fmean
 
@@ -34,9 +35,9 @@ def goal_cells(args: argparse.Namespace) -> dict[str, Cell]:
         return Cell("photos", side, 1, images, epochs, slowdown=args.slowdown)
 
     def group(shape: str, side: str) -> Cell:
-        cache_bytes = int(CACHED_FRACTION * args.group_images * SHAPES[shape].image_bytes)
+        cache_bytes = CACHED_FRACTION * args.group_images * SHAPES[shape].image_bytes
         settings = (f"strategy={args.group_strategy}", "agents.use_all=true")
-        settings += (f"data_cache={cache_bytes}",)
+        settings += (f"data_cache={math.ceil(cache_bytes / 2**20)}Mi",)
         sizes = GROUP_HOSTS, args.group_images, GROUP_EPOCHS
         return Cell(shape, side, *sizes, slowdown=args.group_slowdown, settings=settings)
 

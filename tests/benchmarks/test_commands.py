@@ -15,7 +15,7 @@ from benchmarks.common.report import Results, print_table
 
 FOLDER = ROOT / "benchmarks"
 README, MANUAL = (FOLDER / "README.md").read_text(), (ROOT / "docs" / "benchmarks.md").read_text()
-NAMES = re.findall(r"^\| `([\w.]+)` \|", README, re.MULTILINE)
+NAMES = re.findall(r"^\| `([\w.]+)` \|", README.partition("\n## ")[0], re.MULTILINE)
 COMMANDS = re.findall(
     r"^python (?:-m )?benchmarks[./](?!testbed)(\S+?)(?:\.py)?(?: (.*))?$",
     (README + MANUAL).replace("\\\n", ""),

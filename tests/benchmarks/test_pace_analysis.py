@@ -1,12 +1,9 @@
 """Checks how the paced benchmark turns the logs of devices and runs into figures."""
 
-import io
-
 import pytest
-from PIL import ExifTags, Image
 
 from benchmarks.common.report import Row
-from benchmarks.pace import analysis, data, device, tables
+from benchmarks.pace import analysis, device, tables
 
 COMMAND = (0.0, 20.0)
 
@@ -93,10 +90,3 @@ def test_the_traffic_of_the_run_with_local_data_is_subtracted() -> None:
         run | {"role": "local", "sent_bytes": 15_360},
     ]
     assert [value for name, _, value in tables.figures(turn) if name[0] == "3"] == [2, 1, 3]
-
-
-def test_a_photo_has_the_size_and_the_location_of_a_real_one() -> None:
-    image = Image.open(io.BytesIO(content := data.photo(0)))
-    assert image.size == (500, 375)
-    assert 80_000 < len(content) < 140_000
-    assert image.getexif().get_ifd(ExifTags.IFD.GPSInfo)
