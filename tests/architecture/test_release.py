@@ -274,7 +274,7 @@ def test_a_part_passes_only_with_skips_that_no_installation_removes(project, opt
 def test_an_architecture_that_lacks_a_package_has_not_passed():
     reason = "transformers cannot run a tiny one on text: "
     assert skips.is_lasting(reason + "ValueError: It needs an image.")
-    assert not skips.is_lasting(reason + "ImportError: It requires timm.")
+    assert not skips.is_lasting(reason + "ImportError: It requires einops.")
 
 
 @pytest.mark.processes

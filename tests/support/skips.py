@@ -17,6 +17,9 @@ LASTING_REASONS = (
     r"This version of \S+ has no ",
     r"The script has no guard for `__main__`",
     r"transformers cannot run a tiny one on text: (?!ImportError|ModuleNotFoundError)",
+    # The default build of torchvision does not load beside the CPU build of torch. timm needs it.
+    r"its processor needs torchvision",
+    r"transformers cannot run a tiny one on text: ImportError: \w+ requires the timm library",
 )
 
 
