@@ -1,4 +1,4 @@
-"""The `cache` command, which lists and deletes cached models, tokens and images."""
+"""The `cache` command, which lists and deletes cached models, tokens, images and samples."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ app = typer.Typer(cls=Group, invoke_without_command=True)
 
 @app.callback()
 def list_cache(context: typer.Context, as_json: AsJson = False) -> None:
-    """List or clear cached models, tokens and images."""
+    """List or clear cached models, tokens, images and samples."""
     from coterie.data.pretrained.model_cache import cache_folder, cached_models
 
     if context.invoked_subcommand is not None:

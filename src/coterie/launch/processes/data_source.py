@@ -23,6 +23,7 @@ from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.config.job import Job, load_job
 from coterie.errors import quoted
 from coterie.machine.console.standard_streams import take_input, take_output
+from coterie.machine.dependencies.torch_import import reuse_freed_memory
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.scripts.user_loop.api import current_agent
@@ -145,6 +146,7 @@ def main(job_file: str, coordinator_pid: str, has_socket: str = "") -> None:
     num_threads = min(MAX_THREADS, math.ceil(granted_cores()))
     server = SourceServer(os.fdopen(requests, "rb"), os.fdopen(responses, "wb"), num_threads)
     torch.set_flush_denormal(True)  # as agents do
+    reuse_freed_memory()
     inherit_backup_models()
     job = load_job(job_file)
     try:

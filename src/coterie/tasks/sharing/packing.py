@@ -2,8 +2,8 @@
 
 Each byte is replaced by its difference from the row above and from the previous channel. The
 differences are small, so their high bits are mostly zero. The bits are then sorted by significance,
-and words of zeros are left out. zlib gives about a tenth less, but needs five times the CPU time,
-which is more than a link of 1 Gbit/s needs for the raw pixels.
+and words of zeros are left out. zlib's output is a tenth smaller, but takes five times the CPU time,
+which is longer than a link of 1 Gbit/s needs for the raw pixels.
 
 Legend of shape suffixes: C channels, H height, W width, N bytes of an image, P words of bits.
 """
@@ -74,7 +74,8 @@ def _unpack(packed: memoryview) -> bytes:
     is_set_P = np.unpackbits(np.frombuffer(body[:mask_bytes], np.uint8)).view(bool)
     positions = np.flatnonzero(is_set_P)
     words_P = np.zeros(len(is_set_P), WORD)
-    words_P[positions] = np.frombuffer(body[mask_bytes:], WORD).reshape(positions.shape)
+    aligned = bytes(body[mask_bytes:])  # NumPy is five times as slow on words at odd addresses.
+    words_P[positions] = np.frombuffer(aligned, WORD).reshape(positions.shape)
     codes_N = np.zeros(image_bytes, np.uint8)
     for plane in words_P.view(np.uint8).reshape(NUM_BITS, -1)[::-1]:
         codes_N += codes_N
@@ -94,7 +95,9 @@ def _predict(pixels_CHW: NDArray[np.uint8]) -> NDArray[np.uint8]:
 
 
 def _restore(codes_CHW: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    differences_CHW = (codes_CHW >> 1) ^ -(codes_CHW & 1)
-    for channel in range(1, len(differences_CHW)):  # `cumsum` is slow along so short an axis.
-        differences_CHW[channel] += differences_CHW[channel - 1]
-    return np.cumsum(differences_CHW, axis=1, dtype=np.uint8)
+    sums_CHW = (codes_CHW >> 1) ^ -(codes_CHW & 1)
+    for view in (sums_CHW, sums_CHW.swapaxes(0, 1)):
+        # This is `cumsum` along the first axis, which takes much longer on bytes.
+        for power in range((len(view) - 1).bit_length()):
+            view[1 << power :] += view[: -(1 << power)].copy(order="K")
+    return sums_CHW
