@@ -31,7 +31,6 @@ from coterie.serving.stages.outline import (
 from coterie.stages.transfer import receive_temporarily
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
-from coterie.tasks.host_inputs import takes_host_inputs
 
 MEASURE_S = 0.5  # for all layers together, which spans several periods of a CPU quota
 
@@ -48,7 +47,6 @@ class PredictionStage:
         self.module: nn.Module = nn.Identity()
         self._build = build or partial(_build_offered, context)
         self._device = context.device
-        self._inputs_device = context.device
         self._context = context
         self._received: tempfile.TemporaryDirectory[str] | None = None
 
@@ -88,10 +86,7 @@ class PredictionStage:
         assert self._received is not None
         with self._received as folder:
             for place in (NO_MEMORY, IN_MEMORY):
-                module = cut_model(whole := self._build(place), signature, cuts)[index]
-                is_on_host = index == 0 and takes_host_inputs(whole)
-                self._inputs_device = "cpu" if is_on_host else self._device
-                del whole  # The other layers must not stay in memory.
+                module = cut_model(self._build(place), signature, cuts)[index]
                 module.load_state_dict(_copy_weights(folder, module), strict=False, assign=True)
                 if not any(tensor.is_meta for tensor in named_tensors(module).values()):
                     break
@@ -106,7 +101,7 @@ class PredictionStage:
     @command
     def run(self, request: Message) -> Message:
         """Compute this stage's layers."""
-        inputs = [tensor.to(self._inputs_device) for tensor in request.tensors.values()]
+        inputs = [tensor.to(self._device) for tensor in request.tensors.values()]
         with torch.inference_mode(), checking_ids(self.module, torch.device(self._device)):
             return Message(tensors=dict(name_outputs(self.module(*inputs))))
 
