@@ -64,9 +64,23 @@ def test_the_whole_lease_is_prefetched_and_nothing_else(agent):
     leased = order.indices(0, [(28, 32), (36, 40), (44, 48)])
     assert agent.requests.get(timeout=60) == leased
     agent.execute(effects.AwaitSamples(leased))
-    assert agent.execute(effects.HasSamples(leased))
-    assert not agent.execute(effects.HasSamples(order.indices(0, [(24, 32)])))
     assert agent.requests.empty()
+
+
+def test_kept_chunks_are_fetched_after_the_lease_and_reported_once_they_have_arrived(agent):
+    order, sent = agent.learner.sample_order, queue.Queue()
+    agent.send = sent.put
+    profile = messages.StepProfile(timings=(), fixed_bytes=0, bytes_per_sample=0)
+    fields = {"term": 1, "first_round": 1, "data_epoch": 1, "every": 1, "strategy": ""}
+    fields |= {"anchor_epoch": 0, "chunks": {"pi": (9, 5, 7)}}
+    agent.inbox.put(messages.Block(spans=((0, 4),), shares={"a": 2, "pi": 2}, **fields))
+    leased = order.indices(1, [(2, 4)], anchor_epoch=0)
+    assert agent.requests.get(timeout=60) == leased + order.indices(0, [(9, 10), (5, 6), (7, 8)])
+    while sent.get(timeout=60).chunks != (5, 7, 9):
+        continue
+    assert agent.execute(effects.SendMessage(profile)).keeps_samples
+    agent.learner.task.train.store.varies = True
+    assert not agent.execute(effects.SendMessage(profile)).keeps_samples
 
 
 @pytest.mark.parametrize(("bounds", "num"), [({}, 200), ({"a": (40, 200), "pi": (0, 8, 40)}, 40)])

@@ -23,12 +23,12 @@ TICK_S = 0.05
 NUM_CLASSES = 4
 
 
-def sorted_task(num_train: int, num_hidden: int = 0) -> Supervised:
+def sorted_task(num_train: int) -> Supervised:
     """Return a task whose samples are sorted by class."""
     generator = torch.Generator().manual_seed(0)
     targets = torch.arange(num_train) * NUM_CLASSES // num_train
     inputs = torch.randn(num_train, 4, generator=generator) + 1.5 * torch.eye(4)[targets]
-    test = TensorDataset(inputs[:: num_train // 200], targets[:: num_train // 200])
+    test = TensorDataset(inputs[::5], targets[::5])
     return Supervised("t", lambda: nn.Linear(4, NUM_CLASSES), TensorDataset(inputs, targets), test)
 
 
@@ -49,7 +49,7 @@ class ReceivingSimulation(Simulation):
         super().__init__(*given)
         self.samples_per_s = samples_per_s
         self.received: dict[str, set[int]] = defaultdict(set)
-        self.trained: dict[str, list[tuple[int, list[int]]]] = defaultdict(list)
+        self.trained: dict[str, list[list[int]]] = defaultdict(list)
         self.waited_s = 0.0
         self._noise = noise
         self._generator = torch.Generator().manual_seed(0)
@@ -61,10 +61,13 @@ class ReceivingSimulation(Simulation):
     def num_copies(self) -> float:
         return sum(map(len, self.received.values())) / self._world.num_train
 
-    def counts(self, data_epoch: int) -> Counter[int]:
-        """Count how often each sample was in a batch of an epoch, even in a cancelled round."""
-        batches = (b for own in self.trained.values() for e, b in own if e == data_epoch)
-        return Counter(index for batch in batches for index in batch)
+    def counts(self) -> Counter[int]:
+        """Count how often each sample was in a batch, even in a round that was cancelled."""
+        return Counter(i for own in self.trained.values() for batch in own for i in batch)
+
+    def _remove_agent(self, member: str) -> None:
+        self._wanted.pop(member, None)
+        super()._remove_agent(member)
 
     def _send_to_coordinator(self, name: str, message: Any) -> None:
         if name != "a" and isinstance(message, messages.StepProfile | messages.RoundReport):
@@ -97,7 +100,7 @@ class ReceivingSimulation(Simulation):
         self._schedule(TICK_S, self._transfer)
 
     def _compute(self, name: str, agent: Any, coroutine: Any, effect: Any) -> None:
-        if not (isinstance(effect, effects.Compute) and agent.worker.is_computing):
+        if not agent.worker.is_computing:
             super()._compute(name, agent, coroutine, effect)
             return
         learner = agent.worker.learner
@@ -108,8 +111,12 @@ class ReceivingSimulation(Simulation):
             return original(indices)
 
         with patch.object(learner, "_batches", record):
+            if isinstance(effect, effects.StreamGradient):  # Exact steps are only recorded.
+                super()._compute(name, agent, coroutine, effect)
+                self.trained[name] += batches
+                return
             value = effect.run()
-        self.trained[name] += [(learner.data_epoch, batch) for batch in batches]
+        self.trained[name] += batches
         step_s = agent.device.step_s
         factor = 1 + self._noise * (2 * torch.rand((), generator=self._generator).item() - 1)
         seconds = factor * sum(map(step_s, effect.batch_sizes))
@@ -137,7 +144,7 @@ def receiving_run(
 ) -> ReceivingSimulation:
     """Run a job to its end. `samples_per_s` is the rate of the first machine's link."""
     resume = fields.pop("resume", None)
-    job = simulated_jobs.job(batch=world.batch, **fields)
+    job = simulated_jobs.job(batch=world.batch, score_every=100, **fields)
     setup = simulated_jobs.setup(
         partial(torch.optim.SGD, lr=0.05), task=sorted_task(world.num_train)
     )

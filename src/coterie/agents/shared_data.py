@@ -159,8 +159,6 @@ class DataFeed:
                 return self._cache.plan(self._revised_batches(block, lease), replaces=True)
             case effects.AwaitSamples(indices):
                 return self._await(indices)
-            case effects.HasSamples(indices):
-                return self._holds(indices)
             case effects.SendMessage(StepProfile() | RoundReport() as message) if self._spread:
                 cost_s = self._cost_s(should_probe=isinstance(message, StepProfile))
                 fields = {"data_s": cost_s, "keeps_samples": self._can_keep()}
@@ -182,7 +180,8 @@ class DataFeed:
         stores = [store for store, _ in self._spread]
         if any(store.varies or not store.is_reused for store in stores):
             return False
-        has_all = self._watch is not None and not any(self._watch.missing())
+        watch = self._watch
+        has_all = watch is not None and bool(watch.wanted) and not any(watch.missing())
         return has_all or all(self._cache.storage.has_room(each, REQUEST_BYTES) for each in stores)
 
     def _holds(self, indices: Sequence[int]) -> bool:
@@ -204,7 +203,10 @@ class DataFeed:
             if self._name in message.chunks:
                 self._keep_chunks(self._learner, message)
             elif self._name in message.shares:
-                self._cache.plan(self._leased_batches(self._learner, message))
+                had_chunks = bool(self._watch and self._watch.wanted)
+                self._cache.plan(self._leased_batches(self._learner, message), replaces=had_chunks)
+                if self._watch is not None:
+                    self._watch.wanted = ()
 
     def _keep_chunks(self, learner: ModelLearner, block: Block) -> None:
         """Fetch the leased samples that are missing, and then the rest of this agent's chunks."""

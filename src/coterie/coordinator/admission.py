@@ -251,6 +251,9 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
         return
     member.ready, member.device = message.ready, membership.known_devices.get(name)
     member.last_round = message.round
+    if kept := run.progress.ledger.kept_chunks.get(name):  # Its next messages will correct this.
+        member.keeps_samples = True
+        member.arrival.held = frozenset(kept)
     run.data_fingerprint = run.data_fingerprint or message.ready.data
     # An agent that was restarted, and has joined no group since, holds no parameters.
     has_group = name in membership.group.members and message.group_version > 0

@@ -348,7 +348,8 @@ def _restore_decision(run: Run, event: Event) -> None:
     measurements.sync_cost = replace(SYNC_COST_PRIOR, intercept=decision.world.meeting_s)
     measurements.model_layers = decision.world.chain
     measurements.efficiency.restore(decision.world.learned)
-    run.membership.known_devices |= {device.name: device for device in decision.world.devices}
+    devices = decision.world.with_kept_samples.devices
+    run.membership.known_devices |= {each.name: each for each in devices}
 
 
 def _restore_server(server: ServerState, event: Event) -> None:

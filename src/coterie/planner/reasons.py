@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, KeysView, Sequence
 from dataclasses import dataclass, replace
 
 from coterie.planner.cost.communication import StrategyProfile
-from coterie.planner.cost.goodput import ideal_samples_per_s
+from coterie.planner.cost.goodput import ideal_samples_per_s, world_for
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.listing import format_names, format_shares
@@ -36,7 +36,7 @@ def reasons(
     if len(chosen.members) > 1 and (strategy.has_local_steps or strategy.pack is not None):
         yield from _compare_every_step(feasible, chosen)
     yield _explain_shares(world, chosen)
-    yield from _explain_data(world)
+    yield from _explain_data(world, chosen)
     yield from _explain_errors(world, chosen)
     yield from _explain_server(world, chosen)
     yield from _explain_fast_link_groups(chosen)
@@ -62,7 +62,8 @@ def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:
     )
 
 
-def _explain_data(world: World) -> Iterator[str]:
+def _explain_data(world: World, chosen: PricedStrategy) -> Iterator[str]:
+    is_kept = world_for(world, chosen.profile.strategy) is not world
     for device in [each for each in world.devices if each.data_s][:MAX_LISTED_PAIRS]:
         assert device.data_s is not None
         is_limited = device.per_sample_s <= device.data_s - device.overhead_s / world.batch
@@ -71,6 +72,8 @@ def _explain_data(world: World) -> Iterator[str]:
             if is_limited
             else "overlaps with its training"
         )
+        if is_kept and device.kept_factor < 1:
+            effect = "limits its speed only until it holds its part of the samples"
         yield (
             f"{device.name} receives its data from the first machine, which takes "
             f"{format_duration(device.data_s)} per sample and {effect}."

@@ -32,25 +32,22 @@ def assign_chunks(
 
     A chunk has at most one owner, and changes its owner only if no other chunk is left.
 
-    >>> assign_chunks({"b": (0, 1, 2, 3, 4, 5)}, {"b": 1, "c": 1}, batch=3, num_chunks=9)
-    {'b': (0, 1, 2, 3, 4), 'c': (6, 7, 8, 5)}
+    >>> assign_chunks({"b": (0, 1, 2, 3, 4, 5)}, {"b": 1, "c": 1}, batch=3, num_chunks=8)
+    {'b': (0, 1, 2, 3, 4), 'c': (7, 6, 5)}
     """
     num_needed = -(-num_chunks * KEPT_PERCENT * sum(shares.values()) // (100 * batch))
     wanted = apportion(min(num_chunks, num_needed), shares)
     assigned = dict(kept)
-    unowned = sorted(set(range(num_chunks)).difference(*kept.values()), reverse=True)
-    for name in sorted(wanted):
-        own = list(assigned.get(name, ()))
-        if len(own) >= MIN_KEPT_FRACTION * wanted[name]:
-            continue
-        while unowned and len(own) < wanted[name]:
-            own.append(unowned.pop())
-        while len(own) < wanted[name]:
-            donors = sorted(assigned.keys() - {name})
-            donor = max(donors, key=lambda each: len(assigned[each]) - wanted.get(each, 0))
-            own.append(assigned[donor][-1])
-            assigned[donor] = assigned[donor][:-1]
-        assigned[name] = tuple(own)
+    unowned = sorted(set(range(num_chunks)).difference(*kept.values()))
+    growing = [n for n in sorted(wanted) if len(kept.get(n, ())) < MIN_KEPT_FRACTION * wanted[n]]
+    # The agents take turns from the end of the anchor epoch, whose start may be trained already.
+    while growing := [name for name in growing if len(assigned.get(name, ())) < wanted[name]]:
+        for name in growing:
+            if not unowned:
+                donor = max(sorted(assigned), key=lambda n: len(assigned[n]) - wanted.get(n, 0))
+                unowned.append(assigned[donor][-1])
+                assigned[donor] = assigned[donor][:-1]
+            assigned[name] = (*assigned.get(name, ()), unowned.pop())
     return assigned
 
 

@@ -100,13 +100,6 @@ class AwaitSamples(WorkerEffect):
 
 
 @dataclass(frozen=True)
-class HasSamples(WorkerEffect):
-    """Return whether these training samples can be read without waiting for another machine."""
-
-    indices: list[int]
-
-
-@dataclass(frozen=True)
 class Compute(WorkerEffect):
     """Run a function that processes batches of these sizes, and return its value."""
 

@@ -217,8 +217,6 @@ class AgentEffectExecutor:
                 return device_time_s() if awaits_device else time.perf_counter()
             case effects.WallTime():
                 return time.monotonic()
-            case effects.HasSamples():
-                return True
             case effects.CollectiveEndTime():
                 return self._collective_ended_s
             case effects.SendMessage(message):

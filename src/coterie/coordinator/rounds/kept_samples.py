@@ -15,8 +15,8 @@ from coterie.leases import (
     Span,
     chunk_size,
     chunk_spans,
+    clip_spans,
     count_positions,
-    intersect_spans,
     merge_spans,
     split_spans,
 )
@@ -46,15 +46,20 @@ def plan_kept_samples(
     """Prepare a block of at most `num_steps` steps, or return None if it ignores who keeps what."""
     ledger = run.progress.ledger
     names = _assign(run)
+    for name in run.membership.members.keys() - names:
+        run.membership.members[name].arrival.began_s = None
     if not names or ledger.anchor_epoch is None or ledger.next_epoch < ledger.anchor_epoch:
         return None
     positions = chunk_spans(ledger.num_train, run.job.seed, ledger.next_epoch, ledger.anchor_epoch)
+    free = ledger.next_free
+    untrained = {chunk for chunk, span in enumerate(positions) if clip_spans(free, *span)}
     chunks = {}
     for name in names:
         held = run.membership.members[name].arrival.held
         own = ledger.kept_chunks.get(name, ())
         arrived = sorted(held.intersection(own), key=positions.__getitem__)
-        chunks[name] = (*arrived, *(chunk for chunk in own if chunk not in held))
+        missing = [chunk for chunk in own if chunk not in held]
+        chunks[name] = (*arrived, *sorted(missing, key=lambda chunk: chunk not in untrained))
     spans = {name: tuple(positions[chunk] for chunk in own) for name, own in chunks.items()}
     _follow_transfers(run, chunks)
     plan = KeptPlan(shares, chunks, {}, spans)
@@ -123,7 +128,7 @@ def _limit_to_arrivals(
         return min(num, len(plan.chunks[name]))
 
     def supply_of(name: str) -> Supply:
-        sizes = (count_positions(intersect_spans([span], free)) for span in plan.spans[name])
+        sizes = (count_positions(clip_spans(free, *span)) for span in plan.spans[name])
         totals = list(accumulate(sizes, initial=0))
         most = max(plan.shares[name], int(totals[-1] / num_steps_left))
 
@@ -139,6 +144,9 @@ def _limit_to_arrivals(
     needs_all |= strategy.exchange.required_members() > 1
     supplies = {name: supply_of(name) for name in plan.chunks}
     shares = supplied_shares(plan.shares, devices, supplies, needs_all)
+    for name in shares:
+        if not shares[name]:  # Its old updates would be compared with the others' new ones.
+            run.measurements.update_stats.pop(name, None)
     one_step_s = step_s(shares, devices)
     usable = {name: num_arrived(name, one_step_s) for name in plan.chunks}
     run.progress.busy_until_s = start_s + num_steps * one_step_s

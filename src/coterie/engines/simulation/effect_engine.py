@@ -135,8 +135,6 @@ class EffectEngine(VirtualTimeEngine):
         match effect:
             case effects.Now() | effects.WallTime():
                 return self._now_s
-            case effects.HasSamples():
-                return True
             case effects.CollectiveEndTime():
                 return agent.background_ended_s
             case effects.SendMessage(message):
