@@ -32,6 +32,7 @@ class ChunkWatch:
         holds: Callable[[Sequence[int]], bool],
         send: Callable[[ChunksHeld], None],
     ) -> None:
+        self.anchor_epoch = anchor_epoch
         self.wanted: tuple[int, ...] = ()  # in the order in which they are fetched
         self._spans = chunk_spans(order.num_train, order.seed, anchor_epoch, anchor_epoch)
         self._samples = order.order(anchor_epoch)

@@ -211,6 +211,9 @@ class DataFeed:
     def _keep_chunks(self, learner: ModelLearner, block: Block) -> None:
         """Fetch the leased samples that are missing, and then the rest of this agent's chunks."""
         assert block.anchor_epoch is not None
+        if self._watch is not None and self._watch.anchor_epoch != block.anchor_epoch:
+            self._watch.close()  # The run has returned to a state before its anchor epoch.
+            self._watch = None
         if self._watch is None:
             order = learner.sample_order
             self._watch = ChunkWatch(order, block.anchor_epoch, self._holds, self._client.send)

@@ -26,7 +26,7 @@ from coterie.planner.partition.batch_shares import step_s
 from coterie.sync.sample_chunks import KeptChunks, assign_chunks, deal
 from coterie.world import Device
 
-MIN_TRANSFER_S = 1e-6  # of a sample
+MIN_TRANSFER_S, MAX_TRANSFER_S = 1e-6, 1e3  # of a sample
 RATE_MARGIN = 0.9  # Leasing too few samples costs less than making all agents wait.
 
 
@@ -95,8 +95,8 @@ def _follow_transfers(run: Run, chunks: KeptChunks) -> None:
         if name not in lacking:
             member.arrival.began_s = None
         elif member.arrival.began_s is None:  # All transfers share the first machine's link.
-            chunk_s = size * len(lacking) * max(MIN_TRANSFER_S, member.data_s or 0.0)
-            member.arrival.begin(run.now_s, 1 / chunk_s)
+            sample_s = min(MAX_TRANSFER_S, max(MIN_TRANSFER_S, member.data_s or 0.0))
+            member.arrival.begin(run.now_s, 1 / (sample_s * size * len(lacking)))
 
 
 def _limit_to_arrivals(
