@@ -2,8 +2,8 @@
 
 Each byte is replaced by its difference from the row above and from the previous channel. The
 differences are small, so their high bits are mostly zero. The bits are then sorted by significance,
-and words of zeros are left out. zlib's output is a tenth smaller, but takes five times the CPU time,
-which is longer than a link of 1 Gbit/s needs for the raw pixels.
+and words of zeros are left out. zlib's output is a tenth smaller, but takes five times the CPU
+time, which is longer than a link of 1 Gbit/s needs for the raw pixels.
 
 Legend of shape suffixes: C channels, H height, W width, N bytes of an image, P words of bits.
 """
