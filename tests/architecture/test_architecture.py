@@ -225,7 +225,7 @@ def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
     if where(path).startswith(("coterie/runs/", "coterie/scripts/ranks/restore/")):
         return
     # These times are stored, and must outlast a reboot.
-    stored = ("pause", "changed_scores", "records")
+    stored = ("pause", "changed_scores", "records", "image_cache")
     if where(path).startswith("coterie/pool/") or path.stem in stored:
         return
     read = [
