@@ -109,23 +109,24 @@ class DataSourceProcess:
         env = {**agent_environment(), "OMP_NUM_THREADS": "1"}
         log_path = self._run_folder / LOG_FILE
         popen: subprocess.Popen[bytes] | ForkedProcess
-        pipes: tuple[Any, Any]
+        requests: Any
+        responses: Any
         if self._fork_server is None:
             with log_path.open("ab") as log:
                 command = [sys.executable, "-m", *words]
                 popen = start_process(
                     command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
                 )
-            pipes = popen.stdin, popen.stdout
+            requests, responses = popen.stdin, popen.stdout
         else:  # A forked process prints to its log, so it responds through its input.
             ours, theirs = socket.socketpair()
             with ours, theirs:
                 module = ModuleCommand([*words, "socket"], env, log_path)
                 popen = module.start(self._fork_server, theirs.fileno())
-                pipes = ours.makefile("wb"), ours.makefile("rb")
+                requests, responses = ours.makefile("wb"), ours.makefile("rb")
         self._popen = popen
         self._starts.record_start(time.monotonic())
-        self._pipes = SourcePipes(*pipes, lambda: self._has_started(popen))
+        self._pipes = SourcePipes(requests, responses, lambda: self._has_started(popen))
 
     def _has_started(self, popen: subprocess.Popen[bytes] | ForkedProcess) -> bool:
         with self._lock:  # Polling starts a new interpreter if the fork server has refused.

@@ -95,7 +95,7 @@ def _predict(pixels_CHW: NDArray[np.uint8]) -> NDArray[np.uint8]:
 
 
 def _restore(codes_CHW: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    sums_CHW = (codes_CHW >> 1) ^ -(codes_CHW & 1)
+    sums_CHW = ((codes_CHW >> 1) ^ -(codes_CHW & 1)).view(np.uint8)
     for view in (sums_CHW, sums_CHW.swapaxes(0, 1)):
         # This is `cumsum` along the first axis, which takes much longer on bytes.
         for power in range((len(view) - 1).bit_length()):
