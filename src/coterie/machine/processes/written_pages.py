@@ -137,7 +137,7 @@ def _has_page_map() -> bool:
     written = np.ones(2 * PAGE_BYTES, np.uint8)
     page = written.ctypes.data // PAGE_BYTES + 1
     try:
-        return _written_P([(page, page + 1)]).tolist() == [True]
+        return bool(_written_P([(page, page + 1)]).any())
     except OSError:
         return False
 
