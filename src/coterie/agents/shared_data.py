@@ -132,6 +132,7 @@ class DataFeed:
         self._blocks: deque[Block] = deque(maxlen=NUM_KEPT_BLOCKS)
         self._watch: ChunkWatch | None = None
         self._stop: Stop | None = None
+        self._reported_wait_s = 0.0
         self._is_loading = False  # whether the source is still reading its data
         client.inbox.observe = self._observe
 
@@ -162,6 +163,8 @@ class DataFeed:
             case effects.SendMessage(StepProfile() | RoundReport() as message) if self._spread:
                 cost_s = self._cost_s(should_probe=isinstance(message, StepProfile))
                 fields = {"data_s": cost_s, "keeps_samples": self._can_keep()}
+                if isinstance(message, RoundReport):
+                    fields |= self._split_waits(message.input_s)
                 effect = effects.SendMessage(message.model_copy(update=fields))
         return self._execute(effect)
 
@@ -175,6 +178,13 @@ class DataFeed:
         for store, _ in self._spread if should_probe else ():
             self._cache.probe(store)
         return sum(store.cost_s * len(indices) for store, indices in self._spread) / NUM_SPREAD
+
+    def _split_waits(self, input_s: float) -> dict[str, float]:
+        """Separate the waits for the link from other input, since the agent's clock omits them."""
+        transfer_s = self._cache.waited_s - self._reported_wait_s
+        self._reported_wait_s = self._cache.waited_s
+        transfer_s = min(input_s, transfer_s)  # Probes and evaluations also wait for samples.
+        return {"input_s": input_s - transfer_s, "transfer_s": transfer_s}
 
     def _can_keep(self) -> bool:
         stores = [store for store, _ in self._spread]

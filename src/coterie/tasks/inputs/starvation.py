@@ -7,6 +7,9 @@ MIN_WAITED_S = 5.0  # Less is not worth a user's attention, and the first batche
 MIN_BATCH_WAIT_S = 0.001  # A step that is shorter still has nothing to gain from workers.
 
 NO_WORKERS = "COTERIE_INPUT_WORKERS is 0, so no worker reads ahead. Remove that variable."
+SLOW_LINK = (
+    "The samples come from another machine. Copy the data to this one, or use a faster link."
+)
 SLOW_DATASET = (
     "Reading the samples takes longer than training on them. Give the job more CPU cores, keep the "
     "data on a local disk, or prepare the samples before training."

@@ -14,7 +14,7 @@ from torch.utils.data import Dataset
 from coterie.errors import JobError
 from coterie.tasks.datasets.columns import BatchedDataset, ColumnDataset
 from coterie.tasks.datasets.passes import Streamed, Transformed
-from coterie.tasks.inputs.processes import refusals
+from coterie.tasks.inputs.starvation import SLOW_LINK
 from coterie.tasks.multi_task.tables import Table
 from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.codec import decode, to_tensor
@@ -29,7 +29,7 @@ class RemoteSamples(Dataset[Any]):
     cache: SampleCache
     store: RemoteStore
     description: Mapping[str, Any]
-    workers_refusal = refusals.REMOTE
+    workers_refusal = SLOW_LINK
 
     def __init__(
         self, cache: SampleCache, address: dict[str, Any], description: Mapping[str, Any]

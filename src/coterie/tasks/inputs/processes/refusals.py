@@ -14,7 +14,6 @@ _AUGMENT = "Wrap the augmentation in `coterie.Transformed`, and let it use the g
 
 NO_FORK = _because("workers for your own datasets need Linux", _PREPARE)
 STREAM = _because("a stream can be read only in order", "Use a map-style dataset.")
-REMOTE = "The samples come from another machine. Copy the data to this one, or use a faster link."
 RANDOM = _because("it or `collate` draws random numbers", _AUGMENT)
 UNREPEATABLE = _because("it returns different batches for the same indices", _AUGMENT)
 DIFFERENT = _because("a worker has read a different batch than that thread", _PREPARE)
