@@ -133,6 +133,18 @@ def test_waits_end_on_urgent_messages(agent):
             agent.learner.step([50])
 
 
+def test_a_report_separates_the_wait_for_the_link_and_the_warning_names_it(agent):
+    inputs = agent.learner.inputs
+    agent.execute(effects.AwaitSamples([50]))
+    report = messages.RoundReport.model_construct(input_s=inputs.take_waited_s() + 3)
+    first, second = (agent.execute(effects.SendMessage(report)) for _ in range(2))
+    assert first.transfer_s > 0 == second.transfer_s
+    assert first.input_s + first.transfer_s == pytest.approx(report.input_s)
+    agent.learner.step([50, 51])
+    inputs.waited_s = 1e6
+    assert "faster link" in inputs.warning()
+
+
 def test_a_cold_cache_is_reported_as_the_cost_of_data_and_not_as_a_slow_step(agent):
     send = effects.SendMessage(messages.StepProfile(timings=(), fixed_bytes=0, bytes_per_sample=0))
     assert agent.execute(send).data_s > 0

@@ -26,6 +26,7 @@ from coterie.tasks.inputs.starvation import (
     MIN_WAITED_S,
     NO_WORKERS,
     SLOW_DATASET,
+    SLOW_LINK,
     starvation_warning,
 )
 from coterie.tasks.inputs.workers import (
@@ -102,6 +103,8 @@ class InputPipeline:
             return ""
         slowest = max(self._readers.values(), key=lambda each: each.waited_s, default=None)
         remedy = SLOW_DATASET if slowest is None else slowest.remedy
+        if self.await_samples is not None:
+            remedy = SLOW_LINK
         elapsed_s = time.perf_counter() - self._began_s
         return starvation_warning(self.waited_s, elapsed_s, self._num_batches, remedy)
 

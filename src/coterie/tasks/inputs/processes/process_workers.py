@@ -81,6 +81,8 @@ class ProcessWorkers:
         self._roots = roots
         self._num_workers = num_workers
         self._num_threads = 1
+        if torch.are_deterministic_algorithms_enabled() and torch.get_num_threads() > 1:
+            self._use_all_threads()  # One compared batch does not show how all others round.
         self._sample_s = sample_s
         self._forks: Forks | None = None
         self._batches: list[_Batch] = []
@@ -217,14 +219,17 @@ class ProcessWorkers:
             return own
         self.close()
         if self._num_threads < torch.get_num_threads() and not self._has_matched:
-            # The rounding of a large sum depends on the number of threads.
-            self._num_threads = torch.get_num_threads()
-            self._num_workers = min(self._num_workers, MAX_THREADED_WORKERS)
+            self._use_all_threads()
             return own
         self.refusal = refusals.DIFFERENT
         if self.num_delivered:
             warnings.warn(refusals.LATE_DIFFERENCE_WARNING, stacklevel=1)
         return own
+
+    def _use_all_threads(self) -> None:
+        """Round as the training thread does, since a large sum depends on the number of threads."""
+        self._num_threads = torch.get_num_threads()
+        self._num_workers = min(self._num_workers, MAX_THREADED_WORKERS)
 
     def _limit_memory(self) -> None:
         """Continue with half of the workers if they have taken too much memory."""
