@@ -39,7 +39,7 @@ def test_balanced_steps_end_sooner_with_the_same_weights(played, monkeypatch) ->
 
 def test_long_samples_do_not_make_an_agent_seem_slow(played, monkeypatch) -> None:
     # The simulated time stays the same, so twice the work means twice the speed.
-    monkeypatch.setattr(ModelLearner, "excess_cost", lambda self, indices: float(len([*indices])))
+    monkeypatch.setattr(ModelLearner, "excess_cost", lambda self, batches: sum(map(len, batches)))
     pace = played("all-reduce", num_epochs=8.0).of("pace")[-1]
     simulated_s = world().device(pace["member"]).step_s(pace["batch"])
     assert pace["step_s"] == pytest.approx(simulated_s / 2, rel=0.05)
