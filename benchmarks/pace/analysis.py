@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
@@ -70,6 +71,17 @@ def epoch_ends_s(steps: Iterable[Row], num_train: int, epochs: int) -> list[floa
         if total >= (len(ends_s) + 1) * num_train and len(ends_s) < epochs:
             ends_s.append(step["stop_s"])
     return ends_s
+
+
+def with_evaluations_s(ends_s: Sequence[float], work: Sequence[Row]) -> list[float]:
+    """Move the end of each epoch behind the evaluation that precedes the next step."""
+    steps_s = [each["start_s"] for each in select(work, kind="forward")]
+    scored_s = [each["stop_s"] for each in select(work, kind="evaluation")]
+    moved_s = []
+    for end_s in ends_s:
+        next_s = min((start_s for start_s in steps_s if start_s >= end_s), default=math.inf)
+        moved_s.append(max([end_s, *(stop_s for stop_s in scored_s if stop_s <= next_s)]))
+    return moved_s
 
 
 def logged_pauses(events: Sequence[Row]) -> list[Span]:
@@ -190,6 +202,7 @@ def summarize_run(
         )
     first_s = min(each["start_s"] for each in select(everything, kind="forward"))
     last_s = max(each["stop_s"] for each in steps)
+    ends_s = with_evaluations_s(ends_s, everything)
     windows = {f"epoch {n}": span for n, span in enumerate(pairwise([first_s, *ends_s]), 1)}
     if epochs > 1:
         windows["later epochs"] = ends_s[0], ends_s[-1]

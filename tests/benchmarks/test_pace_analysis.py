@@ -90,3 +90,9 @@ def test_the_traffic_of_the_run_with_local_data_is_subtracted() -> None:
         run | {"role": "local", "sent_bytes": 15_360},
     ]
     assert [value for name, _, value in tables.figures(turn) if name[0] == "3"] == [2, 1, 3]
+
+
+def test_an_epoch_includes_its_own_evaluation() -> None:
+    scored = [{"kind": "evaluation", "start_s": at, "stop_s": at + 1, "model": 1} for at in (6, 14)]
+    run = analysis.summarize_run({"host0": [*steps(4, 5, 8, 13), *scored]}, [], COMMAND, 20, 2)
+    assert run["epochs_s"] == [3, 8]

@@ -129,7 +129,7 @@ def test_a_cache_that_cannot_be_written_changes_no_sample(problem, monkeypatch):
     if problem == "full disk":
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100))
     elif problem == "failing writes":
-        monkeypatch.setattr(os, "replace", lambda *_: os.stat("missing"))
+        monkeypatch.setattr(image_cache, "_new_file", lambda _: os.stat("missing"))
     elif problem == "no folder":
         Path("cache").touch()
     else:

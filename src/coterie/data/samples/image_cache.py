@@ -14,11 +14,11 @@ import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from coterie.data.pretrained.model_cache import IMAGES, NAME_FILE, cache_folder, mark_used
 from coterie.errors import JobError
 from coterie.machine.compute.memory_limit import parse_size
-from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.written_files import JOB_CACHE_VARIABLE
 
 LIMIT_VARIABLE = "COTERIE_IMAGE_CACHE"
@@ -94,14 +94,11 @@ class ImageCache:
 
     def write(self, digest: bytes, pixels: bytearray) -> bool:
         """Store an image's pixels, and return False if the limit or the disk leaves no room."""
-        path = Path(self._path(digest))
         try:
             if not self._take_room():
                 return False
-            path.parent.mkdir(exist_ok=True)
-            with atomic_write(path) as temporary, temporary.open("wb") as file:
-                file.write(pixels)
-                file.write(_checksum(digest, pixels))
+            with _new_file(self._path(digest)) as file:
+                file.write(pixels + _checksum(digest, pixels))
         except OSError:
             self._room_bytes = 0  # The next image checks the folder and the disk again.
             return False
@@ -143,6 +140,17 @@ class ImageCache:
                 if room_bytes >= wanted_bytes:
                     break
         return min(room_bytes, wanted_bytes)
+
+
+def _new_file(path: str) -> BinaryIO:
+    """Create a file that has no other writer, so that it is complete once it has its full size."""
+    try:
+        return open(path, "xb")
+    except FileNotFoundError:
+        Path(path).parent.mkdir(exist_ok=True)
+    except FileExistsError:
+        os.unlink(path)
+    return open(path, "xb")
 
 
 def _entries(root: Path) -> Iterator[tuple[float, int, str]]:

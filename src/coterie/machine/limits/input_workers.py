@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import os
+import sys
+from contextlib import suppress
 
 from coterie.errors import JobError
 from coterie.machine.limits.resources import granted_cores
@@ -18,6 +20,14 @@ def limit_input_workers(num_cores: int) -> None:
     """Keep this process's workers within its share of the machine. 0 removes the limit."""
     global _max_cores
     _max_cores = min(num_cores or MAX_WORKERS, MAX_WORKERS)
+
+
+def wake_up_gently() -> None:
+    """On Linux, keep the calling thread from taking the core of the thread that gives it work."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:  # A lent machine may have a lower class.
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def num_input_workers() -> int:

@@ -90,6 +90,9 @@ class InputPipeline:
         finally:
             self._clock.stop()
             self.waited_s += self._clock.take_idle_s()
+        # Workers that wake up compete with this thread, so it first gives the device its batch.
+        for reader in self._readers.values():
+            reader.request_wanted()
 
     def take_waited_s(self) -> float:
         """Return the time that the device has waited since the last call."""
@@ -215,6 +218,7 @@ class _Reader:
         self._workers: Workers | None = None
         self._has_chosen = False
         self._pending: dict[tuple[int, ...], Pending] = {}
+        self._wanted: list[tuple[int, ...]] = []  # the batches to have in flight
         self._began_s = time.perf_counter()
         self.waited_s = 0.0
         self._num_reads = 0
@@ -255,14 +259,21 @@ class _Reader:
         return self.waited_s > allowed_s
 
     def _advance(self, workers: Workers, indices: Indices, following: Iterable[Indices]) -> Pending:
-        """Have this batch and the next ones in flight, and return this one."""
-        wanted = [tuple(indices), *map(tuple, islice(following, workers.depth))]
-        for outdated in self._pending.keys() - set(wanted):
+        """Return this batch, and plan the next ones. They begin at once if this one is late."""
+        batch = tuple(indices)
+        self._wanted = [batch, *map(tuple, islice(following, workers.depth))]
+        for outdated in self._pending.keys() - set(self._wanted):
             self._pending.pop(outdated).cancel()
-        for batch in wanted:
-            if batch not in self._pending:
-                self._pending[batch] = workers.submit(list(batch))
-        return self._pending.pop(wanted[0])
+        if batch not in self._pending:
+            self.request_wanted()
+        del self._wanted[0]
+        return self._pending.pop(batch)
+
+    def request_wanted(self) -> None:
+        """Give the workers the planned batches that they do not have yet."""
+        for batch in self._wanted:
+            if self._workers is not None and batch not in self._pending:
+                self._pending[batch] = self._workers.submit(list(batch))
 
     def close(self) -> None:
         while self._pending:

@@ -111,7 +111,7 @@ class ResizedImages:
         content = read_image_file(self._paths[index])
         if self._fits_memory and len(content) < BLOCK_BYTES:  # Decoding it costs less than a file.
             return self._decode(content)
-        digest = hashlib.sha256(content).digest()[:DIGEST_BYTES]
+        digest = hashlib.blake2b(content, digest_size=DIGEST_BYTES).digest()
         pixels = self._cache.read(digest)
         is_cached = pixels is not None
         if pixels is None:

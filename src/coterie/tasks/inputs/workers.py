@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from torch.utils.data import default_collate
 
+from coterie.machine.limits.input_workers import wake_up_gently
 from coterie.tasks.inputs.processes.process_workers import ProcessWorkers
 
 Collate = Callable[[list[Any]], Any]
@@ -82,38 +83,49 @@ class ThreadWorkers:
         self._dataset = dataset
         self._collate = collate
         self._num_workers = num_workers
-        self._threads = ThreadPoolExecutor(num_workers, thread_name_prefix=THREAD_PREFIX)
+        self._threads = ThreadPoolExecutor(num_workers, THREAD_PREFIX, wake_up_gently)
 
     def submit(self, indices: Sequence[int]) -> Pending:
         size = max(MIN_CHUNK_SAMPLES, -(-len(indices) // self._num_workers))
-        chunks = [
-            self._threads.submit(read_samples, self._dataset, indices[start : start + size])
-            for start in range(0, len(indices), size)
-        ]
-        is_collated = reads_in_threads(self._collate)
-        # The threads take their work in order, so every chunk has begun before this waits for it.
-        joined = self._threads.submit(_join, chunks, self._collate if is_collated else list)
-        return _ThreadBatch([*chunks, joined], None if is_collated else self._collate)
+        chunks = [indices[start : start + size] for start in range(0, len(indices), size)]
+        batch = _ThreadBatch(self._dataset, self._collate, len(chunks))
+        batch.reads = [self._threads.submit(batch.read, *each) for each in enumerate(chunks)]
+        return batch
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
-def _join(chunks: Sequence[Future[list[Any]]], collate: Collate) -> Any:
-    return collate([sample for chunk in chunks for sample in chunk.result()])
-
-
 class _ThreadBatch:
-    def __init__(self, futures: Sequence[Future[Any]], late_collate: Collate | None) -> None:
-        self._futures = futures
-        self._late_collate = late_collate  # A user's function runs on the calling thread.
+    """A batch in chunks. The thread that finishes last collates them, so that no thread waits."""
+
+    def __init__(self, dataset: Any, collate: Collate, num_chunks: int) -> None:
+        self.reads: list[Future[None]] = []
+        self._dataset = dataset
+        self._collate = collate
+        self._is_collated = reads_in_threads(collate)  # A user's function runs in `result`.
+        self._num_chunks = num_chunks
+        self._chunks: dict[int, list[Any]] = {}
+        self._lock = threading.Lock()
+        self._data: Any = None
+
+    def read(self, number: int, indices: Sequence[int]) -> None:
+        chunk = read_samples(self._dataset, indices)
+        with self._lock:
+            self._chunks[number] = chunk
+            if len(self._chunks) < self._num_chunks:
+                return
+        # This thread also frees the samples, since each tensor would cost the caller its GIL.
+        samples = [each for at in range(self._num_chunks) for each in self._chunks.pop(at)]
+        self._data = self._collate(samples) if self._is_collated else samples
 
     def result(self) -> Any:
-        while not wait(self._futures[-1:], POLL_S).done:
+        while wait(self.reads, POLL_S).not_done:
             continue
-        data = self._futures[-1].result()
-        return data if self._late_collate is None else self._late_collate(data)
+        for read in self.reads:
+            read.result()
+        return self._data if self._is_collated else self._collate(self._data)
 
     def cancel(self) -> None:
-        for future in reversed(self._futures):
-            future.cancel()
+        for read in self.reads:
+            read.cancel()
