@@ -134,6 +134,8 @@ class Cluster:
             from tests.support import emulated_cuda
 
             env = {k: v for k, v in emulated_cuda.environment().items() if v != os.environ.get(k)}
+        if cell.is_prepared and (self.work(name) / "data").exists():
+            env["HF_ASSETS_CACHE"] = str(self._setup.store / "prepared")
         sources = [str(self._setup.source / "src"), str(ROOT), env["PYTHONPATH"]]
         return env | {
             "PYTHONPATH": os.pathsep.join(filter(None, sources)),
@@ -171,6 +173,8 @@ def install(hosts: Cluster, cell: Cell, source: Path) -> None:
             shutil.copytree(source / "encoder", hosts.work(name) / "encoder")
         if cell.shape == "trainer":
             shutil.copy(Path(__file__).with_name("trainer_script.py"), hosts.work(name))
+    if cell.is_prepared and hosts.start(first, "-m", "benchmarks.pace.prepare").wait():
+        raise RunFailed(_last_output(hosts, first))
     if cell.is_coterie and others:
         if hosts.start(first, "-m", "coterie.cli", "keys", "keys").wait():
             raise RunFailed(_last_output(hosts, first))

@@ -76,6 +76,7 @@ class Cell:
     speeds: tuple[float, ...] = (1.0,)  # of the hosts' accelerators in turn
     settings: tuple[str, ...] = ()  # of Coterie's job, as KEY=VALUE
     has_emulated_gpu: bool = False
+    is_prepared: bool = False  # whether hosts with the photos have decoded them in an earlier run
     seed: int = 0
 
     @classmethod

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from statistics import fmean
 
 from benchmarks.common.report import Row, print_table, ratio, select
@@ -39,7 +40,9 @@ def goal_cells(args: argparse.Namespace) -> dict[str, Cell]:
         settings = (f"strategy={args.group_strategy}", "agents.use_all=true")
         settings += (f"data_cache={math.ceil(cache_bytes / 2**20)}Mi",)
         sizes = GROUP_HOSTS, args.group_images, GROUP_EPOCHS
-        return Cell(shape, side, *sizes, slowdown=args.group_slowdown, settings=settings)
+        cell = Cell(shape, side, *sizes, slowdown=args.group_slowdown, settings=settings)
+        # Hosts that share their cores would otherwise mostly wait for each other's decoding.
+        return replace(cell, is_prepared=True)
 
     cells = {
         "one": alone("coterie", args.images, args.epochs),
