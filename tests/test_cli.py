@@ -129,7 +129,8 @@ DATA = (
 START = ("--keys", "--continue", "--device", "--dashboard", "--resume", "--resume-from")
 MAX_NEW_TOKENS = ("--max-new-tokens", "--max-tokens")
 LEARN = (
-    *("--invite", "--listen", "--share-data", "--backup-on", "--no-encrypt", *START),
+    *("--invite", "--listen", "--share-data", "--keep-samples", "--backup-on", "--no-encrypt"),
+    *START,
     *("--epochs", "--agents", "--speeds", "--strategy", "--exact", "--name", "--seed"),
     "--memory",
 )

@@ -142,7 +142,7 @@ def test_a_report_separates_the_wait_for_the_link_and_the_warning_names_it(agent
     assert first.input_s + first.transfer_s == pytest.approx(report.input_s)
     agent.learner.step([50, 51])
     inputs.waited_s = 1e6
-    assert "faster link" in inputs.warning()
+    assert "faster link" in inputs.warning("pi")
 
 
 def test_a_cold_cache_is_reported_as_the_cost_of_data_and_not_as_a_slow_step(agent):

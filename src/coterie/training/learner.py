@@ -649,9 +649,9 @@ def finite_value(loss: Tensor, step: int) -> float:
 class Remarks:
     """Collects the warnings about a learner's data and precision, so that each is reported once."""
 
-    def __init__(self, learner: ModelLearner, times_input: bool = False) -> None:
+    def __init__(self, learner: ModelLearner, timed_agent: str = "") -> None:
         self._learner = learner
-        self._times_input = times_input  # A simulation's waits are not those of its machines.
+        self._timed_agent = timed_agent  # the agent's name, if its waits for input are real
         self._reported: set[str] = set()
         chooses_precision = isinstance(learner.task, LanguageModel)
         self._precision_warning = "" if chooses_precision else slow_dtype_warning(learner.model)
@@ -663,9 +663,9 @@ class Remarks:
         texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
         texts += collector.remarks() if collector is not None else []
         texts += [*self._learner.batch_parts.warnings, self._precision_warning]
-        if self._times_input and (starvation := self._learner.inputs.warning()):
+        if self._timed_agent and (starvation := self._learner.inputs.warning(self._timed_agent)):
             texts.append(starvation)
-            self._times_input = False
+            self._timed_agent = ""
         new_texts = [text for text in dict.fromkeys(texts) if text and text not in self._reported]
         self._reported.update(new_texts)
         return new_texts

@@ -128,7 +128,7 @@ def test_a_wrong_number_of_workers_is_refused(monkeypatch):
 def test_only_a_long_wait_of_more_than_a_fifth_is_starvation(
     waited_s, elapsed_s, num_batches, warns
 ):
-    assert bool(starvation_warning(waited_s, elapsed_s, num_batches, "")) == warns
+    assert bool(starvation_warning("desk", waited_s, elapsed_s, num_batches, "")) == warns
 
 
 @pytest.mark.parametrize(("num_workers", "remedy"), [(0, "Remove that"), (2, "more CPU cores")])
@@ -136,12 +136,12 @@ def test_a_starved_learner_warns_once_with_the_remedy(num_workers, remedy, monke
     monkeypatch.setenv("COTERIE_INPUT_WORKERS", str(num_workers))
     task = Supervised("t", partial(nn.Linear, 1, 2), Watched(), Watched())
     learner = ModelLearner(LearnerSetup(task, torch.optim.SGD))
-    remarks, simulated = Remarks(learner, times_input=True), Remarks(learner)
+    remarks, simulated = Remarks(learner, timed_agent="desk"), Remarks(learner)
     learner.step([0, 1])
     assert remarks.new_remarks() == []
     learner.inputs.waited_s = 1e6
     (warning,) = remarks.new_remarks()
-    assert "waited for input" in warning
+    assert "desk has waited for input" in warning
     assert remedy in warning
     assert remarks.new_remarks() == simulated.new_remarks() == []
 

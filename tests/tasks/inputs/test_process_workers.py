@@ -30,7 +30,7 @@ from coterie.tasks.datasets.samples import gather
 from coterie.tasks.inputs import pipeline, workers
 from coterie.tasks.inputs.processes import forks, process_workers, refusals
 from coterie.tasks.inputs.processes.packing import is_same, pack
-from coterie.tasks.inputs.processes.state_watch import global_random_state
+from coterie.tasks.inputs.processes.state_watch import StateWatch, global_random_state
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="Only Linux forks workers."),
@@ -428,6 +428,16 @@ def test_results_do_not_depend_on_the_number_of_workers(name, started, tmp_path,
             assert case.refusal in each.refusal
         else:
             assert (each.refusal, each.num_delivered >= len(BATCHES) - 5) == ("", True)
+
+
+def test_a_dataset_of_very_many_objects_is_refused_before_they_are_copied(started, monkeypatch):
+    monkeypatch.setattr(process_workers, "MAX_OBJECTS", 1000)
+    visited = []
+    visit = StateWatch._visit
+    monkeypatch.setattr(StateWatch, "_visit", lambda *args: visited.append(visit(*args)))
+    train(Case(Samples(lambda self, i: self.rows[i]["id"], rows=[{"id": n} for n in range(5000)])))
+    assert started[0].refusal == refusals.TOO_LARGE
+    assert len(visited) < 100
 
 
 def test_arrays_are_summed_where_the_kernel_hides_its_pages(started, monkeypatch):

@@ -145,7 +145,7 @@ class GroupMember:
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
         self.receives_samples = is_remote(task)
         self.best_sender = BestSender(self.file_sender)
-        self.remarks = Remarks(self.learner, self.times_input)
+        self.remarks = Remarks(self.learner, self.name if self.times_input else "")
         self.buffers = LearnedBuffers(self.learner.model)
         self.learner.random_state.seed(seed, self.name)  # different from every other agent's
         self.learner.on_new_parameters = self._extend_vectors

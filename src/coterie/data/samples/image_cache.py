@@ -39,8 +39,8 @@ def image_cache_limit_bytes() -> int:
         return parse_size(chosen) if chosen else DEFAULT_LIMIT_BYTES
     except (ValueError, JobError):
         raise JobError(
-            f"{LIMIT_VARIABLE} is {chosen!r:.40}, which is not a size. Set it to a size such as "
-            "50GB, or to `off`."
+            f"{LIMIT_VARIABLE} is {chosen!r:.40}, which is not a size of at least 1MB. Set it to "
+            "a size such as 50GB, or to `off`."
         ) from None
 
 

@@ -49,7 +49,7 @@ class SingleDeviceRun:
     def __post_init__(self) -> None:
         self.learner = ModelLearner(self.setup)
         self._record = EpochRecord(self.job, self.learner.task.num_train, AGENT_NAME)
-        self._data_warnings = Remarks(self.learner, times_input=True)
+        self._data_warnings = Remarks(self.learner, timed_agent=AGENT_NAME)
         self._stream = sample_order_of(self.learner.task, self.job.seed)
         self._memory = MemoryEvents(self.run.log)
         if best_device() == "cpu":

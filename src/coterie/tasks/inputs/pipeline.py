@@ -100,8 +100,8 @@ class InputPipeline:
         self._reported_s = self.waited_s
         return waited_s
 
-    def warning(self) -> str:
-        """Return a warning with its remedy if the device waits too much for input, or else ""."""
+    def warning(self, name: str) -> str:
+        """Return a warning with its remedy if this agent waits too much for input, or else ""."""
         if self.waited_s < MIN_WAITED_S:
             return ""
         slowest = max(self._readers.values(), key=lambda each: each.waited_s, default=None)
@@ -109,7 +109,7 @@ class InputPipeline:
         if self.await_samples is not None:
             remedy = SLOW_LINK
         elapsed_s = time.perf_counter() - self._began_s
-        return starvation_warning(self.waited_s, elapsed_s, self._num_batches, remedy)
+        return starvation_warning(name, self.waited_s, elapsed_s, self._num_batches, remedy)
 
     def close(self) -> None:
         """End all workers. Later batches start new ones."""

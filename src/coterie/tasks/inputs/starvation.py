@@ -16,16 +16,18 @@ SLOW_DATASET = (
 )
 
 
-def starvation_warning(waited_s: float, elapsed_s: float, num_batches: int, remedy: str) -> str:
-    """Return a warning if a device has waited for more than a fifth of the time, or else "".
+def starvation_warning(
+    name: str, waited_s: float, elapsed_s: float, num_batches: int, remedy: str
+) -> str:
+    """Return a warning if an agent has waited for more than a fifth of the time, or else "".
 
-    >>> starvation_warning(30.0, 60.0, 100, "Add cores.")
-    'Training has waited for input for 50% of the time. Add cores.'
-    >>> starvation_warning(10.0, 60.0, 100, "Add cores.")
+    >>> starvation_warning("desk", 30.0, 60.0, 100, "Add cores.")
+    'desk has waited for input for 50% of the time. Add cores.'
+    >>> starvation_warning("desk", 10.0, 60.0, 100, "Add cores.")
     ''
     """
     allowed_s = max(MIN_WAITED_S, MIN_BATCH_WAIT_S * num_batches, MAX_WAITING_FRACTION * elapsed_s)
     if waited_s <= allowed_s:
         return ""
     fraction = min(1.0, waited_s / elapsed_s)
-    return f"Training has waited for input for {fraction:.0%} of the time. {remedy}"
+    return f"{name} has waited for input for {fraction:.0%} of the time. {remedy}"

@@ -24,7 +24,7 @@ from coterie.tasks.inputs.processes import refusals
 from coterie.tasks.inputs.processes.forks import Forks, Outcome
 from coterie.tasks.inputs.processes.module_variables import Namespace, Variable, user_namespaces
 from coterie.tasks.inputs.processes.packing import Packed, is_same
-from coterie.tasks.inputs.processes.state_watch import StateWatch, Unwatchable
+from coterie.tasks.inputs.processes.state_watch import MAX_OBJECTS, StateWatch, Unwatchable
 from coterie.tasks.inputs.processes.worker import Response, Worker
 
 MAX_FAILURES = 4.0  # in a row
@@ -35,6 +35,7 @@ READS_BETWEEN_COMPARISONS = 100  # The comparisons then take a hundredth of the 
 MIN_COMPARISON_INTERVAL_S = 5.0
 MAX_CHECK_FRACTION = 0.5  # of the time that reading a batch takes
 NEGLIGIBLE_CHECK_S = 0.005
+OBJECT_CHECK_S = 5e-8  # the least time in which one object is checked
 MAX_THREADED_WORKERS = 2
 WORKER_BYTES = 32 << 20
 OBJECT_BYTES = 200  # A worker copies each object whose reference count it changes.
@@ -154,7 +155,9 @@ class ProcessWorkers:
 
     def _fork(self) -> Forks:
         variables = [(self._namespaces[address], name) for address, name in self._variables]
-        watch = StateWatch(self._roots, variables)
+        read_s = self._sample_s * len(self._batches[0].indices)
+        max_objects = min(MAX_OBJECTS, int(_allowed_check_s(read_s) / OBJECT_CHECK_S))
+        watch = StateWatch(self._roots, variables, max_objects)
         self._namespaces |= {id(each): each for each in user_namespaces()} | watch.namespaces
         worker_bytes = WORKER_BYTES + OBJECT_BYTES * watch.num_objects
         num_workers = min(self._num_workers, _spare_bytes() // worker_bytes)
@@ -196,8 +199,7 @@ class ProcessWorkers:
         """Discard the workers if their copy of the dataset is outdated."""
         began_s = time.thread_time()
         changed = watch.change()
-        allowed_s = max(NEGLIGIBLE_CHECK_S, MAX_CHECK_FRACTION * read_s)
-        is_slow = time.thread_time() - began_s > allowed_s
+        is_slow = time.thread_time() - began_s > _allowed_check_s(read_s)
         self._num_slow_checks = self._num_slow_checks + 1 if is_slow else 0
         if self._num_slow_checks >= MAX_FAILURES:
             self._refuse(refusals.TOO_LARGE)
@@ -247,6 +249,10 @@ class ProcessWorkers:
         self.refusal = refusal
         self.close()
         raise Declined
+
+
+def _allowed_check_s(read_s: float) -> float:
+    return max(NEGLIGIBLE_CHECK_S, MAX_CHECK_FRACTION * read_s)
 
 
 def _spare_bytes(workers_bytes: int = 0) -> int:

@@ -43,10 +43,11 @@ from coterie.machine.dependencies.user_modules import is_user_module
 from coterie.machine.processes.written_pages import MemoryWatch, Range
 from coterie.tasks.inputs.processes.module_variables import Namespace, is_user_namespace
 from coterie.tasks.inputs.processes.packing import describe, span_bytes
-from coterie.tasks.inputs.processes.refusals import unwatchable
+from coterie.tasks.inputs.processes.refusals import TOO_LARGE, unwatchable
 
 # Longer or further containers are compared with `==`, which is fast but takes 1.0 for 1.
 MAX_EXACT_ITEMS, MAX_EXACT_CONTAINERS = 256, 1000
+MAX_OBJECTS = 500_000  # A snapshot of more would take many seconds, and hundreds of megabytes.
 MAX_SUMMED_BYTES = 64 << 20
 GENERATOR = "a random generator in "
 
@@ -78,7 +79,10 @@ class StateWatch:
     """
 
     def __init__(
-        self, roots: Mapping[str, object], variables: Iterable[tuple[Namespace, str]] = ()
+        self,
+        roots: Mapping[str, object],
+        variables: Iterable[tuple[Namespace, str]] = (),
+        max_objects: int = MAX_OBJECTS,
     ) -> None:
         self.namespaces: dict[int, Namespace] = {}  # of the user's functions
         self.definitions: dict[int, object] = {}  # the user's classes and functions
@@ -95,6 +99,8 @@ class StateWatch:
         for namespace, name in variables:
             self._watch(f"`{name}`", functools.partial(_variable, namespace, name))
         while self._pending:
+            if len(self._seen) + len(self._pending) > max_objects:
+                raise Unwatchable(TOO_LARGE)
             label, item = self._pending.popleft()
             if type(item) not in _ATOMS and id(item) not in self._seen:
                 self._seen[id(item)] = item
@@ -152,7 +158,7 @@ class StateWatch:
         if kinds == {tuple}:  # Millions of (path, label) pairs need no Python loop.
             self._follow(label, list(chain.from_iterable(items)))
         elif not all(kind in _ATOMS or issubclass(kind, _CONSTANTS) for kind in kinds):
-            self._pending.extend((label, item) for item in items)
+            self._pending.extend((label, item) for item in items if type(item) not in _ATOMS)
 
     def _visit(self, label: str, item: Any) -> None:
         kind = type(item)
