@@ -13,7 +13,7 @@ _LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 def is_user_module(module_name: str | None) -> bool:
     """Return whether a module is the user's, rather than Python's or an installed package's.
 
-    >>> is_user_module("__main__"), is_user_module("torch.nn"), is_user_module("json")
+    >>> is_user_module("my_models"), is_user_module("torch.nn"), is_user_module("json")
     (True, False, False)
     """
     package = (module_name or "").partition(".")[0]
