@@ -19,7 +19,7 @@ GOALS = {
     "speed": ("shared", "local"),
     "loss": ("real shared", "real local"),
     "positions": ("encoder",),
-    "memory": ("one", "tenth"),
+    "memory": ("all", "tenth"),
 }
 GROUP_HOSTS, GROUP_EPOCHS = 4, 10
 CACHED_FRACTION = 1 / 8  # of the pixels, which is less than one host's part of the files
@@ -47,7 +47,9 @@ def goal_cells(args: argparse.Namespace) -> dict[str, Cell]:
     cells = {
         "one": alone("coterie", args.images, args.epochs),
         "loader": alone("loader", args.images, 1),
-        "tenth": alone("coterie", args.images // 10, args.epochs),
+        # A poll would catch the copies of a large model's checkpoint only by chance.
+        "all": Cell("photos-tiny", "coterie", 1, args.images, 2),
+        "tenth": Cell("photos-tiny", "coterie", 1, args.images // 10, 2),
         "shared": group("photos-tiny", "coterie"),
         "local": group("photos-tiny", "coterie-local"),
         "real shared": group("photos-real", "coterie"),
@@ -92,8 +94,8 @@ def figures(turn: Sequence[Row]) -> Iterator[tuple[str, str, float | None]]:
     if encoder:
         excess = ratio(encoder["positions_on_gpu"] or None, encoder["padded_positions"])
         yield "5. Positions on the emulated GPU against padding each batch", "≤ 1", excess
-    if one and tenth:
-        growth = one["private_bytes"] / tenth["private_bytes"]
+    if tenth and "all" in runs:
+        growth = runs["all"]["private_bytes"] / tenth["private_bytes"]
         yield "6. Private memory at ten times the images", "≤ 1.2", growth
 
 

@@ -160,7 +160,8 @@ def test_samples_can_be_sent_to_another_machine(save, data):
     save()
     task = build_task("run", written_job(f"base {data} --validation 0.5").task, ".")
     model, batch = task.build(), task.fetch([0, 1])
-    assert task.loss(model, Batch(decode(encode(batch.data)), 2)) == task.loss(model, batch)
+    received = [decode(encode(task.train[index])) for index in (0, 1)]
+    assert task.loss(model, Batch(task.collate(received), 2)) == task.loss(model, batch)
 
 
 @pytest.mark.parametrize(

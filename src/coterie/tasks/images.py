@@ -91,12 +91,15 @@ def _sample_within_border(images_BCHW: Tensor, grid_BHW2: Tensor) -> Tensor:
 
 def _random_maps(num: int, jitter: float, flip: bool) -> Tensor:
     """Draw a shift, a zoom and a mirroring for each image, on the CPU for every device."""
-    zoom_B, *shifts = jitter * (2 * torch.rand(3, num) - 1)
-    mirror_B = torch.where(torch.rand(num) < (0.5 if flip else 0.0), -1.0, 1.0)
-    maps_B23 = torch.zeros(num, 2, 3)
-    maps_B23[:, 0, 0], maps_B23[:, 1, 1] = mirror_B * (1 + zoom_B), 1 + zoom_B
-    maps_B23[:, :, 2] = 2 * torch.stack(shifts, dim=1)  # An image spans from -1 to 1.
-    return maps_B23
+    # The device waits meanwhile, and NumPy computes with small arrays several times as fast.
+    changes_3B = jitter * (2 * torch.rand(3, num).numpy() - 1)
+    is_mirrored_B = torch.rand(num).numpy() < (0.5 if flip else 0.0)
+    zoom_B = 1 + changes_3B[0]
+    maps_B23 = np.zeros((num, 2, 3), zoom_B.dtype)
+    maps_B23[:, 0, 0] = np.where(is_mirrored_B, -zoom_B, zoom_B)
+    maps_B23[:, 1, 1] = zoom_B
+    maps_B23[:, :, 2] = 2 * changes_3B[1:].T  # An image spans from -1 to 1.
+    return torch.from_numpy(maps_B23)
 
 
 @dataclass(frozen=True)
@@ -138,8 +141,8 @@ class ImageSet(BatchedDataset):
 
     def take(self, indices: Sequence[int]) -> list[Tensor]:
         """Return images and labels. Within an input pipeline, the images are on its device."""
-        labels_B = torch.tensor([self.labels[index] for index in indices])
-        return [self._images(indices, input_device()), labels_B]
+        images_BCHW = self._images(indices, input_device())
+        return [images_BCHW, torch.tensor([self.labels[index] for index in indices])]
 
     def _images(self, indices: Sequence[int], device: torch.device) -> Tensor:
         spec = self._spec

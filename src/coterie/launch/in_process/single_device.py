@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import tee
+from itertools import chain, tee
 
 import psutil
 import torch
@@ -130,7 +131,7 @@ class SingleDeviceRun:
         learner.hooks.before_epoch()
         self._callbacks.begin_epoch(record.data_epoch)
         batches, upcoming = tee(self._stream.batches(record.data_epoch, lease))
-        learner.inputs.expect(upcoming)
+        learner.inputs.expect(chain(upcoming, self._next_epoch_batches()))
         for index, batch in enumerate(batches):
             self._is_saved = False
             self._callbacks.begin_batch(index)
@@ -150,6 +151,11 @@ class SingleDeviceRun:
             if record.is_evaluation_due or followed_by(learner.scheduler) == "scores":
                 self._evaluate()
             learner.end_epoch(record.data_epoch + 1, epoch.loss, record.metrics)
+
+    def _next_epoch_batches(self) -> Iterator[list[int]]:
+        record = self._record
+        later = (each for each in record.later_leases() if each[0] > record.data_epoch)
+        yield from self._stream.batches(*next(later))
 
     def _log_committed(self) -> None:
         if committed := self._record.commit():

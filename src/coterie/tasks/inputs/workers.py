@@ -83,7 +83,10 @@ class ThreadWorkers:
         self._dataset = dataset
         self._collate = collate
         self._num_workers = num_workers
-        self._threads = ThreadPoolExecutor(num_workers, THREAD_PREFIX, wake_up_gently)
+        num_threads = (
+            num_workers + 1
+        )  # One more keeps the cores busy while another awaits the disk.
+        self._threads = ThreadPoolExecutor(num_threads, THREAD_PREFIX, wake_up_gently)
 
     def submit(self, indices: Sequence[int]) -> Pending:
         size = max(MIN_CHUNK_SAMPLES, -(-len(indices) // self._num_workers))
