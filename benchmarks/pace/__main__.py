@@ -57,7 +57,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument_group("goals").add_argument
     add("--rows", nargs="+", choices=GOALS, default=[*GOALS])
     add("--images", type=int, default=20_000, help="of the goals on one host")
-    add("--group-images", type=int, default=2_000, help="of the goals on four hosts")
+    add("--group-images", type=int, default=5_000, help="of the goals on four hosts")
     add("--group-slowdown", type=float, default=8.0, help="of their accelerators and links")
     add("--group-strategy", default="local-sgd(8)", help="their local steps")
     add = parser.add_argument_group("cells").add_argument
