@@ -33,7 +33,7 @@ def queued_batches(
 
 
 def _batches_after(member: GroupMember, block: Block) -> Iterator[list[int]]:
-    """Yield the agent's batches of the blocks that wait behind this one."""
+    """Yield the agent's batches in the later blocks that it has already received."""
     for order in [*member.backlog, *member.get_waiting_orders()]:
         if isinstance(order, Block) and order.first_round > block.first_round:
             yield from _batches_of(member, order)

@@ -43,7 +43,7 @@ class KeptPlan:
 def plan_kept_samples(
     run: Run, shares: Mapping[str, int], num_steps: int, devices: Sequence[Device]
 ) -> KeptPlan | None:
-    """Prepare a block of at most `num_steps` steps, or return None if it ignores who keeps what."""
+    """Plan the next block around the samples that agents hold, or return None if not needed."""
     ledger = run.progress.ledger
     names = _assign(run)
     for name in run.membership.members.keys() - names:

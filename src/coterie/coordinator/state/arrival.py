@@ -24,13 +24,13 @@ class Arrival:
     guessed_per_s: float = 0.0
 
     def begin(self, now_s: float, guessed_per_s: float) -> None:
-        """Record that the agent is asked to fetch chunks from now on."""
+        """Start timing the agent's download, with a first guess of its rate."""
         self.began_s = now_s
         self.num_held_before = len(self.held)
         self.guessed_per_s = guessed_per_s
 
     def chunks_per_s(self, now_s: float) -> float:
-        """Estimate the rate of the transfer that is under way."""
+        """Estimate how many chunks of samples the agent downloads per second."""
         assert self.began_s is not None
         num_arrived = max(0, len(self.held) - self.num_held_before)
         return (num_arrived + PRIOR_S * self.guessed_per_s) / (now_s - self.began_s + PRIOR_S)

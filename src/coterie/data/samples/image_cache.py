@@ -156,7 +156,9 @@ def _new_file(path: str) -> BinaryIO:
 def _entries(root: Path) -> Iterator[tuple[float, int, str]]:
     """Yield the last use, the size on disk and the path of each image below a folder."""
     for folder, _, names in os.walk(root):
-        for name in names if Path(folder) != root else ():
+        if Path(folder) == root:  # Only lock files lie here.
+            continue
+        for name in names:
             if name != NAME_FILE:
                 with suppress(OSError):
                     status = os.stat(path := os.path.join(folder, name))

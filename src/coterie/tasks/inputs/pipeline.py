@@ -270,7 +270,7 @@ class _Reader:
         return self._pending.pop(batch)
 
     def request_wanted(self) -> None:
-        """Give the workers the planned batches that they do not have yet."""
+        """Submit the upcoming batches that no worker is reading yet."""
         for batch in self._wanted:
             if self._workers is not None and batch not in self._pending:
                 self._pending[batch] = self._workers.submit(list(batch))

@@ -25,7 +25,7 @@ class Pending(Protocol):
     """A batch that workers are reading."""
 
     def result(self) -> Any:
-        """Wait for the collated batch. After an exception, the caller reads the batch itself."""
+        """Wait for the collated batch. If this raises, the caller must read it without workers."""
 
     def cancel(self) -> object:
         """Discard the batch without waiting."""
@@ -83,9 +83,8 @@ class ThreadWorkers:
         self._dataset = dataset
         self._collate = collate
         self._num_workers = num_workers
-        num_threads = (
-            num_workers + 1
-        )  # One more keeps the cores busy while another awaits the disk.
+        # The extra thread keeps the cores busy while another one waits for the disk.
+        num_threads = num_workers + 1
         self._threads = ThreadPoolExecutor(num_threads, THREAD_PREFIX, wake_up_gently)
 
     def submit(self, indices: Sequence[int]) -> Pending:

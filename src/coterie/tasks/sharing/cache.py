@@ -91,7 +91,7 @@ class SampleCache:
     def plan(
         self, batches: Iterable[RemoteBatch], replaces: bool = False, is_next: bool = False
     ) -> None:
-        """Prefetch batches that will be read in this order. Another thread iterates over them.
+        """Prefetch these batches in order. `batches` is consumed in a background thread.
 
         They follow the batches that are planned already, unless they replace or precede those.
         """

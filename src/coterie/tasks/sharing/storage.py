@@ -94,7 +94,7 @@ class SampleStorage:
         return found
 
     def earlier(self, store: RemoteStore, indices: Iterable[int]) -> dict[int, bytes]:
-        """Return the samples that earlier runs have kept, which the source has yet to confirm."""
+        """Return the samples that earlier runs left on disk. They may be outdated."""
         file = self._files.get(store)
         return file.earlier(indices) if isinstance(file, KeptFile) else {}
 
