@@ -374,18 +374,6 @@ def cut_block(
     return tuple(rounds)
 
 
-def cut_timed_block(
-    spans: Sequence[Span], shares: Mapping[str, int], steps_per_sync: int
-) -> tuple[dict[str, Lease], ...]:
-    """Split a block of timed rounds. The first one holds all samples, and passes on what is left.
-
-    >>> [leases["a"].spans for leases in cut_timed_block([(0, 16)], {"a": 3, "b": 1}, 2)]
-    [((0, 12),), ()]
-    """
-    num_rounds = count_steps(count_positions(spans), steps_per_sync * sum(shares.values()))
-    return cut_round(spans, shares), *[cut_round((), shares)] * (num_rounds - 1)
-
-
 def _cut_batches(
     spans: Sequence[Span], shares: Mapping[str, int], steps_per_sync: int, grid: int
 ) -> tuple[dict[str, Lease], ...]:

@@ -33,6 +33,7 @@ from coterie.transport.control.messages import (
     StepProfile,
     Stop,
 )
+from coterie.transport.control.timed_messages import KeepChunks, QueuedLease, QueueProgress
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE
 
@@ -130,6 +131,8 @@ class DataFeed:
         self._learner: ModelLearner | None = None
         self._spread: list[RemoteBatch] = []
         self._blocks: deque[Block] = deque(maxlen=NUM_KEPT_BLOCKS)
+        self._queued: list[QueuedLease] = []
+        self._finished = "", 0  # a queue, and how many of its leases are trained
         self._watch: ChunkWatch | None = None
         self._stop: Stop | None = None
         self._reported_wait_s = 0.0
@@ -156,8 +159,8 @@ class DataFeed:
                 return value, is_complete, max(0.0, seconds - self._cache.waited_s + before_s)
             case effects.PrefetchLeases(learner):
                 return self._start(learner)
-            case effects.ReviseLease(block, lease):
-                return self._cache.plan(self._revised_batches(block, lease), replaces=True)
+            case effects.SendMessage(QueueProgress() as progress):
+                self._finished = progress.queue, progress.num_finished
             case effects.AwaitSamples(indices):
                 return self._await(indices)
             case effects.SendMessage(StepProfile() | RoundReport() as message) if self._spread:
@@ -208,6 +211,8 @@ class DataFeed:
         elif isinstance(message, Evaluate) and self._learner and not self._learner.setup.user_loop:
             located = locate_test(self._learner.task, message.bounds.get(self._name, ()))
             self._cache.plan(((each.store, rows) for each, rows in located), is_next=True)
+        elif isinstance(message, QueuedLease | KeepChunks) and self._learner:
+            self._follow_queue(self._learner, message)
         elif isinstance(message, Block) and self._learner and not self._learner.setup.user_loop:
             self._blocks.append(message)
             if self._name in message.chunks:
@@ -221,22 +226,26 @@ class DataFeed:
     def _keep_chunks(self, learner: ModelLearner, block: Block) -> None:
         """Fetch the leased samples that are missing, and then the rest of this agent's chunks."""
         assert block.anchor_epoch is not None
-        if self._watch is not None and self._watch.anchor_epoch != block.anchor_epoch:
+        self._watch_chunks(learner, block.anchor_epoch, block.chunks[self._name])
+        blocks = [each for each in self._blocks if each.term == block.term]
+        leased = (batch for each in blocks for batch in self._leased_batches(learner, each))
+        num = min(MAX_PLANNED_SAMPLES, max(MIN_PLANNED_SAMPLES, 2 * count_positions(block.spans)))
+        self._cache.plan(chain(leased, self._missing_chunks(num)), replaces=True)
+
+    def _watch_chunks(
+        self, learner: ModelLearner, anchor_epoch: int, chunks: tuple[int, ...]
+    ) -> None:
+        if self._watch is not None and self._watch.anchor_epoch != anchor_epoch:
             self._watch.close()  # The run has returned to a state before its anchor epoch.
             self._watch = None
         if self._watch is None:
             order = learner.sample_order
-            self._watch = ChunkWatch(order, block.anchor_epoch, self._holds, self._client.send)
-        self._watch.wanted = block.chunks[self._name]
-        blocks = [each for each in self._blocks if each.term == block.term]
-        leased = (batch for each in blocks for batch in self._leased_batches(learner, each))
-        self._cache.plan(chain(leased, self._missing_chunks(block)), replaces=True)
+            self._watch = ChunkWatch(order, anchor_epoch, self._holds, self._client.send)
+        self._watch.wanted = chunks
 
-    def _missing_chunks(self, block: Block) -> Iterator[RemoteBatch]:
-        """Yield enough of the missing chunks to keep the link busy until the next block."""
-        if self._watch is None or self._name not in block.chunks:
-            return
-        num = min(MAX_PLANNED_SAMPLES, max(MIN_PLANNED_SAMPLES, 2 * count_positions(block.spans)))
+    def _missing_chunks(self, num: int) -> Iterator[RemoteBatch]:
+        """Yield `num` samples of the missing chunks, to keep the link busy for a while."""
+        assert self._watch is not None
         indices = list(islice(chain.from_iterable(own for _, own in self._watch.missing()), num))
         for start in range(0, len(indices), PLANNED_BATCH):
             yield from self._locate(indices[start : start + PLANNED_BATCH])
@@ -247,14 +256,25 @@ class DataFeed:
             for indices in order.batches(block.data_epoch, lease):
                 yield from self._locate(indices)
 
-    def _revised_batches(self, block: Block, lease: Lease) -> Iterator[RemoteBatch]:
+    def _follow_queue(self, learner: ModelLearner, order: QueuedLease | KeepChunks) -> None:
+        """Fetch the queued samples that are missing, and then the rest of this agent's chunks."""
+        if isinstance(order, KeepChunks):
+            self._watch_chunks(learner, order.anchor_epoch, order.chunks)
+            queued = (batch for each in self._queued for batch in self._queued_batches(each))
+            missing = self._missing_chunks(MIN_PLANNED_SAMPLES)
+            self._cache.plan(chain(queued, missing), replaces=True)
+            return
+        queue, num_finished = self._finished
+        first = num_finished if queue == order.queue else 0
+        earlier = [e for e in self._queued if e.queue == order.queue and e.number >= first]
+        self._queued = [*earlier, order]
+        self._cache.plan(self._queued_batches(order))
+
+    def _queued_batches(self, lease: QueuedLease) -> Iterator[RemoteBatch]:
         assert self._learner is not None
-        for indices in self._learner.sample_order.batches(block.data_epoch, lease):
+        own = Lease(lease.spans, lease.batch, anchor_epoch=lease.anchor_epoch)
+        for indices in self._learner.sample_order.batches(lease.data_epoch, own):
             yield from self._locate(indices)
-        for later in self._blocks.copy():
-            if (later.term, later.first_round) > (block.term, block.first_round):
-                yield from self._leased_batches(self._learner, later)
-        yield from self._missing_chunks(block)
 
     def _await(self, indices: Sequence[int]) -> None:
         def check() -> None:

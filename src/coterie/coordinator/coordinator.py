@@ -15,6 +15,7 @@ from coterie.config.job import Job
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
+from coterie.coordinator.rounds.fill_queues import fill_queues
 from coterie.coordinator.rounds.receive_files import advance_uploads
 from coterie.coordinator.rounds.regroup import replace_server
 from coterie.coordinator.rounds.schedule import expected_round_s
@@ -143,6 +144,7 @@ class Coordinator(BaseCoordinator[Run]):
             run.outbox.log(progress_report(run))
         self._remind_of_scripts()
         advance_uploads(run)
+        fill_queues(run)
         self._advance()
         if not run.is_done:
             self._check_progress()
@@ -156,7 +158,7 @@ class Coordinator(BaseCoordinator[Run]):
 
     def _check_progress(self) -> None:
         run = self.run
-        num_samples = self.run.progress.ledger.num_samples
+        num_samples = run.progress.ledger.num_samples + run.progress.queues.num_trained
         if num_samples != self._num_samples:
             self._num_samples = num_samples
             self._waits.record_progress(run.now_s)

@@ -178,6 +178,8 @@ class FailureWatch:
         if is_exempt or not self._is_stuck(members[name]):
             return False
         others = members.keys() & set(run.membership.group.members) - {name}
+        if run.planning.is_timed and not all(self._is_stuck(members[other]) for other in others):
+            return True  # They keep training, but cannot commit their steps.
         idle_s = (run.now_s - members[other].detector.last_busy_s for other in others)
         return run.planning.is_asynchronous or any(seconds > STUCK_S for seconds in idle_s)
 

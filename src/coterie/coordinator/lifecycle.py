@@ -54,6 +54,12 @@ from coterie.coordinator.rounds.schedule import (
 )
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
 from coterie.coordinator.rounds.survey_links import survey_all
+from coterie.coordinator.rounds.timed_rounds import (
+    close_queues,
+    commit_and_close,
+    open_queues,
+    train_timed_round,
+)
 from coterie.coordinator.state.agents import ABSENCE_LIMIT_S, EVICT_AFTER_S, Liveness
 from coterie.coordinator.state.back_off import FIRST_WAIT_S
 from coterie.coordinator.state.membership import GroupMembership
@@ -284,6 +290,13 @@ def train_next_block(run: Run) -> Steps:
         yield from train_asynchronously(run)
         return
     assert run.planning.plan is not None
+    if run.planning.is_timed:
+        yield from train_timed_round(
+            run,
+            run.planning.plan.shares,
+            unless=lambda: run.membership.leaving_names or newcomers(run) or is_evaluation_due(run),
+        )
+        return
     first_round = issue_block(run, run.planning.plan.shares)
     if first_round < ledger.next_round:
         yield wait_for_block(run, first_round)
@@ -335,6 +348,9 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
     ledger = run.progress.ledger
     if not run.has_begun:
         return True
+    if run.reached_goal():  # The run delivers the model that has reached it.
+        close_queues(run, run.progress.queues.by_agent)
+    yield from commit_and_close(run)
     yield from drain_rounds(run)
     if not (run.is_interrupted or _is_scored(run)):
         yield from evaluate(run)
@@ -466,6 +482,7 @@ def _missing_text(run: Run) -> str:
 
 def wait_for_others(run: Run) -> Steps:
     """Save a checkpoint and wait for more agents, because the connected ones cannot train alone."""
+    yield from commit_and_close(run)
     yield from drain_rounds(run)
     if run.membership.is_aborted:
         return
@@ -518,7 +535,12 @@ def save_for_leaving_agents(run: Run) -> Steps:
             lambda: results.missing_members,
         )
 
+    yield from commit_and_close(run)
     yield from drain_rounds(run)
+    if run.planning.is_timed and not run.planning.waiting_reason:  # The others train meanwhile.
+        leaving = run.membership.leaving_names
+        shares = run.progress.queues.shares
+        yield from open_queues(run, {name: shares[name] for name in shares if name not in leaving})
     yield wait_until_saved()
     if not run.is_interrupted and run.progress.ledger.next_round - 1 > results.last_saved_round:
         request_checkpoint(run)

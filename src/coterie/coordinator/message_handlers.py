@@ -26,6 +26,7 @@ from coterie.coordinator.rounds.evaluate_and_save import (
     find_successor,
     handle_scores,
 )
+from coterie.coordinator.rounds.fill_queues import handle_progress
 from coterie.coordinator.rounds.frozen_weights import (
     send_withheld_checkpoint,
 )
@@ -48,6 +49,7 @@ from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import OUT_OF_MEMORY, SERVER, Stop
+from coterie.transport.control.timed_messages import QueueProgress
 from coterie.world import Device, Layer
 
 MAX_SKIPPED_ROUNDS = 3  # in a row
@@ -69,6 +71,8 @@ def handle_message(run: Run, name: str, message: Any) -> None:
             handle_refused(run, name, message)
         case messages.RoundReport():
             _handle_report(run, name, message)
+        case QueueProgress():
+            handle_progress(run, name, message)
         case messages.ChunksHeld():
             if name in run.membership.members:
                 run.membership.members[name].arrival.held = frozenset(message.chunks)
@@ -225,6 +229,8 @@ def _handle_round_skipped(run: Run, name: str, message: messages.RoundSkipped) -
     if strategy is not None and not strategy.exchange.has_consensus:
         # Members that did not need this contribution count the round as complete.
         run.progress.skip_member(message.round, name)
+    if (queue := run.progress.queues.by_agent.get(name)) is not None:
+        queue.has_failed = queue.is_closed = True
     if message.num_in_a_row >= MAX_SKIPPED_ROUNDS:
         reason = f"{message.num_in_a_row} rounds in a row: {message.reason}"
         run.outbox.send(name, messages.Stop(reason=reason, at_once=True))
@@ -246,6 +252,9 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
         return  # its samples were given to others
     progress.edits_gradients |= report.edits_gradients
     progress.commit_reports([report])
+    is_newest = report.last_round == progress.ledger.next_round - 1
+    if report.trained is not None and is_newest and name in membership.group.members:
+        progress.queues.reports[name] = report
     log_final(run)  # must come first, since the report belongs to the current epoch
     record_fluctuation(run, name, report)
     record_report(run, name, report)

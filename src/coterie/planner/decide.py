@@ -186,11 +186,17 @@ def _price_all(
 
     Strategies with the same rule for shares and the same memory reuse one cohort.
     """
-    cohorts: dict[tuple[bool, bool, bool, int, int], tuple[Cohort, Refusal | None]] = {}
+    cohorts: dict[tuple[bool, bool, bool, int, int, int], tuple[Cohort, Refusal | None]] = {}
     for each in profiles:
         seen = world_for(world, each.strategy)
         is_even = are_shares_even(world, each.strategy)
-        rule = seen is world, each.has_dynamic_steps, is_even, each.min_members
+        rule = (
+            seen is world,
+            each.has_dynamic_steps,
+            is_even,
+            each.min_members,
+            each.strategy.own_batch,
+        )
         key = (*rule, displaced_bytes(world, each))
         if (*rule, 0) not in cohorts:
             cohorts[*rule, 0] = _unconstrained_cohort(seen, each), None

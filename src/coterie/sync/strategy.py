@@ -26,7 +26,7 @@ from coterie.sync.exchange import (
     reduce_by_sketch,
 )
 from coterie.sync.groups import WorkerGrouping
-from coterie.sync.outer_optimizers import OuterOptimizer
+from coterie.sync.outer_optimizers import Outer, OuterOptimizer
 from coterie.sync.privacy import Noise
 from coterie.sync.transforms import (
     EfficiencyPrior,
@@ -118,6 +118,11 @@ class Strategy:
     def is_timed(self) -> bool:
         """Whether rounds end by the clock instead of after a number of steps."""
         return isinstance(self.local_steps, Timed)
+
+    @property
+    def own_batch(self) -> int:
+        """The fastest agent's batch size, or 0 if the agents divide the job's batch."""
+        return self.local_steps.batch if isinstance(self.local_steps, Timed) else 0
 
     @cached_property
     def overlap(self) -> int:
@@ -483,6 +488,21 @@ class Strategy:
         memory_after = self._part_memory(after, ctx)
         index = self.exchange_index
         return self._with_part_memory((*memory_before[:index], *memory_after[index:]), before, ctx)
+
+    def carry_memory(
+        self, previous: Strategy, memory: Memories, layout: Layout, like: Tensor
+    ) -> Memories:
+        """Return the memory with which this strategy continues another one without fragments.
+
+        Transforms that both have keep their memory. Outer momentum also survives new settings.
+        """
+        known = dict(zip(previous.transforms, memory, strict=True))
+        old_outer, outer = previous.transforms[-1], self.transforms[-1]
+        if isinstance(old_outer, Outer) and isinstance(outer, Outer) and old_outer.momentum:
+            known[outer] = memory[-1] if outer.momentum else None
+        return tuple(
+            known[each] if each in known else each.init(layout, like) for each in self.transforms
+        )
 
     def inherit_memory(self, memory: Memories, layout: Layout, like: Tensor) -> Memories:
         """Return the memory for a new agent, given the memory of an existing one.

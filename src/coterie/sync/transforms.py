@@ -267,22 +267,26 @@ class DyLU(Every):
 
 @dataclass(frozen=True, repr=False)
 class Timed(Every):
-    """End each round of local steps by the clock, so that no agent waits for a slower one.
+    """End each round of local steps by the clock, so that no agent waits for another one.
 
-    Each agent takes as many steps as it can, and its update is weighted by its samples. An agent
-    that is ahead takes over samples of the others, and every sample is still trained exactly once.
-    The exchange runs during the first steps of the next round, and those steps are kept.
+    Each agent takes as many steps as it can, and its update is weighted by its samples. Every
+    sample is still trained exactly once in each epoch. The exchange runs during the next steps, and
+    those steps are kept.
 
     Args:
-        num_steps: The mean number of local steps. A round lasts about as long as the group needs
-            for that many batches at its current speed.
+        num_steps: The mean number of local steps. A round lasts about as long as the agents need
+            for that many steps, or as long as the previous exchange if that is longer.
+        batch: The batch size of the fastest agent. Slower agents get smaller batches. With 0, the
+            agents divide the job's batch.
 
     Raises:
-        StrategyError: If `num_steps` is not a positive integer, or another argument is given.
+        StrategyError: If an argument is out of range, or another argument of `Every` is given.
 
     >>> Timed(32).steps_per_sync
     32
     """
+
+    batch: int = field(default=0, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -290,6 +294,11 @@ class Timed(Every):
             raise StrategyError(
                 "Timed does not take `fragments`, `overlap` or `mix`, because it always exchanges "
                 f"the whole model during the next round. Write Timed({self.num_steps})."
+            )
+        if self.batch != 0 and not is_count(self.batch):
+            raise StrategyError(
+                f"The batch size in {self} must be a positive integer. Leave it out to divide the "
+                "job's batch among the agents."
             )
 
     @property

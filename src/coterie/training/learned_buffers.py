@@ -5,8 +5,6 @@ Shape suffixes: B buffers, L those that training changes, N their values as one 
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 import torch
 from torch import Tensor, nn
 
@@ -28,7 +26,6 @@ class LearnedBuffers:
         self.learned: list[int] = []  # those that any agent has changed in this group
         self.first_round = 0  # the last round before the group was formed
         self._norms_B: Tensor = torch.empty(0)
-        self._committed: dict[int, Tensor] = {}  # to which timed rounds return after a failure
 
     def __len__(self) -> int:
         return len(self._places)
@@ -68,37 +65,6 @@ class LearnedBuffers:
                 copy_from_host(buffer, (sum_N / weight).view(buffer.shape).to(buffer.dtype))
         self._norms_B = self._measure()
 
-    def copies(self) -> list[Tensor]:
-        """Return copies of the buffers that training changes, such as BatchNorm statistics."""
-        return [self._tensor(index).detach().clone() for index in self.learned]
-
-    def keep_committed(self, indices: Collection[int] | None) -> None:
-        """Keep copies of these buffers, or of all. `load_late_means` updates the copies."""
-        kept = range(len(self)) if indices is None else indices
-        self._committed = {index: self._tensor(index).detach().clone() for index in kept}
-
-    def restore_committed(self) -> None:
-        """Undo the changes since the last committed round."""
-        for index, values in self._committed.items():
-            if self._tensor(index).shape == values.shape:  # A model may have grown a cache.
-                self._tensor(index).detach().copy_(values)
-
-    def load_late_means(self, total: Tensor, sent: list[Tensor]) -> None:
-        """Load the means like `load_means`, and keep the changes made since `sent` was copied."""
-        current = self.copies()
-        norms_B = self._norms_B
-        self.load_means(total)
-        weights = total[: len(current)].tolist()
-        for index, weight, before, now in zip(self.learned, weights, sent, current, strict=True):
-            mean = self._tensor(index).detach()
-            if weight > 0:
-                self._committed[index] = mean.clone()
-                merged = mean + (now - before).nan_to_num(0.0, 0.0, 0.0)
-                lowest = torch.minimum(mean, now)  # A variance must not fall to zero or below.
-                mean.copy_(torch.where(lowest >= 0, torch.maximum(merged, lowest), merged))
-                norms_B[index] = self._norms_B[index]
-        self._norms_B = norms_B  # Changes that were not averaged belong to the next round.
-
     def _differ(self, norms_B: Tensor) -> Tensor:
         return norms_B != self._norms_B.to(norms_B.device)  # A script may have moved its model.
 
@@ -108,10 +74,13 @@ class LearnedBuffers:
         return buffer
 
     def _measure(self) -> Tensor:
-        """Return the norm of each buffer, which reveals whether it has changed."""
-        if not self._places:
-            return torch.empty(0)
-        buffers = [self._tensor(index).detach() for index in range(len(self))]
-        if not has_float64(buffers[0].device):
-            buffers = all_to_host(buffers)
-        return torch.stack(foreach_norm(buffers, 2, torch.float64))
+        return norms_of([self._tensor(index).detach() for index in range(len(self))])
+
+
+def norms_of(buffers: list[Tensor]) -> Tensor:
+    """Return the norm of each floating-point buffer, which reveals whether it has changed."""
+    if not buffers:
+        return torch.empty(0)
+    if not has_float64(buffers[0].device):
+        buffers = all_to_host(buffers)
+    return torch.stack(foreach_norm(buffers, 2, torch.float64))

@@ -174,6 +174,24 @@ class ParameterVector:
         parts = self.value_parts()
         return torch.cat([each.cpu() for each in parts] if self._is_large else parts).cpu()
 
+    def copy_values(self, into_N: Tensor) -> None:
+        """Copy the parameters into a vector on the CPU."""
+        parts = self.value_parts()
+        if parts[0].is_cpu:
+            torch.cat(parts, out=into_N)
+        elif self._is_large:
+            for span, part in zip(self.spans, parts, strict=True):
+                into_N[span] = part
+        else:
+            into_N.copy_(torch.cat(parts))
+
+    def add(self, vector_N: Tensor) -> None:
+        """Add a vector to the parameters."""
+        with torch.no_grad():
+            vector_N = vector_N if self._is_large else vector_N.to(self.device)
+            for parameter, values in self.split(vector_N):
+                parameter.add_(values.to(parameter.device))
+
     def value_parts(self) -> list[Tensor]:
         """Return each parameter's flat values. Where possible, these are views, not copies."""
         dtype = self.dtype

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 
 import pytest
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group import recovery, step
+from coterie.agents.group import queued_steps, step, timed_exchange
+from coterie.agents.runtime import effects
 from coterie.coordinator.rounds import receive_files
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
@@ -25,6 +28,8 @@ from coterie.tasks.hooks import TrainingHooks
 from coterie.tasks.reinforcement import DQN, PPO
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
+from coterie.training.snapshot import Snapshot
+from coterie.world import Link
 from tests.support.refusals import refusal
 from tests.support.simulate import simulate
 from tests.support.timed_rounds import (
@@ -54,14 +59,34 @@ def final_workers(result):
     return [result.workers[name] for name in result.checkpoints[-1].meta["members"]]
 
 
-def assert_weights_match_the_log(events, workers):
-    """Check that the model holds each logged sample once, weighted by its agent's work."""
+def exchanges(events):
+    """Return the `committed` events of each exchange, whose `block` events are adjacent."""
+    firsts, grouped = {}, defaultdict(list)
+    for before, event in pairwise([{"kind": ""}, *events]):
+        if event["kind"] == "block":
+            number = event["first_round"]
+            firsts[number] = firsts[number - 1] if before["kind"] == "block" else number
+        elif event["kind"] == "committed":
+            grouped[firsts[event["last_round"]]].append(event)
+    return list(grouped.values())
+
+
+def logged_weights(rounds, order):
+    """Return weights that hold each logged sample once, weighted by its agent's work."""
     expected = torch.zeros(NUM_TRAIN)
-    for event in (event for event in events if event["kind"] == "committed"):
-        order = partial(workers[0].sample_order.indices, event["data_epoch"])
-        by_agent = [order(spans) for spans in event["leases"].values()]
-        for indices in by_agent:
-            expected[indices] += len(indices) / sum(map(len, by_agent))
+    for events in rounds:
+        by_agent = defaultdict(list)
+        for event in events:
+            for name, spans in event["leases"].items():
+                by_agent[name] += order.indices(event["data_epoch"], spans)
+        for indices in by_agent.values():
+            counts = torch.tensor(indices).bincount(minlength=NUM_TRAIN)
+            expected += counts * len(indices) / sum(map(len, by_agent.values()))
+    return expected
+
+
+def assert_weights_match_the_log(events, workers):
+    expected = logged_weights(exchanges(events), workers[0].sample_order)
     for worker in workers:
         torch.testing.assert_close(worker.learner.vector(), expected, atol=1e-4, rtol=0)
     assert audit(events).is_exact
@@ -81,20 +106,122 @@ def test_every_sample_enters_the_model_once_despite_faults(seed):
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
-def test_an_agent_that_missed_a_result_receives_it(monkeypatch):
-    exchange, missed = step.exchange, []
+@pytest.mark.parametrize("losers", ["b", "bc"])
+def test_an_agent_that_missed_a_result_receives_it(monkeypatch, losers):
+    run, missed = timed_exchange.TimedExchange.run, []
 
-    def lose_result(member, pending):
-        agreement = yield from exchange(member, pending)
-        if member.name == "b" and member.committed_round in (1, 5):
-            missed.append(member.committed_round)
+    def lose_result(exchange):
+        yield from run(exchange)
+        if exchange._name in losers and exchange.order.first_round in (2, 4):
+            missed.append(exchange.order.first_round)
+            exchange.result = None
             raise step.Aborted("the connection broke")
-        return agreement
 
-    monkeypatch.setattr(step, "exchange", lose_result)
+    monkeypatch.setattr(timed_exchange.TimedExchange, "run", lose_result)
     result = simulate(timed_job(), counting(), world(), competing(0))
-    assert missed == [1, 5]
+    assert set(missed) == {2, 4}
     assert_weights_match_the_log(result.events, final_workers(result))
+
+
+@pytest.mark.parametrize("seed", seeds(1, 20))
+def test_a_round_spans_epochs(seed):
+    given = timed_job(strategy="chain(Timed(70), Reduce(), Outer(1.0))", checkpoint_every_s=2.0)
+    result = simulate(given, counting(), world(), random_faults(seed) if seed else ())
+    assert seed or len([each for each in exchanges(result.events)[0] if each["leases"]]) == 2
+    assert len({event["loss"] for event in of_kind(result, "epoch")}) == 3 or seed
+    assert_weights_match_the_log(result.events, final_workers(result))
+
+
+@pytest.fixture
+def step_times(monkeypatch):
+    """Record when each agent begins and ends its local steps."""
+    take_step, times = queued_steps._take_step, defaultdict(list)
+
+    def recording(member, queue):
+        began_s = yield effects.Now()
+        yield from take_step(member, queue)
+        times[member.name].append((began_s, (yield effects.Now())))
+
+    monkeypatch.setattr(queued_steps, "_take_step", recording)
+    return times
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        Fault("c", 5.0),
+        Fault("c", 5.0, 0.5),
+        Fault("c", 5.0, 3.0, "cut"),
+        Fault("c", 5.0, kind="slow", factor=30.0),
+    ],
+    ids=["killed", "joins", "silent", "useless"],
+)
+def test_no_agent_stops_for_another_one(step_times, fault):
+    slow = world().with_links(tuple(Link(k.a, k.b, 0.02, 1e4) for k in world().links))
+    given = timed_job(until={"epochs": 8}, score_every=8, checkpoint_every_s=2.0)
+    result = simulate(given, counting(), slow, [fault])
+    for name in "ab":
+        steps = step_times[name][:-4]  # The last batches go to whoever finishes them first.
+        pauses_s = [next_s - ended_s for (_, ended_s), (next_s, _) in pairwise(steps)]
+        assert max(pauses_s) < 2 * slow.devices[0].step_s(6)
+        assert sum(map(bool, pauses_s)) <= 2  # A simulated group takes a moment to connect.
+    assert audit(result.events).is_exact
+
+
+def test_the_survivors_of_a_failure_repeat_no_step(step_times):
+    result = simulate(timed_job(), counting(), world(), [Fault("c", 5.0)])
+    committed = sum(e["num_steps"] for e in of_kind(result, "work") if e["member"] == "a")
+    assert committed == len(step_times["a"])
+
+
+def test_progress_and_limits_work_within_a_round():
+    strategy = "chain(Timed(500), Reduce(), Outer(1.0))"
+    result = simulate(timed_job(strategy=strategy, until={"minutes": 0.1}), counting(), world())
+    assert len(exchanges(result.events)) == 1
+    assert 60 < result.summary["steps"] < 80
+    assert len({event["steps"] for event in of_kind(result, "progress")}) > 4
+
+
+@pytest.mark.parametrize("epochs", [0.3, 1.1, 1.6])
+def test_a_run_ends_within_an_epoch(epochs):
+    result = simulate(timed_job(until={"epochs": epochs}), counting(), world())
+    num_trained = sum(event["num_samples"] for event in of_kind(result, "work"))
+    assert result.checkpoints
+    assert 0 <= num_trained - int(epochs * NUM_TRAIN) <= 2
+
+
+def test_a_checkpoint_holds_only_committed_steps():
+    scheduler = partial(torch.optim.lr_scheduler.StepLR, step_size=10**6)
+    setup = counting(scheduler=scheduler, scheduler_every="step")
+    result = simulate(timed_job(checkpoint_every_s=2.0), setup, world(latency_s=0.05))
+    assert len(result.checkpoints) > 2
+    for saved in result.checkpoints:
+        rounds = [r for r in exchanges(result.events) if r[0]["last_round"] <= saved.meta["round"]]
+        expected = logged_weights(rounds, result.workers["a"].sample_order)
+        snapshot = Snapshot.from_files(saved.files, "b")
+        torch.testing.assert_close(snapshot.weights["counts"], expected)
+        assert snapshot.private["scheduler"]["last_epoch"] == saved.meta["num_steps"]
+
+
+def test_a_plateau_schedule_gets_the_loss_of_each_epoch():
+    scheduler = partial(torch.optim.lr_scheduler.ReduceLROnPlateau, mode="max", patience=0)
+    result = simulate(timed_job(), counting(scheduler=scheduler), world(), competing(0))
+    for worker in final_workers(result):
+        assert worker.learner.scheduler.best == of_kind(result, "epoch")[0]["loss"]
+        assert worker.learner.optimizer.param_groups[0]["lr"] == pytest.approx(0.01)
+
+
+def test_a_sample_with_an_invalid_loss_ends_the_run():
+    setup = counting()
+    task = setup.task
+
+    def poisoned(counts, indices):
+        return -counts.sum() * (torch.nan if 7 in indices else 1)
+
+    pairs = TensorDataset(torch.arange(NUM_TRAIN), torch.arange(NUM_TRAIN))
+    setup = replace(setup, task=Supervised(task.name, Counter, pairs, pairs, poisoned))
+    result = simulate(timed_job(), setup, world())
+    assert "Lower the learning rate" in of_kind(result, "error")[0]["text"]
 
 
 @pytest.mark.parametrize("seed", seeds(1, 10))
@@ -103,8 +230,9 @@ def test_a_run_resumes_within_an_epoch_on_other_agents(seed):
     saved = next(each for each in first.checkpoints[::-1] if any(each.meta["free"].values()))
     resume = ResumeState(saved.files, saved.meta)
     second = simulate(timed_job(), counting(), world("ad"), competing(seed), resume)
-    kept = [e for e in of_kind(first, "committed") if e["last_round"] <= saved.meta["round"]]
-    epochs = [e for e in of_kind(first, "epoch") if e["data_epoch"] < saved.meta["num_epochs"]]
+    logged = [e for e in first.events if e["kind"] in ("block", "committed", "term", "work")]
+    kept = [e for e in logged if e.get("first_round", 0) <= saved.meta["round"]]
+    epochs = [e for e in of_kind(first, "epoch") if e["steps"] <= saved.meta["num_steps"]]
     assert_weights_match_the_log([*second.events, *kept, *epochs], final_workers(second))
 
 
@@ -286,20 +414,22 @@ def test_a_run_that_resumes_at_its_last_step_is_evaluated(strategy):
     assert second.summary["metrics"] == first.summary["metrics"]
 
 
-def test_discarded_steps_leave_no_trace_in_the_buffers(monkeypatch):
+@pytest.mark.parametrize("until", [{"epochs": 3}, {"accuracy": 0.8, "epochs": 30}])
+def test_the_delivered_weights_have_the_printed_score(until):
     inputs = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(0))
     pairs = TensorDataset(inputs, inputs.argmax(1))
     task = Supervised("bn", nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 4)), pairs, pairs)
-    leave_rounds, means = recovery._leave_rounds, {}
-
-    def recording(member):
-        yield from leave_rounds(member)
-        means[member.name] = member.committed_round, member.learner.model[0].running_mean.tolist()
-
-    monkeypatch.setattr(recovery, "_leave_rounds", recording)
-    setup = LearnerSetup(task, torch.optim.SGD)
-    simulate(timed_job(until={"epochs": 2}), setup, world(), [Fault("c", 4.2)])
-    assert means["a"] == means["b"] != means["c"]
+    setup = LearnerSetup(task, partial(torch.optim.SGD, lr=0.05))
+    given = timed_job(until=until, checkpoint_every_s=0.01)
+    result = simulate(given, setup, world(), [Fault("c", 4.2)])
+    saved = {each.meta["round"]: each.files for each in result.checkpoints}
+    scores = of_kind(result, "scores")
+    assert scores[-1]["round"] == max(saved)
+    for event in scores:
+        model = task.build().eval()
+        model.load_state_dict(Snapshot.from_files(saved[event["round"]], "a").weights)
+        loss = nn.functional.cross_entropy(model(inputs), inputs.argmax(1))
+        assert event["metrics"]["test_loss"] == pytest.approx(loss.item(), rel=1e-5)
 
 
 @pytest.mark.parametrize("strategy", [TIMED, "local-sgd(5)", "all-reduce"])

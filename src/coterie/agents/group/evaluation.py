@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from coterie.agents.group.member import GroupMember
+from coterie.agents.group.queued_steps import beside_steps
 from coterie.agents.runtime import effects
 from coterie.errors import PeerUnreachable
 from coterie.machine.dependencies.torch_internals import tree_leaves
@@ -60,18 +61,14 @@ def _divided(
 
     if member.name != first:
         data = yield compute(partial(_packed_part, digest), member.name)
-        yield effects.SendTensor(first, torch.tensor([len(data)]))
-        yield effects.SendTensor(first, torch.frombuffer(bytearray(data), dtype=torch.uint8))
+        yield from beside_steps(member, _send_part(first, data))
         return None
     began_s = yield effects.Now()
     outputs = yield compute(_part, first)
     alone_s = ((yield effects.Now()) - began_s) / fraction
     parts: dict[str, Any] = {}
-    for helper in helpers:
-        size = int((yield effects.ReceiveTensor(helper, torch.zeros(1, dtype=torch.int64))))
-        if not 0 < size <= MAX_PART_BYTES:
-            raise PeerUnreachable(helper)
-        data = yield effects.ReceiveTensor(helper, torch.empty(size, dtype=torch.uint8))
+    received = yield from beside_steps(member, _receive_parts(helpers))
+    for helper, data in received.items():
         with suppress(Exception):
             other_digest, other = unpack_state(data.numpy().tobytes())
             is_complete = len(other) == len(order.bounds[helper]) - 1
@@ -84,6 +81,21 @@ def _divided(
         if (metrics := (yield effects.ComputeMetrics(combine, ()))) is not None:
             return {"metrics": metrics, "alone_s": alone_s, "helpers": tuple(parts)}
         parts = {}
+
+
+def _send_part(first: str, data: bytes) -> effects.EffectGenerator[None]:
+    yield effects.SendTensor(first, torch.tensor([len(data)]))
+    yield effects.SendTensor(first, torch.frombuffer(bytearray(data), dtype=torch.uint8))
+
+
+def _receive_parts(helpers: list[str]) -> effects.EffectGenerator[dict[str, Tensor]]:
+    parts = {}
+    for helper in helpers:
+        size = int((yield effects.ReceiveTensor(helper, torch.zeros(1, dtype=torch.int64))))
+        if not 0 < size <= MAX_PART_BYTES:
+            raise PeerUnreachable(helper)
+        parts[helper] = yield effects.ReceiveTensor(helper, torch.empty(size, dtype=torch.uint8))
+    return parts
 
 
 def _alone(member: GroupMember) -> Evaluation:
@@ -155,6 +167,7 @@ def _global_model(member: GroupMember) -> Iterator[None]:
     local_params_N = learner.vector()
     learner.load_vector(global_params_N)
     try:
-        yield
+        with member.rewound():
+            yield
     finally:
         learner.load_vector(local_params_N)

@@ -9,7 +9,7 @@ import hashlib
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, TypeVar
 
@@ -29,7 +29,7 @@ from coterie.agents.group.round_state import (
     choose_path,
     shares_of,
 )
-from coterie.agents.group.timed_state import RoundClock
+from coterie.agents.group.timed_state import StepQueue
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.file_sender import FileSender
@@ -105,7 +105,7 @@ class GroupMember:
     memory: tuple[Any, ...] = ()
     global_params_N: Tensor | None = None  # None if gradients are exchanged
     pending: PendingSync | None = None
-    clock: RoundClock = field(default_factory=RoundClock)
+    queue: StepQueue | None = None  # while it takes the local steps of timed rounds
     last_result: RoundResult = NO_RESULT
     cohort: tuple[str, ...] = ()  # the agents that take part in the current round
     last_valid_round: int = 0  # the last round of an earlier membership that is still valid
@@ -210,11 +210,6 @@ class GroupMember:
         return has_common_steps and self.learner.setup.user_loop is not None
 
     @property
-    def has_timed_rounds(self) -> bool:
-        """Whether rounds end by the clock. A new group discards those that are not committed."""
-        return self.strategy is not None and self.strategy.is_timed
-
-    @property
     def held_round(self) -> int:
         """The last uncommitted round that this agent has computed on, or 0."""
         pending = self.pending
@@ -238,6 +233,28 @@ class GroupMember:
         vector_N = self.learner.vector()
         self.memory = self.strategy.init(self.layout, vector_N)
         self.global_params_N = vector_N if self.strategy.has_local_steps else None
+
+    def open_queue(self, queue_id: str, strategy: str) -> StepQueue:
+        """Begin the local steps of timed rounds, starting from the global model."""
+        self.close_queue()
+        if self.strategy is None or not self.strategy.is_timed:
+            self.adopt_strategy(strategy)
+        self.queue = StepQueue(queue_id, self.learner)
+        return self.queue
+
+    def close_queue(self) -> None:
+        """End the local steps of timed rounds, and undo those that no round has committed."""
+        queue, self.queue = self.queue, None
+        if queue is not None:
+            queue.schedule.rewind()
+            queue.buffers.load()
+            self.learner.load_vector(self.global_params())
+            self.learner.release_gradients()
+            self.learner.inputs.expect(())
+
+    def rewound(self) -> AbstractContextManager[None]:
+        """Hide what uncommitted steps have done to the buffers and the schedule, for a while."""
+        return self.queue.rewound() if self.queue else nullcontext()
 
     def _extend_vectors(self, old_layout: Layout) -> None:
         """Extend the global parameters and the memory to parameters that were just unfrozen.
@@ -465,8 +482,10 @@ class GroupMember:
             self.incoming = FileAssembler()
 
     def snapshot(self) -> Snapshot:
-        """Return this agent's whole state as of the last committed round."""
-        local = None if self.has_global_params() else self.learner.trained.value_parts()
+        """Return views of the state after the last committed round. Use them within `rewound`."""
+        local = None
+        if self.queue is None and not self.has_global_params():
+            local = self.learner.trained.value_parts()
         script = {"script": self.script_state.state_dict()} if self.script_state else {}
         return Snapshot(
             round=self.committed_round,
@@ -480,6 +499,7 @@ class GroupMember:
 
     def restore_snapshot(self, snapshot: Snapshot) -> None:
         """Return to the state in which the snapshot was taken."""
+        self.close_queue()
         if snapshot.round == self.committed_round:  # the script has taken every step itself
             self.cancel_round()
         elif self.script_state and "script" in snapshot.private:

@@ -11,9 +11,11 @@ The shape suffix K stands for the shared parameters.
 from __future__ import annotations
 
 import hashlib
+import json
 import struct
 import sys
 from collections import Counter, OrderedDict
+from copy import deepcopy
 from dataclasses import replace
 from itertools import compress
 from typing import Any, NamedTuple
@@ -23,6 +25,7 @@ from torch import Tensor, nn
 
 from coterie.agents.frozen_weights import describe_frozen
 from coterie.agents.group.member import GroupMember
+from coterie.agents.group.queued_steps import beside_steps, next_order
 from coterie.agents.group.server_client import pull_params
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
@@ -33,6 +36,7 @@ from coterie.transport.control.messages import (
     GroupFormed,
     Membership,
     RoundAborted,
+    RoundReport,
     StateChunk,
     Stop,
     WhoAreYou,
@@ -41,6 +45,8 @@ from coterie.transport.control.messages import (
 MIN_PART_BYTES = 1 << 10  # smaller tensors stay in the outline of the state
 BLOCK_BYTES = 16 << 20  # of one message
 _ENTRY = struct.Struct("<Q32s")
+_ROUND_FIELDS = {"group_version", "first_round", "last_round", "cohort", "trained"}
+_NO_WORK = {"num_samples": 0, "num_steps": 0, "loss": 0.0, "compute_s": 0.0, "exchange_s": 0.0}
 _ZEROS = bytes(32)  # in place of the digest of a part that is all zero
 _PARTS = "coterie.parts"  # in an outline, marks the place of a tensor
 
@@ -91,7 +97,7 @@ def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
     """
     yield from member.send_report()
     while True:
-        order = yield effects.ReceiveMessage()
+        order = yield from next_order(member)
         if isinstance(order, Stop) and order.at_once:
             raise Stopped(order)
         if isinstance(order, WhoAreYou):
@@ -135,30 +141,31 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
         yield from wait_for_membership(member)
         return
     seconds = (yield effects.Now()) - began_s
+    if member.queue is not None:  # Its last message may have been lost.
+        yield effects.SendMessage(member.queue.progress())
     yield effects.SendMessage(
         GroupFormed(
             group_version=membership.version,
             round=member.committed_round,
             last_valid_round=member.last_valid_round,
             has_restored_state=has_restored_state,
+            queue=member.queue.id if member.queue else "",
             seconds=seconds,
         )
     )
 
 
 def _leave_rounds(member: GroupMember) -> effects.EffectGenerator[None]:
-    """Leave the previous group's exchange, and undo the steps of its open timed rounds."""
+    """Leave the previous group's exchange."""
     if member.pending is not None and member.pending.collective is not None:
         collective, member.pending.collective = member.pending.collective, None
         yield effects.AbandonCollective(collective)  # the others have left it
-    if member.has_timed_rounds:
-        member.clock.discard_open_rounds(member.buffers)
-        member.learner.load_vector(member.global_params())
 
 
 def _discard_work(member: GroupMember) -> None:
     member.last_valid_round = member.committed_round  # no earlier order counts
     member.sent_reports.clear()  # they may describe discarded rounds
+    member.close_queue()
     member.cancel_round()
     if member.global_params_N is not None:
         member.learner.load_vector(member.global_params_N)
@@ -173,8 +180,9 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
     a difference, but rounding that the last check has accepted does not. A round of an earlier
     membership stays valid if any agent has computed on it.
     """
-    own = _progress_of(member)
-    rows = torch.stack((yield effects.AllGather(torch.tensor(own, dtype=torch.int64))))
+    if member.membership.needs_equal_optimizers:
+        member.close_queue()
+    own, rows = yield from beside_steps(member, _gather_progress(member))
     if bool((rows == rows[0]).all()):
         member.last_valid_round = max(own.committed_round, own.held_round)
         _cancel_invalid_round(member)
@@ -190,7 +198,7 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
     donor = progress[donor_index]
     donor_name = members[donor_index]
     has_agreement = member.strategy is None or member.strategy.exchange.has_consensus
-    has_restored_state = False
+    lacking = []
     for name, each in zip(members, progress, strict=True):
         if name in agreeing or (each.committed_round == newest_round and each.agrees_with(donor)):
             continue
@@ -199,13 +207,37 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
             and each.committed_round == newest_round - 1
             and each.contribution_round == newest_round == donor.result_round
         )
-        if member.name == donor_name:
-            yield from (_send_result if has_missed_result else send_state)(member, name)
+        if not has_missed_result:
+            lacking.append(name)
+        elif member.name == donor_name:
+            yield from _send_result(member, name)
         elif member.name == name:
-            receive = _receive_result if has_missed_result else receive_state
-            yield from receive(member, donor_name)
-            has_restored_state = not has_missed_result
-    return has_restored_state
+            yield from _receive_result(member, donor_name)
+    yield from _spread_state(member, donor_name, lacking)
+    return member.name in lacking
+
+
+def _gather_progress(member: GroupMember) -> effects.EffectGenerator[tuple[MemberProgress, Tensor]]:
+    own = _progress_of(member)
+    return own, torch.stack((yield effects.AllGather(torch.tensor(own, dtype=torch.int64))))
+
+
+def _spread_state(
+    member: GroupMember, donor: str, lacking: list[str]
+) -> effects.EffectGenerator[None]:
+    """Copy the donor's state to some agents. Each passes it on, so its holders double in each turn.
+
+    A script or a collector does not have the received state at once, so only the donor sends those.
+    """
+    passes_on = member.learner.setup.user_loop is None and member.learner.collector is None
+    holders = [donor, *lacking]
+    for position, name in enumerate(lacking, start=1):
+        num_holders = 1 << (position.bit_length() - 1)  # when this turn begins
+        sender = holders[position - num_holders] if passes_on else donor
+        if member.name == sender:
+            yield from send_state(member, name)
+        elif member.name == name:
+            yield from receive_state(member, sender)
 
 
 def _cancel_invalid_round(member: GroupMember) -> None:
@@ -218,7 +250,7 @@ def _progress_of(member: GroupMember) -> MemberProgress:
     frozen_digest = describe_frozen(member.learner).digest if is_compared else ""
     return MemberProgress(
         member.committed_round,
-        0 if member.repeats_aborted_steps or member.has_timed_rounds else member.held_round,
+        0 if member.repeats_aborted_steps else member.held_round,
         member.pending.contribution.work.round if member.pending else 0,
         member.last_result.round,
         member.full_digest() if member.membership.needs_equal_optimizers else member.digest(),
@@ -287,8 +319,15 @@ class _Entry(NamedTuple):
 
 def send_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
     """Send what a peer lacks of this agent's state."""
+    timed = [report for report in member.sent_reports if report.trained is not None]
+    reports = [report.model_dump_json(include=_ROUND_FIELDS) for report in timed[-2:]]
+    state = {**vars(_snapshot_for_peer(member)), "reports": reports}
+    yield from beside_steps(member, _send_parts(state, peer))
+
+
+def _send_parts(state: dict[str, Any], peer: str) -> effects.EffectGenerator[None]:
     parts: list[Tensor] = []
-    outline = _take_parts(vars(_snapshot_for_peer(member)), parts)
+    outline = _take_parts(state, parts)
     parts.append(_as_tensor(pack_state(outline)))
     listing = b"".join(_ENTRY.pack(*_Entry.of(part)) for part in parts)
     yield effects.SendTensor(peer, torch.tensor([len(parts)]))
@@ -302,6 +341,7 @@ def send_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
 
 def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
     """Adopt a peer's state, or raise TrainingError if it was damaged in transit."""
+    member.close_queue()
     own_weights: list[Tensor] = []
     _take_parts(member.learner.weight_views(), own_weights)
     held = {_Entry.of(part): part for part in own_weights}
@@ -324,7 +364,14 @@ def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[Non
             "both machines."
         )
     *parts, outline = (held[entry] for entry in entries)
-    member.copy_peer(Snapshot(**_put_parts(unpack_state(outline.numpy().tobytes()), parts)))
+    state = _put_parts(unpack_state(outline.numpy().tobytes()), parts)
+    reports = state.pop("reports")
+    member.copy_peer(Snapshot(**state))
+    # Only reports tell which samples a timed round has trained, and the peer's own may be lost.
+    for text in reports:
+        report = RoundReport.model_validate(json.loads(text) | _NO_WORK)
+        member.sent_reports.append(report)
+        yield effects.SendMessage(report)
 
 
 def receive_bytes(
@@ -339,7 +386,15 @@ def receive_bytes(
 
 def _snapshot_for_peer(member: GroupMember) -> Snapshot:
     """Return a snapshot without the local parameters and residuals, which a peer would discard."""
-    snapshot = replace(member.snapshot(), here_N=None)
+    with member.rewound():
+        snapshot = replace(member.snapshot(), here_N=None)
+        if member.queue is not None:  # Further steps must not change it while it is sent.
+            buffers = {id(buffer) for buffer in member.learner.model.buffers()}
+            copies = {
+                k: v.detach().clone() for k, v in snapshot.weights.items() if id(v) in buffers
+            }
+            private = deepcopy(snapshot.private)
+            snapshot = replace(snapshot, weights=snapshot.weights | copies, private=private)
     if member.strategy is None:
         return snapshot
     memory = member.strategy.inherit_memory(member.memory, member.layout, member.global_params())

@@ -14,13 +14,14 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from coterie.agents.runtime.effects import EffectGenerator
-from coterie.leases import Lease, Span
+from coterie.leases import Lease
 from coterie.machine.compute.host_copies import HostCopy
 from coterie.sync import large_vectors
 from coterie.sync.exchange import SyncResult
 from coterie.sync.groups import Pipeline
 from coterie.sync.strategy import Memories, Strategy
 from coterie.transport.control.messages import RoundReport
+from coterie.transport.control.timed_messages import TrainedEpoch
 from coterie.types import Layout, StepContext
 
 NUM_KEPT_SHARES = 4  # the agents of one process are rarely more rounds apart
@@ -175,7 +176,6 @@ class RoundWork:
     loss_sum: float = 0.0
     compute_s: float = 0.0
     exchange_s: float = 0.0  # encoding, and waiting for others
-    wall_s: float = 0.0  # of the steps of a timed round, including waits for samples
     data_epoch: int = 0
     shares: RoundShares = NO_SHARES  # as they were when the round began
     batches: Batches = ()
@@ -196,7 +196,7 @@ class Contribution:
     payload: Tensor
     memory: Memories  # the strategy's memory if the contribution counts
     ctx: StepContext
-    private_P: Tensor | None = None  # summed too; see `private_parameters` and `timed_rounds`
+    private_P: Tensor | None = None  # summed too; see `private_parameters`
     # The parameters without a gradient, if `update_N` was freed and only has its shape left.
     missing: tuple[str, ...] | None = None
 
@@ -261,7 +261,8 @@ class PendingReport:
     compute_timings: list[ComputeTiming] = field(default_factory=list)
     excess_cost: float = 0.0  # see RoundReport
     padding_s: float = 0.0
-    trained: dict[str, tuple[Span, ...]] | None = None  # see RoundReport
+    trained: tuple[TrainedEpoch, ...] | None = None  # see RoundReport
+    background_s: float = 0.0
     _timing_began_s: float = 0.0  # of the latest timing
     _timing_ended_s: float = 0.0
 
@@ -357,6 +358,7 @@ class PendingReport:
             realign_s=self.realign_s,
             norms=self.norms.read() if self.norms else None,
             trained=self.trained,
+            background_s=self.background_s,
             padding_s=max(0.0, self.padding_s),
             excess_cost=self.excess_cost,
             compute_timings=tuple((n, k, max(0.0, s)) for n, k, s in self._latest_timings()),

@@ -165,17 +165,14 @@ def _replace_prefetched_batch(member: GroupMember, data_epoch: int) -> EffectGen
         member.script_state.repeat_step()
 
 
-def compute(
-    member: GroupMember, work: RoundWork, steps: EffectGenerator[Tensor] | None = None
-) -> EffectGenerator[Tensor | Outcome]:
+def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
     """Compute this agent's update, or return an outcome if there is nothing left to exchange.
 
     An agent whose values are not finite skips the round: it contributes zeros with a weight of 0.
-    `steps` replaces the computation of the agent's path.
     """
     member.is_computing = True
     try:
-        update_N = yield from steps or _computation(member, work)
+        update_N = yield from _computation(member, work)
         if isinstance(update_N, Outcome):
             return update_N
         # A sum is fast, and the single values have to be checked only if it overflows.

@@ -1,101 +1,116 @@
-"""What an agent remembers between timed rounds: the queues, the speeds and a common clock.
+"""An agent's state under timed rounds: its queue, and the steps that no round has committed.
 
 The shape suffix N stands for the trainable parameters.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
 
 from torch import Tensor
 
-from coterie.leases import Lease, Span, chunk_spans, count_positions, count_steps, split_spans
-from coterie.sync.sample_queues import KeptSamples, Queues, round_fraction
-from coterie.training.learned_buffers import LearnedBuffers
+from coterie.leases import Span, count_positions, split_spans
+from coterie.sync.sample_queues import next_batch_size
+from coterie.training.global_buffers import GlobalBuffers
 from coterie.training.learner import ModelLearner
 from coterie.training.step_schedule import StepSchedule
-from coterie.transport.control.messages import Block
+from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
 
 
-class TimedBlock:
-    """One agent's progress through a block of timed rounds."""
+class QueuedBatch(NamedTuple):
+    """The samples of one local step."""
 
-    def __init__(self, order: Block, name: str, learner: ModelLearner) -> None:
-        assert order.first_step is not None
-        self.order = order
-        self.name = name
-        self.schedule = StepSchedule(learner)
-        self.share = order.shares.get(name, 1)
-        self.batch = sum(order.shares.values())
-        self.last_round = order.first_round + len(order.rounds) - 1
-        self.first_step = order.first_step
-        self.num_samples = count_positions(order.spans)
-        self.last_step = self.first_step + count_steps(self.num_samples, self.batch)
-        # The queues and their total size are those after the last committed round.
-        self.queues: Queues = {agent: lease.spans for agent, lease in order.rounds[0].items()}
-        self.num_left = self.num_samples
-        self.num_taken = 0  # from this agent's queue since then
-        self.num_reserved = 0  # what it may take in a round until the previous result arrives
-        self.kept = _kept_samples(order, learner)
-
-    @property
-    def own_spans(self) -> tuple[Span, ...]:
-        """The positions in this agent's queue that it has not trained on yet."""
-        return split_spans(self.queues.get(self.name, ()), self.num_taken)[1]
-
-    @property
-    def own_lease(self) -> Lease:
-        """The rest of this agent's queue, as a lease."""
-        return Lease(self.own_spans, self.share, anchor_epoch=self.order.anchor_epoch)
-
-    @property
-    def committed_step(self) -> int:
-        """The number of steps that the run has committed, as the coordinator counts them."""
-        return self.last_step - count_steps(self.num_left, self.batch)
-
-    def estimated_step(self, own_fraction: float) -> int:
-        """Estimate the group's step, if this agent trains a given fraction of all samples."""
-        num_trained = self.num_samples - self.num_left + self.num_taken / own_fraction
-        return min(self.last_step - 1, self.first_step + round(num_trained / self.batch))
-
-    def fraction_of(self, round_number: int) -> float:
-        """Return a round's fraction of the time that is left when it begins."""
-        return round_fraction(self.last_round - round_number + 1)
+    lease: QueuedLease
+    spans: tuple[Span, ...]
+    indices: list[int]
+    group_step: int  # which a per-step schedule follows
+    ends_lease: bool
 
 
-def _kept_samples(order: Block, learner: ModelLearner) -> KeptSamples | None:
-    if not order.chunks or order.anchor_epoch is None:
-        return None
-    samples = learner.sample_order
-    positions = chunk_spans(samples.num_train, samples.seed, order.data_epoch, order.anchor_epoch)
-    spans = {name: tuple(positions[chunk] for chunk in own) for name, own in order.chunks.items()}
-    return KeptSamples(spans, order.num_usable)
+class TakenStep(NamedTuple):
+    """The record of a local step."""
+
+    data_epoch: int
+    spans: tuple[Span, ...]
+    num_samples: int
+    weight: float  # its samples, or what else its loss is the mean of
+    loss_sum: float
+    compute_s: float
+    wall_s: float  # including the wait for samples
+    excess_cost: float  # see RoundReport
+    padding_s: float
 
 
-@dataclass
-class RoundClock:
-    """The timing of one group's rounds.
+class StepQueue:
+    """The batches that an agent may train on. Create it while the learner has the global model.
 
-    The machines' clocks need not agree. All agents receive a result at about the same moment, and
-    they tell each other their times relative to that moment.
+    The learner's parameters are always the global ones plus the changes of the steps in `taken`.
     """
 
-    group_version: int = -1
-    anchor_s: float = 0.0  # when the last result arrived
-    began_s: float = 0.0  # when the group began its current round
-    speeds: Mapping[str, float] = field(default_factory=dict)  # samples per second, by agent
-    changing_buffers: set[int] | None = None  # None until the first round has shown them
-    open_blocks: list[TimedBlock] = field(default_factory=list)  # with uncommitted rounds
-    sent_params_N: Tensor | None = None  # the local parameters at the end of the pending round
-    sent_buffers: list[Tensor] = field(default_factory=list)
-    sent_at_s: float = 0.0
+    def __init__(self, queue_id: str, learner: ModelLearner) -> None:
+        self.id = queue_id
+        self.batches: deque[QueuedBatch] = deque()
+        self.taken: list[TakenStep] = []
+        self.unreported: list[TakenStep] = []  # of the current lease
+        self.num_finished = 0  # leases
+        self.failure = ""  # why its values are not finite
+        self.buffers = GlobalBuffers(learner.model)
+        self.schedule = StepSchedule(learner)
+        self.spare_vectors: tuple[Tensor, Tensor] | None = None  # which every exchange reuses
+        self.stepped_at_s: float | None = None
+        self.longest_gap_s = 0.0  # between two steps, since the group was aborted
+        self._learner = learner
+        self._order = learner.sample_order
+        self._num_received = 0
 
-    def discard_open_rounds(self, buffers: LearnedBuffers) -> None:
-        """Forget the steps since the last committed round."""
-        if self.open_blocks:
-            self.open_blocks[0].schedule.rewind_to(self.open_blocks[0].committed_step)
-            buffers.restore_committed()
-            self.sent_buffers = buffers.copies()  # A peer may still send the pending result.
-        self.open_blocks = []
-        self.sent_params_N = None
+    @property
+    def can_step(self) -> bool:
+        """Whether there is a batch to train on."""
+        return bool(self.batches) and not self.failure
+
+    def add(self, lease: QueuedLease) -> None:
+        """Append a lease if it is the next one of this queue, and read its samples ahead."""
+        if (lease.queue, lease.number) != (self.id, self._num_received):
+            return
+        self._num_received += 1
+        rest = lease.spans
+        steps_per_sample = (lease.last_step - lease.first_step) / count_positions(rest)
+        while num_left := count_positions(rest):
+            spans, rest = split_spans(rest, next_batch_size(num_left, lease.batch))
+            indices = self._order.indices(lease.data_epoch, spans, (), lease.anchor_epoch)
+            group_step = round(lease.last_step - num_left * steps_per_sample)
+            self.batches.append(QueuedBatch(lease, spans, indices, group_step, not rest))
+        self._learner.inputs.expect([batch.indices for batch in self.batches])
+
+    def progress(self) -> QueueProgress:
+        """Describe how far the queue has come."""
+        return QueueProgress(
+            queue=self.id, num_finished=self.num_finished, has_failed=bool(self.failure)
+        )
+
+    def finish_lease(self) -> QueueProgress:
+        """Count the current lease as finished, and return the message that reports it."""
+        steps, self.unreported = self.unreported, []
+        self.num_finished += 1
+        num_samples = sum(step.num_samples for step in steps)
+        return QueueProgress(
+            queue=self.id,
+            num_finished=self.num_finished,
+            num_samples=num_samples,
+            seconds=sum(step.wall_s for step in steps),
+            loss=sum(step.loss_sum for step in steps) / num_samples,
+        )
+
+    @contextmanager
+    def rewound(self) -> Iterator[None]:
+        """Give the learner the buffers and the schedule of the last committed round temporarily."""
+        num_steps = self._learner.num_steps
+        self.schedule.rewind()
+        try:
+            with self.buffers.loaded():
+                yield
+        finally:
+            self.schedule.advance_to(num_steps)

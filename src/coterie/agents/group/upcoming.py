@@ -2,33 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from coterie.agents.group.member import GroupMember
-from coterie.leases import Span, count_positions, split_spans
-from coterie.sync.sample_queues import next_batch_size
 from coterie.transport.control.messages import Block
 
 
 def upcoming_batches(member: GroupMember, block: Block) -> Iterator[list[int]]:
     """Yield the agent's batches of this block, and then those of the blocks that have arrived."""
     yield from _batches_of(member, block)
-    yield from _batches_after(member, block)
-
-
-def queued_batches(
-    member: GroupMember, block: Block, spans: Sequence[Span], first_size: int
-) -> Iterator[list[int]]:
-    """Yield the batches of the agent's queue in a timed block, and then those of later blocks."""
-    size = first_size
-    while size:
-        taken, spans = split_spans(spans, size)
-        yield member.sample_order.indices(block.data_epoch, taken, (), block.anchor_epoch)
-        size = (
-            next_batch_size(count_positions(spans), block.shares.get(member.name, 1))
-            if spans
-            else 0
-        )
     yield from _batches_after(member, block)
 
 

@@ -23,6 +23,7 @@ from coterie.agents.group.fragment_client import (
     take_arrived_answers,
 )
 from coterie.agents.group.member import REPORT_INTERVAL_S, GroupMember
+from coterie.agents.group.queued_steps import next_order
 from coterie.agents.group.realignment import realign
 from coterie.agents.group.recovery import Stopped, handle_interrupt, join_group, wait_for_membership
 from coterie.agents.group.round_state import Contribution, Outcome
@@ -35,7 +36,7 @@ from coterie.agents.group.step import (
     synchronize,
     train_round,
 )
-from coterie.agents.group.timed_rounds import train_timed_block
+from coterie.agents.group.timed_rounds import end_round
 from coterie.agents.group.upcoming import upcoming_batches
 from coterie.agents.profiling.speed import probe_steps
 from coterie.agents.runtime import effects
@@ -77,6 +78,7 @@ from coterie.transport.control.messages import (
     Welcome,
     WhoAreYou,
 )
+from coterie.transport.control.timed_messages import CloseQueue, EndRound, OpenQueue, QueuedLease
 from coterie.types import Layout
 
 
@@ -95,7 +97,7 @@ class Worker(GroupMember):
             while True:
                 try:
                     order = (
-                        self.backlog.popleft() if self.backlog else (yield effects.ReceiveMessage())
+                        self.backlog.popleft() if self.backlog else (yield from next_order(self))
                     )
                     yield from self._handle_order(order)
                 except Exception as error:
@@ -103,6 +105,7 @@ class Worker(GroupMember):
                         raise
                     yield from self._report_raised(error)
         except Stopped as stop:
+            self.close_queue()
             self.should_rejoin = stop.order.should_rejoin
             self.learner.random_state.release()
             user_loop = self.learner.setup.user_loop
@@ -124,6 +127,7 @@ class Worker(GroupMember):
         print(hide_secrets(message.traceback), file=sys.stderr)  # in this agent's log
         message = with_fitting_batch(message, error, self.learner, self.batch_in_progress)
         self.raised_reason = message.reason
+        self.close_queue()
         if self.global_params_N is not None:  # some local steps are taken, and do not count
             self.learner.load_vector(self.global_params_N)
         yield effects.SendMessage(message)
@@ -154,6 +158,12 @@ class Worker(GroupMember):
                 yield effects.SendMessage(profile.model_copy(update=more))
             case EndProbe() | Welcome():
                 pass  # The probe has ended already, or the welcome was repeated.
+            case QueuedLease():
+                if self.queue is not None:
+                    self.queue.add(order)
+            case CloseQueue():
+                if self.queue is not None and self.queue.id == order.queue:
+                    self.close_queue()
             case Membership():
                 if order.version > self.membership.version:
                     yield from self._change_membership(order)
@@ -176,6 +186,10 @@ class Worker(GroupMember):
             case FinishSync():
                 yield from finish_sync(self)
                 yield from self.send_report()
+            case OpenQueue():
+                yield from self._open_queue(order)
+            case EndRound():
+                yield from end_round(self, order)
             case Realign():
                 yield from realign(self, order)
             case Evaluate():
@@ -208,9 +222,10 @@ class Worker(GroupMember):
         evaluation |= {"has_best_weights": score is not None, "round": self.committed_round}
         yield effects.SendMessage(Scores(batch_losses=baseline.batch_losses(), **evaluation))
         if score is not None:
-            weights = self.learner.weight_views(self.constrained_params())
-            weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)
-            self.best_sender.hold(self.committed_round, weights, score, metadata)
+            with self.rewound():
+                weights = self.learner.weight_views(self.constrained_params())
+                weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)
+                self.best_sender.hold(self.committed_round, weights, score, metadata)
         self.best_sender.chunk_bytes = order.chunk_bytes
         if not order.holds_best:
             yield from self.send_best_weights()
@@ -242,9 +257,6 @@ class Worker(GroupMember):
     def _run_block(self, block: Block) -> effects.EffectGenerator[None]:
         if self.strategy is not None and repr(self.strategy) != block.strategy:
             yield from finish_sync(self)
-        if block.first_step is not None:
-            yield from self._run_timed_block(block)
-            return
         self.learner.inputs.expect(upcoming_batches(self, block))
         rounds = block.rounds
         last_round = block.first_round + len(rounds) - 1
@@ -257,6 +269,7 @@ class Worker(GroupMember):
             is_done = round_number <= max(self.committed_round, self.held_round)
             if is_done or self._is_outdated(block, round_number):
                 continue
+            self.close_queue()  # A restarted coordinator does not know it.
             self.adopt_strategy(block.strategy)
             self.trust = block.trust
             self.streams_gradients = block.hands_out
@@ -270,14 +283,11 @@ class Worker(GroupMember):
         if block.tells in (0, last_round):
             yield from self.send_report()
 
-    def _run_timed_block(self, block: Block) -> effects.EffectGenerator[None]:
-        if block.term < self.membership.version or self.name not in self.membership.members:
-            return
+    def _open_queue(self, order: OpenQueue) -> effects.EffectGenerator[None]:
+        yield from finish_sync(self)
         yield from self.send_report()  # Each timed round needs a report of its own.
-        self.adopt_strategy(block.strategy)
-        self.trust = block.trust
-        yield from self._enter_epoch(block)
-        yield from train_timed_block(self, block)
+        if order.group_version == self.membership.version:
+            self.open_queue(order.queue, order.strategy)
 
     def _enter_epoch(self, block: Block) -> effects.EffectGenerator[None]:
         """End all earlier epochs, and begin the block's epoch if it has not begun yet."""
@@ -338,20 +348,19 @@ class Worker(GroupMember):
         began_s = yield effects.Now()
         yield from self.send_best_weights()
         yield from finish_sync(self)
-        if self.has_timed_rounds and order.group_version < self.membership.version:
-            return  # The requested round may have been discarded.
         if not self.membership.is_asynchronous:
             yield from self.send_report()  # The log must have every round of a checkpoint.
         yield from pull_latest_params(self)
         if order.next_epoch is not None:
             self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
-        snapshot = self.snapshot()
-        files = {state_file(self.name): snapshot.state_parts()}
-        if order.includes_model or order.offers_weights:
-            model = weights_to_send(self.learner, snapshot.weights, order.held_frozen)
-            name = MODEL_FILE if order.includes_model else SPARE_FILE
-            files = {name: tensor_parts(*model), **files}
-        copies = self.file_sender.copy(files)
+        with self.rewound():
+            snapshot = self.snapshot()
+            files = {state_file(self.name): snapshot.state_parts()}
+            if order.includes_model or order.offers_weights:
+                model = weights_to_send(self.learner, snapshot.weights, order.held_frozen)
+                name = MODEL_FILE if order.includes_model else SPARE_FILE
+                files = {name: tensor_parts(*model), **files}
+            copies = self.file_sender.copy(files)
         pause_s = (yield effects.Now()) - began_s
         yield effects.SendMessage(StateCopied(ticket=order.ticket, pause_s=pause_s))
         if order.next_epoch is not None:
@@ -371,9 +380,10 @@ class Worker(GroupMember):
             )
 
     def _offer_weights(self, order: OfferWeights) -> effects.EffectGenerator[None]:
-        weights = self.learner.weight_views(self.constrained_params())
-        parts = tensor_parts(*weights_to_send(self.learner, weights, order.held_frozen))
-        [copy] = self.file_sender.copy({SPARE_FILE: parts})
+        with self.rewound():
+            weights = self.learner.weight_views(self.constrained_params())
+            parts = tensor_parts(*weights_to_send(self.learner, weights, order.held_frozen))
+            [copy] = self.file_sender.copy({SPARE_FILE: parts})
         offers = self.file_sender.messages(copy, self.committed_round, lists_pieces=True)
         yield effects.SendInBackground(lambda: offers)
 

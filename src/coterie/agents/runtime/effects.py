@@ -14,17 +14,15 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
-from coterie.leases import Lease
 from coterie.sync.collective_ops import (
     AllGather,
     AllReduce,
     AllToAll,
-    Collective,
     CollectiveOp,
     SendRecv,
 )
 from coterie.training.learner import ModelLearner
-from coterie.transport.control.messages import Block, Membership, WireMessage
+from coterie.transport.control.messages import Membership, WireMessage
 from coterie.types import Batch
 
 __all__ = ["AllGather", "AllReduce", "AllToAll", "SendRecv"]
@@ -71,6 +69,14 @@ class PollMessage(WorkerEffect):
 
 
 @dataclass(frozen=True)
+class TakeMessages(WorkerEffect):
+    """Return the coordinator's waiting messages of one type, up to the first of another type."""
+
+    kind: type[WireMessage]
+    before: type[WireMessage]
+
+
+@dataclass(frozen=True)
 class WatchMessages(WorkerEffect):
     """Return a function that tells a running computation whether such a message has arrived."""
 
@@ -82,14 +88,6 @@ class PrefetchLeases(WorkerEffect):
     """Start to request a learner's remote samples as soon as they are leased."""
 
     learner: ModelLearner
-
-
-@dataclass(frozen=True)
-class ReviseLease(WorkerEffect):
-    """Prefetch these remote samples instead of the agent's original lease in a block."""
-
-    block: Block
-    lease: Lease
 
 
 @dataclass(frozen=True)
@@ -175,7 +173,7 @@ class ReceiveTensor(WorkerEffect):
 class StartCollective(WorkerEffect):
     """Start a collective in the background, and return its handle. Only one runs at a time."""
 
-    collective: Collective[Any]
+    collective: EffectGenerator[Any]  # It may also send and receive tensors, and read `WallTime`.
 
 
 @dataclass(frozen=True)
@@ -183,11 +181,6 @@ class PollCollective(WorkerEffect):
     """Return whether a background collective has ended. Even without one, it may raise Aborted."""
 
     handle: Any
-
-
-@dataclass(frozen=True)
-class CollectiveEndTime(WorkerEffect):
-    """Return the `WallTime` at which the last finished background collective ended."""
 
 
 @dataclass(frozen=True)

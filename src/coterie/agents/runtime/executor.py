@@ -203,7 +203,6 @@ class AgentEffectExecutor:
         self._transports = transports
         self._rest_s = rest_s
         self._reported_cpu_s = time.process_time()
-        self._collective_ended_s = 0.0
         # With more cores or a GPU, other threads hardly delay a step, and most of them compute it.
         self._has_one_core = (
             granted_cores() <= 1 == torch.get_num_threads() and best_device() == "cpu"
@@ -217,8 +216,8 @@ class AgentEffectExecutor:
                 return device_time_s() if awaits_device else time.perf_counter()
             case effects.WallTime():
                 return time.monotonic()
-            case effects.CollectiveEndTime():
-                return self._collective_ended_s
+            case effects.TakeMessages(kind, before):
+                return self._client.inbox.take(kind, before)
             case effects.SendMessage(message):
                 return self._client.send(self._with_cpu_time(message))
             case effects.SendInBackground(make_messages):
@@ -269,9 +268,7 @@ class AgentEffectExecutor:
             case effects.StartCollective(collective):
                 return BackgroundCollective(collective, self._transports, self._client.inbox)
             case effects.FinishCollective(handle):
-                value = handle.finish()
-                self._collective_ended_s = handle.ended_s
-                return value
+                return handle.finish()
             case effects.PollCollective(handle):
                 return handle is not None and handle.ended_s is not None
             case effects.RunPipeline():
@@ -403,8 +400,14 @@ class BackgroundCollective:
     def _run(self) -> None:
         answer: Any = None
         try:
-            while not self._is_abandoned:  # or it would join the collectives of a later membership
-                answer = run_collective_op(self._transport, self._collective.send(answer))
+            while True:
+                effect = self._collective.send(answer)
+                if self._is_abandoned:  # It must not join the collectives of a later membership.
+                    break
+                if isinstance(effect, effects.WallTime):
+                    answer = time.monotonic()
+                else:
+                    answer = run_collective_op(self._transport, effect)
         except StopIteration as end:
             self._value = end.value
         except Exception as error:  # raised by `finish`

@@ -53,7 +53,8 @@ MAX_OBSERVATIONS = 8  # per update; more would hardly change the estimate
 def record_report(run: Run, name: str, report: RoundReport) -> None:
     """Record an agent's loss, timings, recovery pause and update norms."""
     if report.num_samples > 0 and math.isfinite(report.loss):
-        run.progress.add_loss(report.loss, report.num_samples, report.last_round)
+        if report.trained is None:  # Timed rounds report their losses by lease and by epoch.
+            run.progress.add_loss(report.loss, report.num_samples, report.last_round)
         run.progress.learning_rate = report.learning_rate
         run.measurements.efficiency.add_loss(report.loss, report.num_samples)
     if name in run.membership.members:
@@ -73,7 +74,11 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         if not (update_core_grant(run, name, report.cores) or _is_storing(run, name)):
             _record_timings(run, name, report)
     record_norms(run, name, report)
-    if report.regroup_gap_s:
+    if report.regroup_gap_s and report.trained is not None:  # The agent has timed its own pause.
+        for pauses_s in run.progress.recovery_pauses[-1:]:
+            pauses_s[name] = report.regroup_gap_s
+        run.outbox.log(events.Pause(member=name, seconds=report.regroup_gap_s))
+    elif report.regroup_gap_s:
         since_s = run.now_s - report.regroup_gap_s
         num_rounds = max(1, report.last_round - report.first_round + 1)
         work_s = sum(times_s) / num_rounds
@@ -360,7 +365,7 @@ def _changed_sync_s(run: Run) -> float | None:
     ]
     if len(recent_syncs_s) < max(2, len(timings)) or _is_pipelined(strategy, group.members):
         return None
-    if run.is_data_arriving:
+    if run.is_data_arriving or run.planning.is_timed:
         return None
     if plan is None or strategy is None or not _can_judge_sync_cost(run, strategy):
         return None
@@ -373,6 +378,13 @@ def _changed_sync_s(run: Run) -> float | None:
     is_notable = abs(longer_s) > NOTABLE_ROUND_FRACTION * plan.round_s
     has_jumped = is_notable and is_consistent_jump([(sync_s, expected_s) for sync_s in syncs_s])
     return fmean(syncs_s) if has_jumped else None
+
+
+def doubt_links_if_slow(run: Run, exchange_s: float) -> None:
+    """Have the links measured again if a timed exchange has unexpectedly outlasted its round."""
+    plan = run.planning.plan
+    if plan is not None and not run.planning.requested_strategy:
+        run.measurements.has_doubtful_links = exchange_s > 2 * plan.round_s
 
 
 def _can_judge_sync_cost(run: Run, strategy: Strategy) -> bool:

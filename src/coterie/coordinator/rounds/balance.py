@@ -27,7 +27,7 @@ def balance_block(run: Run, block: LeasedBlock) -> LeasedBlock:
     strategy = run.planning.strategy
     ledger = run.progress.ledger
     assert strategy is not None
-    is_fixed = has_equal_steps(strategy) and not strategy.is_timed
+    is_fixed = has_equal_steps(strategy)
     is_short = strategy.steps_per_sync * run.job.batch <= MAX_LOCAL_SAMPLES
     if (
         (strategy.has_local_steps and not (is_fixed and is_short))

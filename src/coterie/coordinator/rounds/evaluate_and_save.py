@@ -23,6 +23,7 @@ from coterie.coordinator.rounds.schedule import (
     request_reports,
     train_for,
 )
+from coterie.coordinator.rounds.timed_rounds import commit_and_close, train_timed_for
 from coterie.coordinator.state.agents import Liveness
 from coterie.coordinator.state.progress import AwaitedBest, PartialCheckpoint
 from coterie.coordinator.state.run_report import log_final
@@ -59,6 +60,7 @@ COMPARISON_S = 2.5  # baselines are measured briefly and repeatedly, because spe
 
 def run_comparisons(run: Run) -> Steps:
     """Measure the job's baselines: each agent alone, and equal shares."""
+    yield from commit_and_close(run)
     yield from drain_rounds(run)
     yield from _learn_from_reports(run)
     for arm in run.job.baselines:
@@ -107,9 +109,8 @@ def measure_equal_shares(run: Run) -> Steps:
     """Train with equal shares for a while, at the pace of the slowest agent."""
     assert run.planning.strategy is not None
     run.measurements.throughput.begin("equal", 0)
-    yield from train_for(
-        run, equal_shares_for(group_world(run), run.planning.strategy), COMPARISON_S
-    )
+    train = train_timed_for if run.planning.is_timed else train_for
+    yield from train(run, equal_shares_for(group_world(run), run.planning.strategy), COMPARISON_S)
     flow = run.measurements.throughput.by_arm["equal"]
     run.outbox.log(events.Baseline(arm="equal", per_s=flow.samples_per_s, seconds=flow.seconds))
 
@@ -126,6 +127,11 @@ def is_evaluation_due(run: Run) -> bool:
         return True
     if run.job.has_patience:  # Timed evaluations would make a slower machine stop sooner.
         return False
+    if run.planning.is_timed and run.progress.ledger.num_samples in (
+        0,
+        run.results.num_scored_samples,
+    ):
+        return False  # The global model has not changed.
     since_s = run.now_s - run.results.last_scored_s
     if since_s < EVALUATION_INTERVAL_S:
         return False
@@ -444,7 +450,10 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     results.scores = scores
     results.evaluator = name
     results.has_lost_best = False
-    if not run.planning.is_asynchronous:
+    if run.planning.is_timed:  # The other agents have trained meanwhile.
+        fraction = (1 + len(scores.helpers)) / len(run.membership.group.members)
+        run.note_evaluation(fraction * scores.seconds)
+    elif not run.planning.is_asynchronous:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
     figures |= scores.model_dump(include={"helpers", "alone_s"}) if scores.helpers else {}

@@ -17,16 +17,20 @@ from coterie.leases import (
     chunk_spans,
     clip_spans,
     count_positions,
+    intersect_spans,
     merge_spans,
     split_spans,
+    subtract_spans,
 )
 from coterie.planner.candidates import steps_on_own_gradients
 from coterie.planner.partition.arriving_data import Supply, supplied_shares
 from coterie.planner.partition.batch_shares import step_s
 from coterie.sync.sample_chunks import KeptChunks, assign_chunks, deal
+from coterie.transport.control.timed_messages import KeepChunks
 from coterie.world import Device
 
 MIN_TRANSFER_S, MAX_TRANSFER_S = 1e-6, 1e3  # of a sample
+CHUNKS_INTERVAL_S = 1.0  # An agent plans only a part of its transfer at a time.
 RATE_MARGIN = 0.9  # Leasing too few samples costs less than making all agents wait.
 
 
@@ -36,7 +40,6 @@ class KeptPlan:
 
     shares: Mapping[str, int]
     chunks: KeptChunks  # in the order of use, so those that have arrived come first
-    num_usable: Mapping[str, int]  # the chunks that will have arrived, if some are still missing
     spans: Mapping[str, tuple[Span, ...]]  # the positions of `chunks`
 
 
@@ -45,7 +48,7 @@ def plan_kept_samples(
 ) -> KeptPlan | None:
     """Plan the next block around the samples that agents hold, or return None if not needed."""
     ledger = run.progress.ledger
-    names = _assign(run)
+    names = assign_kept_chunks(run)
     for name in run.membership.members.keys() - names:
         run.membership.members[name].arrival.began_s = None
     if not names or ledger.anchor_epoch is None or ledger.next_epoch < ledger.anchor_epoch:
@@ -62,14 +65,14 @@ def plan_kept_samples(
         chunks[name] = (*arrived, *sorted(missing, key=lambda chunk: chunk not in untrained))
     spans = {name: tuple(positions[chunk] for chunk in own) for name, own in chunks.items()}
     _follow_transfers(run, chunks)
-    plan = KeptPlan(shares, chunks, {}, spans)
+    plan = KeptPlan(shares, chunks, spans)
     is_known = shares.keys() == {device.name for device in devices}
     if run.planning.is_asynchronous or not is_known:  # Asynchronous agents wait for nobody.
         return plan
     return _limit_to_arrivals(run, plan, num_steps, devices)
 
 
-def _assign(run: Run) -> list[str]:
+def assign_kept_chunks(run: Run) -> list[str]:
     """Assign chunks to the plan's agents that keep samples, and return their names."""
     plan, strategy = run.planning.plan, run.planning.strategy
     ledger = run.progress.ledger
@@ -140,7 +143,7 @@ def _limit_to_arrivals(
 
         return supply
 
-    needs_all = strategy.is_timed or strategy.min_members > 1
+    needs_all = strategy.min_members > 1
     needs_all |= strategy.exchange.required_members() > 1
     supplies = {name: supply_of(name) for name in plan.chunks}
     shares = supplied_shares(plan.shares, devices, supplies, needs_all)
@@ -148,10 +151,8 @@ def _limit_to_arrivals(
         if not shares[name]:  # Its old updates would be compared with the others' new ones.
             run.measurements.update_stats.pop(name, None)
     one_step_s = step_s(shares, devices)
-    usable = {name: num_arrived(name, one_step_s) for name in plan.chunks}
     run.progress.busy_until_s = start_s + num_steps * one_step_s
-    lacking = {name: num for name, num in usable.items() if num < len(plan.chunks[name])}
-    return replace(plan, shares=shares, num_usable=lacking)
+    return replace(plan, shares=shares)
 
 
 def deal_block(run: Run, block: LeasedBlock, plan: KeptPlan) -> LeasedBlock:
@@ -172,3 +173,63 @@ def deal_block(run: Run, block: LeasedBlock, plan: KeptPlan) -> LeasedBlock:
 
     dealt = [{name: refill(name, lease) for name, lease in leases.items()} for leases in rounds]
     return ledger.reassign(block, dealt)
+
+
+# -- timed rounds ---------------------------------------------------------------------------------
+
+
+def send_chunks(run: Run, name: str) -> None:
+    """Remind an agent of the chunks that it should fetch, if it lacks any."""
+    ledger = run.progress.ledger
+    queue = run.progress.queues.by_agent[name]
+    is_due = run.now_s >= queue.chunks_sent_s + CHUNKS_INTERVAL_S
+    if is_due and ledger.anchor_epoch is not None and _lacks_chunks(run, name):
+        queue.chunks_sent_s = run.now_s
+        order = KeepChunks(anchor_epoch=ledger.anchor_epoch, chunks=ledger.kept_chunks[name])
+        run.outbox.send(name, order)
+
+
+def _lacks_chunks(run: Run, name: str) -> bool:
+    own = run.progress.ledger.kept_chunks.get(name, ())
+    return run.keeps_samples(name) and not run.membership.members[name].arrival.held.issuperset(own)
+
+
+def positions_for(
+    run: Run, name: str, unleased: Mapping[int, tuple[Span, ...]]
+) -> tuple[int, tuple[Span, ...]]:
+    """Return the epoch of an agent's next lease, and the positions that it may take, in order.
+
+    An agent that keeps samples gets only those that have arrived, so nobody waits for its link. It
+    may be one epoch ahead for that. The other agents begin with the samples that nobody keeps.
+    """
+    ledger = run.progress.ledger
+    queues = run.progress.queues
+    first = min(unleased)
+    if ledger.anchor_epoch is None or first < ledger.anchor_epoch:
+        return first, unleased[first]
+    anchor_epoch = ledger.anchor_epoch
+    keepers = [n for n in queues.by_agent if n in ledger.kept_chunks and run.keeps_samples(n)]
+
+    def positions_of(chunks: Sequence[int], epoch: int) -> tuple[Span, ...]:
+        spans = chunk_spans(ledger.num_train, run.job.seed, epoch, anchor_epoch)
+        return intersect_spans([spans[chunk] for chunk in chunks], unleased.get(epoch, ()))
+
+    if name in keepers:
+        held = run.membership.members[name].arrival.held
+        arrived = [chunk for chunk in ledger.kept_chunks[name] if chunk in held]
+        is_arriving = _lacks_chunks(run, name) and len(keepers) < len(queues.by_agent)
+        for epoch in (first, first + 1):
+            positions = positions_of(arrived, epoch)
+            if count_positions(positions) >= queues.shares[name]:
+                return epoch, tuple(sorted(positions))
+        if is_arriving or queues.by_agent[name].num_waiting > queues.shares[name]:
+            return first, ()
+
+    kept = {keeper: positions_of(ledger.kept_chunks[keeper], first) for keeper in keepers}
+    positions = subtract_spans(unleased[first], [s for spans in kept.values() for s in spans])
+    keepers.sort(key=lambda n: -count_positions(kept[n]) / queues.by_agent[n].samples_per_s)
+    for keeper in keepers:  # The last chunks of the busiest agent are those that it will miss.
+        positions += kept[keeper][::-1]
+    if name in keepers:  # These samples have to cross its link.
+        positions = split_spans(positions, queues.shares[name])[0]
+    return first, positions

@@ -21,6 +21,12 @@ from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
 from coterie.coordinator.rounds.survey_links import survey_group_again
+from coterie.coordinator.rounds.timed_rounds import (
+    close_queues,
+    commit_and_close,
+    follow_new_group,
+    open_queues,
+)
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import ROUTINE_PROBE_INTERVAL_S, SYNC_COST_PRIOR
 from coterie.coordinator.state.run_report import log_final, log_ledger
@@ -185,7 +191,12 @@ def recover_group(run: Run) -> Steps:
         ack = next(ack for name, ack in membership.group_acks.items() if name != SERVER)
         if is_takeover and ack.round < ledger.committed:
             fall_back_to_checkpoint(run, "The copy of the model was lost on the network")
+        if any(each.timed and number <= ack.round for number, each in ledger.issued.items()):
+            fall_back_to_checkpoint(run, "All reports of the last round were lost")
+        if is_takeover or ack.round < ledger.committed:  # The queues lack the undone samples.
+            close_queues(run, run.progress.queues.by_agent)
         ledger.roll_back(ack.round, ack.last_valid_round, membership.group.members)
+        follow_new_group(run)
     log_ledger(run)
     reason = _take_abort_reason(membership, old_members - membership.members.keys())
     yield from replan(run, reason)
@@ -328,6 +339,12 @@ def match_group_to_plan(run: Run) -> Steps:
     planning = run.planning
     while planning.plan and not run.is_interrupted:
         shares = planning.plan.shares
+        if planning.is_timed:  # The holders of the model train while the group is formed.
+            yield from open_queues(run, shares)
+        else:
+            yield from commit_and_close(run)
+        if membership.is_aborted or run.stop_reason:
+            return
         keeps_transport = membership.server.is_used == needs_server(run, shares.keys())
         is_idle = planning.is_asynchronous or run.progress.ledger.is_idle
         if keeps_transport and _fits_plan(run, is_idle):
@@ -344,6 +361,8 @@ def match_group_to_plan(run: Run) -> Steps:
         yield from choose_transport(run, wanted)
         if not membership.is_aborted:
             yield from form_group(run, wanted, at_once=False)
+        if not membership.is_aborted:
+            follow_new_group(run)
 
 
 def _fits_plan(run: Run, is_idle: bool) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Any
 
 from coterie.coordinator.decisions.measurements import NUM_AGREEING
 from coterie.coordinator.decisions.replanning import announce_approximation
@@ -23,7 +22,7 @@ from coterie.coordinator.state.run_report import log_ledger
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import LeasedBlock
 from coterie.coordinator.waits import Steps, Wait
-from coterie.leases import MIN_MEMBER_SAMPLES, count_positions, count_steps
+from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.planner.cost.communication import profile_of
 from coterie.planner.cost.goodput import world_for
 from coterie.planner.cost.memory import with_strategy_memory
@@ -35,8 +34,6 @@ from coterie.world import World
 BLOCK_S = 0.3
 MAX_BLOCK_OVERRUN = 4  # A run can stop only after a block, so that must not last much longer.
 UNTIMED_ROUNDS = 4  # in the block of a script whose rounds have not been measured yet
-TIMED_BLOCK_S = 2.0  # Agents balance timed rounds by themselves, but only within a block.
-MIN_TIMED_ROUNDS = 3  # in a block
 LOOKAHEAD_S = 0.15  # the next block is issued this long before the current one ends
 ALONE_LOOKAHEAD_S = 0.5  # a single agent has no shares to correct
 LONG_ROUND_S = 1.0  # Such a round is not issued ahead while an agent is about to join.
@@ -45,7 +42,7 @@ MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that r
 LEDGER_INTERVAL_S = 300.0  # The log needs its blocks only from a logged ledger on.
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
-    *("every", "strategy", "batch", "parts", "least", "grid", "first_step"),
+    *("every", "strategy", "batch", "parts", "least", "grid"),
 }
 
 
@@ -60,7 +57,6 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     membership = run.membership
     assert strategy is not None
     first_round = ledger.next_round
-    timing = _timing_fields(run)
     shares, keeps_whole = script_shares(run, shares) if run.job.script else (shares, False)
     # A robust aggregation rule needs every contribution, however small.
     min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
@@ -76,7 +72,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         return first_round
     if kept:
         leased = deal_block(run, leased, kept)
-    elif not (leased.grid or strategy.is_timed):
+    elif not leased.grid:
         leased = balance_block(run, leased)
     membership.has_equal_optimizers &= not strategy.has_local_steps
     run.progress.issued_strategy = repr(strategy)
@@ -104,8 +100,6 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         hands_out=not run.progress.edits_gradients,
         anchor_epoch=ledger.anchor_epoch,
         chunks=dict(kept.chunks) if kept else {},
-        num_usable=dict(kept.num_usable) if kept else {},
-        **timing,
     )
     _send_block(run, block)
     return first_round
@@ -116,8 +110,7 @@ def _plan_kept(
 ) -> KeptPlan | None:
     if not any(map(run.keeps_samples, run.membership.group.members)):
         return None
-    is_timed = run.planning.is_timed
-    num_steps = _timed_block_steps(run, round_steps) if is_timed else num_rounds * round_steps
+    num_steps = num_rounds * round_steps
     return plan_kept_samples(run, shares, num_steps, group_world(run).subset(tuple(shares)).devices)
 
 
@@ -128,29 +121,6 @@ def _send_block(run: Run, block: messages.Block) -> None:
     # Logged before it is sent, so that the next coordinator knows it as well.
     run.outbox.log(events.Block(**block.model_dump(include=LOGGED_BLOCK_FIELDS)))
     run.send_to_group(block)
-
-
-def _timing_fields(run: Run) -> dict[str, Any]:
-    """Return the fields that the next block has only if its rounds are timed."""
-    assert run.planning.plan is not None
-    if not run.planning.is_timed:
-        return {}
-    round_s = _block_size(run)[1] * run.job.batch / run.planning.plan.throughput_per_s
-    return {"first_step": run.progress.ledger.num_issued_steps, "round_s": round_s}
-
-
-def _timed_block_steps(run: Run, round_steps: int) -> int:
-    """Return the steps of a timed block, such that the rest of the epoch forms equal blocks."""
-    ledger = run.progress.ledger
-    plan = run.planning.plan
-    assert plan is not None
-    num_allowed = run.job.until.get("steps", math.inf) - ledger.num_issued_steps
-    num_left = math.ceil(
-        min(count_steps(count_positions(ledger.next_free), run.job.batch), num_allowed)
-    )
-    num_rounds = count_steps(num_left, round_steps)
-    num_blocks = max(1, round(num_rounds / max(MIN_TIMED_ROUNDS, TIMED_BLOCK_S / plan.round_s)))
-    return min(num_left, round_steps * (num_rounds // num_blocks))
 
 
 def _block_size(run: Run) -> tuple[int, int]:
@@ -202,17 +172,19 @@ def _round_steps(run: Run) -> int:
     return num_short if 2 * num_short <= num_steps else num_steps
 
 
+def log_ledger_if_due(run: Run) -> None:
+    """Call this before issuing a round, because the log must first show its samples as free."""
+    is_old = run.now_s >= run.progress.ledger_logged_s + LEDGER_INTERVAL_S
+    if is_old or run.progress.ledger.has_unlogged_release:
+        log_ledger(run)
+
+
 def _lease(
     run: Run, shares: Mapping[str, int], num_rounds: int, num_steps: int, min_samples: int
 ) -> LeasedBlock | None:
     """Lease the samples of a block, or return None if every epoch is issued."""
     ledger = run.progress.ledger
-    # The log must show samples as free before they are leased.
-    if ledger.has_unlogged_release or run.now_s >= run.progress.ledger_logged_s + LEDGER_INTERVAL_S:
-        log_ledger(run)
-    if run.planning.is_timed:
-        block_steps = _timed_block_steps(run, num_steps)
-        return ledger.lease_timed(shares, num_steps, block_steps, max_epochs(run))
+    log_ledger_if_due(run)
     batch = common_batch(run)
     parts = parts_for_shares(run, shares)
     is_whole = sum(shares.values()) == run.job.batch and not run.planning.is_asynchronous
@@ -256,7 +228,7 @@ def _is_change_expected(run: Run) -> bool:
     plan, strategy = run.planning.plan, run.planning.strategy
     assert plan is not None
     assert strategy is not None
-    if plan.round_s < LONG_ROUND_S or strategy.overlap or strategy.is_timed or run.job.script:
+    if plan.round_s < LONG_ROUND_S or strategy.overlap or run.job.script:
         return False
     newcomers = run.membership.members.keys() - plan.shares.keys() - run.planning.left_out
     return bool(newcomers) or run.is_data_arriving
@@ -266,7 +238,6 @@ def _report_round(run: Run, first_round: int, last_round: int) -> int:
     """Return the round after which agents report, early enough for the next block to arrive."""
     assert run.planning.plan is not None
     num_ahead = max(1, int(_lookahead_s(run) / run.planning.plan.round_s))
-    num_ahead += run.planning.is_timed  # A timed round is committed during the next one.
     return max(first_round, last_round - num_ahead)
 
 

@@ -32,6 +32,7 @@ def find_alternative(run: Run) -> Option | None:
     """Return an option that is worth a trial now, or None."""
     planning = run.planning
     is_barred = planning.requested_strategy or run.job.deterministic or planning.is_asynchronous
+    is_barred = is_barred or planning.is_timed  # Its rounds adapt to the measured exchange.
     if is_barred or run.is_interrupted or planning.plan is None or not planning.decisions:
         return None
     if run.fraction() > LATEST_TRIAL_FRACTION or run.is_data_arriving:
@@ -49,6 +50,7 @@ def find_alternative(run: Run) -> Option | None:
         if option.shares.keys() == plan.shares.keys()
         and not option.refused
         and not parse(option.strategy).exchange.asynchronous
+        and not parse(option.strategy).is_timed
         and uses_server(parse(option.strategy)) == run.membership.server.is_used
         and _is_affordable(run, option)
     ]

@@ -10,10 +10,12 @@ from typing import Any
 
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.collected_values import CollectedValues
+from coterie.coordinator.state.queues import Queues
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state.shown_output import ShownOutput
 from coterie.coordinator.state.step_losses import StepLosses
 from coterie.coordinator.state.uploads import Uploads
+from coterie.leases import count_positions
 from coterie.planner.placement.main_process import Lead
 from coterie.runs.checkpoints.best_weights import BEST_FILE
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
@@ -51,6 +53,7 @@ class TrainingProgress:
     def __init__(self, strategy: str) -> None:
         self.ledger = SampleLedger(num_train=0)
         self.ledger_logged_s = 0.0
+        self.queues = Queues()
         # A copy without the rounds that were issued after the newest request for a checkpoint.
         self.checkpoint_ledger = SampleLedger(num_train=0)
         self.issued_strategy = strategy  # the strategy of the newest block
@@ -59,6 +62,7 @@ class TrainingProgress:
         self.recent_loss = RecentLoss()
         self.learning_rate: float | None = None  # from the newest report
         self.loss_sum, self.num_loss_samples = 0.0, 0  # in the current epoch
+        self._timed_losses: dict[int, tuple[float, int]] = {}  # the same of timed rounds, by epoch
         self.epoch_loss: float | None = None  # the mean of the last complete epoch
         self.num_ended_epochs = 0  # epochs whose mean loss has been taken
         self.non_training_times: deque[tuple[float, float]] = deque(maxlen=MAX_KEPT_BREAKS)
@@ -93,6 +97,28 @@ class TrainingProgress:
         for report in reports:
             _commit_report(self.ledger, report)
             _commit_report(self.checkpoint_ledger, report)
+            try:
+                self._commit_timed(report)
+            except ValueError as error:
+                raise BadMessage(f"a report is invalid, because {error}") from error
+
+    def _commit_timed(self, report: RoundReport) -> None:
+        issued = self.ledger.issued
+        reported = range(report.first_round, report.last_round + 1)
+        numbers = sorted(n for n in issued if n in reported and issued[n].timed)
+        if not numbers:
+            return
+        if report.trained is None or len(report.trained) != len(reported):
+            raise ValueError("it lacks the samples of a timed round")
+        epochs = {issued[n].data_epoch: report.trained[n - report.first_round] for n in numbers}
+        for epoch, trained in epochs.items():
+            self.queues.check(epoch, trained.spans)
+        self.ledger.commit_timed(numbers[0], [trained.spans for trained in epochs.values()])
+        for epoch, trained in epochs.items():
+            self.queues.commit(epoch, trained.spans)
+            loss_sum, num_samples = self._timed_losses.get(epoch, (0.0, 0))
+            num_samples += sum(map(count_positions, trained.spans.values()))
+            self._timed_losses[epoch] = loss_sum + trained.loss_sum, num_samples
 
     def skip_member(self, number: int, member: str) -> None:
         """Mark the samples that an agent has skipped as untrained, to be assigned again."""
@@ -128,12 +154,14 @@ class TrainingProgress:
 
     def take_epoch_loss(self, data_epoch: int) -> float | None:
         """Return the mean loss of a complete epoch, and start the next epoch's mean."""
-        if data_epoch >= self.num_ended_epochs:
-            num_samples = self.num_loss_samples
-            self.epoch_loss = self.loss_sum / num_samples if num_samples else None
+        if data_epoch >= self.num_ended_epochs or data_epoch in self._timed_losses:
+            loss_sum, num_samples = self._timed_losses.pop(data_epoch, (0.0, 0))
+            loss_sum += self.loss_sum
+            num_samples += self.num_loss_samples
+            self.epoch_loss = loss_sum / num_samples if num_samples else None
             self.loss_sum = 0.0
             self.num_loss_samples = 0
-            self.num_ended_epochs = data_epoch + 1
+            self.num_ended_epochs = max(self.num_ended_epochs, data_epoch + 1)
         return self.epoch_loss
 
 
@@ -142,11 +170,6 @@ def _commit_report(ledger: SampleLedger, report: RoundReport) -> None:
     for number in sorted(n for n in ledger.issued if n in reported):
         if ledger.issued[number].timed is None:
             ledger.commit(number, report.cohort)
-        elif report.trained is not None:
-            try:
-                ledger.commit_timed(number, report.trained)
-            except ValueError as error:
-                raise BadMessage(f"a report is invalid, because {error}") from error
 
 
 class RunResults:

@@ -18,13 +18,16 @@ from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Opt
 def progress_report(run: Run) -> events.Progress:
     """Return the next `progress` event."""
     done = run.done()
+    queues = run.progress.queues
+    done["steps"] += queues.num_trained // run.job.batch  # The screen moves within a timed round.
+    done["epochs"] += queues.num_trained / max(1, run.progress.ledger.num_train)
     throughput = run.measurements.throughput
     in_group = set(run.membership.group.members)
     members = [name for name in run.membership.members if name in in_group]
     equal_per_s = throughput.by_arm["equal"].samples_per_s or run.planning.equal_shares_per_s
     return events.Progress(
         round=run.progress.ledger.committed,
-        steps=run.progress.ledger.num_steps,
+        steps=int(done["steps"]),
         data_epoch=run.progress.ledger.num_epochs,
         epochs=done["epochs"],
         loss=run.progress.recent_loss.report(),

@@ -243,10 +243,14 @@ class Run(BaseRun):
         self.progress.non_training_times.append((self.now_s - seconds, self.now_s))
         self.measurements.throughput.note_evaluation(seconds)
 
+    def reached_goal(self) -> str:
+        """Describe how the last evaluation ends the run, or return ""."""
+        metrics = self.results.scores.metrics if self.results.scores else {}
+        return self.limits.reached({}, metrics) or self.patience[""].reached()
+
     def reached_limit(self) -> str:
         """Describe the limit of `until` that is reached, or return ""."""
-        metrics = self.results.scores.metrics if self.results.scores else {}
-        if goal := self.limits.reached({}, metrics) or self.patience[""].reached():
+        if goal := self.reached_goal():
             return goal
         is_nobody_awaited = self.membership.members.keys().isdisjoint(self.progress.awaited_scripts)
         # An awaited script may still be evaluating.

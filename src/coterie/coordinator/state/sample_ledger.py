@@ -22,7 +22,6 @@ from coterie.leases import (
     count_positions,
     count_steps,
     cut_block,
-    cut_timed_block,
     epoch_progress,
     have_distinct_owners,
     merge_spans,
@@ -48,11 +47,10 @@ class LeasedBlock:
 
 
 class TimedRound(NamedTuple):
-    """A round that ends by the clock, and passes its remaining samples on to the next one."""
+    """One epoch's part of a round that ends by the clock. It has leases once it is committed."""
 
-    last_round: int  # of its block
     batch: int  # the samples that count as one step
-    num_passed_on: int = 0
+    num_left: int = 0  # of the epoch, after the round
 
 
 @dataclass(frozen=True)
@@ -72,10 +70,10 @@ class RoundLeases:
     def num_steps(self) -> int:
         """The largest number of optimizer steps that an agent takes.
 
-        Timed rounds count global batches instead, rounded so that a block's total never changes.
+        Timed rounds count global batches instead, rounded so that an epoch's total never changes.
         """
         if self.timed is not None:
-            _, batch, num_left = self.timed
+            batch, num_left = self.timed
             return count_steps(self.num_samples + num_left, batch) - count_steps(num_left, batch)
         return max((lease.num_steps for lease in self.leases.values()), default=0)
 
@@ -97,7 +95,7 @@ def _entry_to_round(entry: Mapping[str, Any]) -> tuple[int, RoundLeases]:
         m: Lease(_to_spans(k["spans"]), k["batch"], tuple(k.get("laid", ())), k.get("grid", 0))
         for m, k in entry["leases"].items()
     }
-    timed = TimedRound(*entry["timed"]) if "timed" in entry else None
+    timed = TimedRound(*entry["timed"][-2:]) if "timed" in entry else None
     return entry["round"], RoundLeases(entry["data_epoch"], leases, timed)
 
 
@@ -206,27 +204,10 @@ class SampleLedger:
         rounds = cut_block(spans, shares, steps_per_sync, grid=grid)
         return replace(self._issue(data_epoch, spans, rounds), grid=grid)
 
-    def lease_timed(
-        self, shares: Mapping[str, int], steps_per_sync: int, num_steps: int, max_epochs: float
-    ) -> LeasedBlock | None:
-        """Lease the samples of some steps for timed rounds, whose agents divide them as they go."""
-        data_epoch = self.next_epoch
-        batch = sum(shares.values())
-        if data_epoch not in self.free and data_epoch >= max_epochs:
-            return None
-        free = self.next_free
-        num = num_to_take(num_steps * batch, count_positions(free), batch)
-        spans, self.free[data_epoch] = split_spans(free, num)
-        return self._issue_timed(data_epoch, spans, shares, steps_per_sync)
-
-    def _issue_timed(
-        self, data_epoch: int, spans: tuple[Span, ...], shares: Mapping[str, int], num_steps: int
-    ) -> LeasedBlock:
-        block = self._issue(data_epoch, spans, cut_timed_block(spans, shares, num_steps))
-        timed = TimedRound(block.last_round, sum(shares.values()))
-        for number in range(block.first_round, block.last_round + 1):
-            self.issued[number] = replace(self.issued[number], timed=timed)
-        return block
+    def issue_timed(self, data_epoch: int, batch: int) -> None:
+        """Reserve the next round's number for whatever the agents have trained of an epoch."""
+        self.issued[self.next_round] = RoundLeases(data_epoch, {}, TimedRound(batch))
+        self.next_round += 1
 
     def _issue(
         self, data_epoch: int, spans: tuple[Span, ...], rounds: Sequence[Mapping[str, Lease]]
@@ -287,39 +268,42 @@ class SampleLedger:
         self.num_steps += kept.num_steps
         self.num_samples += kept.num_samples
 
-    def commit_timed(self, number: int, trained: Mapping[str, Sequence[Sequence[int]]]) -> None:
-        """Commit a timed round with the positions that each agent trained on.
+    def commit_timed(
+        self, first_round: int, trained: Sequence[Mapping[str, Sequence[Sequence[int]]]]
+    ) -> None:
+        """Commit the numbers of a timed round, each with the positions that each agent trained on.
 
-        Nothing happens while an earlier round of the block is open, because that one holds the
-        samples. Raises ValueError for positions that are repeated or were not leased.
+        Raises ValueError, and changes nothing, if positions are repeated or are not free.
 
-        >>> ledger = SampleLedger(num_train=8)
-        >>> block = ledger.lease_timed({"a": 1, "b": 1}, 2, num_steps=4, max_epochs=1)
-        >>> ledger.commit_timed(1, {"a": [(0, 3)], "b": [(4, 5)]})
-        >>> ledger.num_steps, ledger.issued[2].num_samples
-        (2, 4)
+        >>> ledger = SampleLedger(num_train=8, free={0: ((0, 8),)})
+        >>> ledger.issue_timed(0, batch=2)
+        >>> ledger.commit_timed(1, [{"a": [(0, 3)], "b": [(4, 5)]}])
+        >>> ledger.num_steps, ledger.free[0]
+        (2, ((3, 4), (5, 8)))
         """
-        issued = self.issued[number]
-        previous = self.issued.get(number - 1)
-        assert issued.timed is not None
-        if previous and previous.timed and previous.timed.last_round >= number:
-            return
-        leases = issued.leases.items()
-        done = {name: replace(k, spans=_to_spans(trained.get(name, ()))) for name, k in leases}
-        used = [span for lease in done.values() for span in lease.spans]
-        rest = {name: replace(k, spans=subtract_spans(k.spans, used)) for name, k in leases}
-        left = replace(issued, leases=rest)
-        is_conserved = count_positions(used) + left.num_samples == issued.num_samples
-        if not is_conserved or any(start >= stop for start, stop in used):
-            raise ValueError(f"the samples of round {number} are repeated or were not leased")
-        if number < issued.timed.last_round:
-            self.issued[number + 1] = left
-        elif left.num_samples:
-            self._release(left, keep=())
-            self.has_unlogged_release = True
-        timed = issued.timed._replace(num_passed_on=left.num_samples)
-        self.issued[number] = RoundLeases(issued.data_epoch, done, timed)
-        self.commit(number, done)
+        free = dict(self.free)
+        done = {}
+        for number, by_agent in enumerate(trained, start=first_round):
+            issued = self.issued[number]
+            assert issued.timed is not None
+            batch = issued.timed.batch
+            leases = {name: Lease(_to_spans(spans), batch) for name, spans in by_agent.items()}
+            used = [span for lease in leases.values() for span in lease.spans]
+            before = free[issued.data_epoch]
+            free[issued.data_epoch] = subtract_spans(before, used)
+            num_left = count_positions(free[issued.data_epoch])
+            is_conserved = count_positions(used) + num_left == count_positions(before)
+            if not is_conserved or any(start >= stop for start, stop in used):
+                raise ValueError(f"the samples of round {number} are repeated or were not leased")
+            done[number] = RoundLeases(issued.data_epoch, leases, TimedRound(batch, num_left))
+        self.free = free
+        for number, each in done.items():
+            del self.issued[number]
+            self.provisional[number] = each
+            self.committed = max(self.committed, number)
+            self.num_steps += each.num_steps
+            self.num_samples += each.num_samples
+        self._finalize_before(before=first_round)
 
     def skip_member(self, number: int, member: str) -> None:
         """Free the samples of an agent that skips a round that is not final yet.
@@ -459,7 +443,7 @@ class SampleLedger:
             case "committed":
                 number = event["last_round"]
                 if number in self.issued and self.issued[number].timed:
-                    self.commit_timed(number, event["leases"])
+                    self.commit_timed(number, [event["leases"]])
                 elif number in self.issued:
                     self.commit(number, event["leases"])
                 self.provisional.pop(number, None)
@@ -475,7 +459,7 @@ class SampleLedger:
         self.free[epoch] = subtract_spans(free, spans)
         if event.get("first_step") is not None:
             self.next_round = event["first_round"]
-            self._issue_timed(epoch, spans, event["shares"], event["every"])
+            self.issue_timed(epoch, event["batch"])
             return
         parts = [EpochPart(part["stop"], part["shares"]) for part in event.get("parts", ())]
         self.partitioned_epochs |= {epoch} if parts else set()

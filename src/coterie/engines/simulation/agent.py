@@ -49,7 +49,6 @@ class SimulatedAgent:
     worker: Worker | None = None
     main_coroutine: AgentCoroutine | None = None
     background_sync: AgentCoroutine | None = None  # a synchronisation while it computes
-    background_ended_s: float = 0.0
     held_actions: list[Callable[[], None]] | None = None  # delayed while it is stopped or cut off
     is_stopped: bool = False
     stuck_actions: list[Callable[[], None]] | None = None  # delayed while it is stuck

@@ -27,6 +27,7 @@ from coterie.engines.simulation.virtual_time import VirtualTimeEngine
 from coterie.errors import Aborted, CoterieError, PeerUnreachable
 from coterie.planner.cost.communication import overlapped_reduce_s
 from coterie.transport.control import messages
+from coterie.transport.control.channel import take_messages
 from coterie.transport.data.in_memory import MemoryTransport, PendingCollective
 from coterie.world import Link, World
 
@@ -123,7 +124,6 @@ class EffectEngine(VirtualTimeEngine):
             if agent.worker is not None and agent.worker.should_rejoin:
                 self._schedule(REJOIN_S, lambda: self._start_agent(name))
             return
-        agent.background_ended_s = self._now_s
         if agent.main_coroutine is not None and agent.main_coroutine.waits_for == "background sync":
             agent.background_sync = None
             self._resume(name, agent.main_coroutine, result)
@@ -135,8 +135,8 @@ class EffectEngine(VirtualTimeEngine):
         match effect:
             case effects.Now() | effects.WallTime():
                 return self._now_s
-            case effects.CollectiveEndTime():
-                return agent.background_ended_s
+            case effects.TakeMessages(kind, before):
+                return take_messages(agent.inbox, kind, before)
             case effects.SendMessage(message):
                 return self._send_to_coordinator(name, message)
             case effects.SendInBackground(make):

@@ -11,7 +11,8 @@ Agent i has the batch share bᵢ, the overhead aᵢ and the time per sample cᵢ
 
 `communication` predicts `exchange_s` and `hidden_s`, and `statistical_efficiency` estimates the
 progress per sample. `round_errors` gives the waiting, and a measured correction of `round_s`.
-Asynchronous strategies have no common round, and use `predict_asynchronous`.
+Asynchronous strategies have no common round, and use `predict_asynchronous`. Timed rounds use
+`timed_rounds`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,6 @@ from typing import NamedTuple
 from coterie.errors import JobError
 from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.planner.cost.communication import (
-    CORE_S_PER_BYTE,
     SERVER_BYTES_PER_S,
     SERVER_SYNC_S,
     Cohort,
@@ -42,11 +42,13 @@ from coterie.planner.cost.communication import (
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.cost.statistical_efficiency import conservative_efficiency
+from coterie.planner.cost.timed_rounds import predict_timed
 from coterie.planner.partition.batch_shares import (
     balanced_shares,
     batch_capacity,
     dynamic_step_shares,
     equal_shares,
+    own_batches,
     shares_with_all,
     uniform_batch,
     whole_shares,
@@ -54,11 +56,9 @@ from coterie.planner.partition.batch_shares import (
 from coterie.planner.partition.pipelines import pipeline_shares
 from coterie.sync.exchange import LinkSpeed
 from coterie.sync.groups import Pipeline
-from coterie.sync.sample_queues import LAST_ROUND_LENGTH
 from coterie.sync.strategy import Strategy
-from coterie.sync.transforms import OVERLAP_COST
 from coterie.types import Layout
-from coterie.world import FIRST_SYNC_OVERHEAD_S, Device, Link, Option, World
+from coterie.world import Device, Link, Option, World
 
 
 def sizes_to_time(batch: int) -> tuple[int, int]:
@@ -128,52 +128,33 @@ def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
     """Predict the performance of a strategy for agents with fixed shares."""
     if profile.exchange.asynchronous:
         return predict_asynchronous(profile, cohort)
+    if profile.strategy.is_timed:
+        return predict_timed(profile, cohort)
     num_rounds = math.ceil(cohort.world.num_train / (profile.steps_per_sync * cohort.batch))
     samples_per_round = cohort.world.num_train / num_rounds
     one_step_s = step_s(profile, cohort)
     transfer_s = transfer_times_s(profile, cohort)
-    sync_overhead_s = _sync_overhead_s(profile, cohort)
+    sync_overhead_s = cohort.world.meeting_s if cohort.num_members > 1 else 0.0
     packing_s = codec_s(profile, cohort.num_members, cohort.min_cores)
     exchange_s = mean_s(transfer_s) + packing_s + core_wait_s(profile, cohort) + sync_overhead_s
     overlapped_s = hidden_s(profile, transfer_s, one_step_s)
     if profile.overlap_steps:  # an epoch's last synchronisation cannot overlap
         overlapped_s *= 1 - 1 / num_rounds
     compute_s = samples_per_round / cohort.batch * one_step_s
-    waiting_s = _waiting_s(profile, cohort, compute_s, num_rounds)
+    waiting_s = compute_s * waiting_fraction(cohort.world.fluctuation, cohort.num_members)
     factor = time_factor(cohort.world, round_kind(profile.strategy, cohort.num_members))
     round_s = factor * (compute_s + exchange_s - overlapped_s + waiting_s)
-    lateness = overlapped_s / compute_s if profile.strategy.is_timed else 0.0
     return Option(
         strategy=profile.text,
         shares=cohort.shares,
         round_s=round_s,
         exchange_s=exchange_s,
         samples_per_round=samples_per_round,
-        efficiency=conservative_efficiency(profile, cohort) / (1 + OVERLAP_COST * lateness),
+        efficiency=conservative_efficiency(profile, cohort),
         survival=math.exp(-cohort.failures_per_s * round_s),
         hidden_s=overlapped_s,
         waiting_s=waiting_s,
     )
-
-
-def _sync_overhead_s(profile: StrategyProfile, cohort: Cohort) -> float:
-    """Return the time of a synchronisation beyond its transfer and its codec.
-
-    The measured time includes waiting. A timed round only pays for the CPU that its exchange uses.
-    """
-    if profile.strategy.is_timed:
-        return FIRST_SYNC_OVERHEAD_S + CORE_S_PER_BYTE * profile.shared_payload.num_bytes
-    return cohort.world.meeting_s if cohort.num_members > 1 else 0.0
-
-
-def _waiting_s(
-    profile: StrategyProfile, cohort: Cohort, compute_s: float, num_rounds: int
-) -> float:
-    """Predict how long agents wait in a round for the one that happens to be slowest."""
-    waiting_s = compute_s * waiting_fraction(cohort.world.fluctuation, cohort.num_members)
-    if profile.strategy.is_timed:  # Agents wait only in the last round of an epoch.
-        return waiting_s * LAST_ROUND_LENGTH / (num_rounds - 1 + LAST_ROUND_LENGTH)
-    return waiting_s
 
 
 def are_shares_even(world: World, strategy: Strategy) -> bool:
@@ -202,6 +183,8 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
     world = with_strategy_memory(world_for(world, strategy), profile_of(strategy, layout))
     if are_shares_even(world, strategy):
         return pipeline_shares(world.batch, tuple(device.name for device in world.devices))
+    if strategy.own_batch:
+        return own_batches(strategy.own_batch, world.devices)
     if strategy.has_dynamic_steps:
         shares = dynamic_step_shares(world.batch, world.devices)
     else:
@@ -247,6 +230,8 @@ def equal_shares_for(world: World, strategy: Strategy) -> dict[str, int]:
     """
     if are_shares_even(world, strategy):
         return pipeline_shares(world.batch, tuple(device.name for device in world.devices))
+    if strategy.own_batch:
+        return {each.name: min(strategy.own_batch, each.max_batch) for each in world.devices}
     return equal_shares(world.batch, world.devices)
 
 

@@ -17,6 +17,8 @@ MAX_SLACK = 0.5  # Several devices may want the same short sample.
 NUM_SAMPLED_COSTS = 512
 STRIDE = 1_000_003  # A large prime also samples sorted or alternating data evenly.
 
+SIMILAR_SPEED_RATIO = 0.8
+
 
 def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
     """Compute the integer shares of `total` samples that minimise the slowest device's time.
@@ -280,3 +282,23 @@ def batch_s(latency_s: float, longest_s: float, num_stages: int, num_micro_batch
     7.5
     """
     return latency_s + (num_micro_batches - 1) * max(longest_s, latency_s / num_stages)
+
+
+def own_batches(largest: int, devices: Sequence[Device]) -> dict[str, int]:
+    """Give the fastest device a batch of this size, and the others batches that match their speed.
+
+    A device with nearly the same speed gets the same batch, so that noise changes no batch size.
+
+    >>> own_batches(32, (Device("a", 0.0, 1.0), Device("b", 0.0, 1.1), Device("c", 0.0, 4.0)))
+    {'a': 32, 'b': 32, 'c': 8}
+    """
+    speeds = {each.name: each.samples_per_s(largest) for each in devices}
+    top_per_s = max(speeds.values())
+    batches = {}
+    for device in devices:
+        ratio = speeds[device.name] / top_per_s
+        batch = largest if ratio > SIMILAR_SPEED_RATIO else round(ratio * largest)
+        batches[device.name] = min(
+            max(MIN_MEMBER_SAMPLES, batch), largest, max(0, device.max_batch)
+        )
+    return batches

@@ -69,6 +69,23 @@ IDENTITY_VARIABLE = "COTERIE_AGENT_IDENTITY"
 _INHERITED_IDENTITY = os.environ.pop(IDENTITY_VARIABLE, "")
 
 
+def take_messages(waiting: deque[Any], kind: type, before: type) -> list[Any]:
+    """Remove and return the messages of one type, up to the first of another type.
+
+    >>> waiting = deque([1, "a", 2, 0.5, 3])
+    >>> take_messages(waiting, int, before=float), waiting
+    ([1, 2], deque(['a', 0.5, 3]))
+    """
+    taken = []
+    for message in list(waiting):
+        if isinstance(message, before):
+            break
+        if isinstance(message, kind):
+            waiting.remove(message)
+            taken.append(message)
+    return taken
+
+
 class Inbox:
     """A queue of received messages, with a condition variable that other waits can share."""
 
@@ -94,6 +111,11 @@ class Inbox:
         with self._condition:
             self._condition.wait_for(lambda: bool(self._messages), timeout_s)
             return self._messages.popleft() if self._messages else None
+
+    def take(self, kind: type, before: type) -> list[Any]:
+        """Remove and return the waiting messages of one type, up to the first of another type."""
+        with self._condition:
+            return take_messages(self._messages, kind, before)
 
     def waiting(self) -> list[Any]:
         """Return the messages that are waiting, without removing them."""

@@ -25,13 +25,16 @@ from coterie.transport.control.messages import (
     WireMessage,
 )
 from coterie.transport.control.rank_messages import RankOrder, RanksSaved, RankStatus, Relaunch
+from coterie.transport.control.timed_messages import QueueProgress, TimedOrder
 
 _BY_KIND = Field(discriminator="kind")
 _AGENT_MESSAGE: TypeAdapter[Any] = TypeAdapter(
-    Annotated[AgentMessage | LearnerMessage | Relaunch | RankStatus | RanksSaved, _BY_KIND]
+    Annotated[
+        AgentMessage | LearnerMessage | Relaunch | RankStatus | RanksSaved | QueueProgress, _BY_KIND
+    ]
 )
 _COORDINATOR_MESSAGE: TypeAdapter[Any] = TypeAdapter(
-    Annotated[CoordinatorMessage | AssignLearners | RankOrder, _BY_KIND]
+    Annotated[CoordinatorMessage | AssignLearners | RankOrder | TimedOrder, _BY_KIND]
 )
 
 

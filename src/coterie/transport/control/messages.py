@@ -23,7 +23,6 @@ from coterie.leases import (
     Lease,
     Span,
     cut_block,
-    cut_timed_block,
 )
 from coterie.machine.processes.activity_meter import Activity
 from coterie.runs.comparison import BatchLosses
@@ -40,6 +39,7 @@ from coterie.transport.control.message_base import (
     PositiveCount,
 )
 from coterie.transport.control.message_base import WireMessage as WireMessage
+from coterie.transport.control.timed_messages import TrainedEpoch
 
 CHUNK_BYTES = 1 << 16  # small enough for a slow link to send between two heartbeats
 MAX_CHUNK_BYTES = 1 << 20
@@ -237,6 +237,7 @@ class GroupFormed(WireMessage):
     round: Count
     last_valid_round: Count = 0  # Orders from earlier groups hold up to this round.
     has_restored_state: bool
+    queue: str = ""  # the ID of its open queue under timed rounds
     seconds: NonNegative
 
 
@@ -272,7 +273,10 @@ class RoundReport(WireMessage):
     excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
     data_s: NonNegative | None = None  # to receive a sample; the other times do not include it
     keeps_samples: bool = False  # whether it can keep received samples for later epochs
-    trained: dict[str, tuple[Span, ...]] | None = None  # each agent's positions in a timed round
+    trained: tuple[TrainedEpoch, ...] | None = None  # for each number of a timed round
+    background_s: NonNegative = (
+        0.0  # the duration of its exchange, including what steps have hidden
+    )
 
 
 class Reconnected(WireMessage):
@@ -560,22 +564,15 @@ class Block(WireMessage):
     grid: int = 0  # the positions of a step, if steps follow the batches of a script's loader
     keeps_whole: bool = False  # whether agents must not cut the micro-batches of a script
     hands_out: bool = True  # whether gradients are reduced as they are computed, or all at the end
-    first_step: int | None = None  # the run's steps before this block, if its rounds are timed
-    round_s: float = 0.0  # the predicted length of a timed round
     anchor_epoch: int | None = None  # see `epoch_order`
     chunks: dict[str, tuple[int, ...]] = Field(default_factory=dict)  # that agents keep
-    # How many of its chunks an agent will have by the end of the block, if not all of them.
-    num_usable: dict[str, int] = Field(default_factory=dict)
 
     @cached_property
     def rounds(self) -> Sequence[dict[str, Lease]]:
         """The leases of each round, by agent."""
-        if self.first_step is not None:
-            rounds = cut_timed_block(self.spans, self.shares, self.every)
-        else:
-            rounds = cut_block(
-                self.spans, self.shares, self.every, self.batch, self.parts, self.least, self.grid
-            )
+        rounds = cut_block(
+            self.spans, self.shares, self.every, self.batch, self.parts, self.least, self.grid
+        )
         if self.anchor_epoch is None:
             return rounds
         return [

@@ -1,0 +1,103 @@
+"""Takes local steps from an agent's queue whenever the agent would otherwise wait."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from coterie.agents.group.member import GroupMember
+from coterie.agents.group.timed_state import StepQueue, TakenStep
+from coterie.agents.runtime import effects
+from coterie.agents.runtime.effects import EffectGenerator
+from coterie.errors import Aborted, NonFiniteError
+from coterie.transport.control.timed_messages import EndRound, KeepChunks, QueuedLease
+
+T = TypeVar("T")
+
+
+def next_order(member: GroupMember) -> EffectGenerator[Any]:
+    """Return the coordinator's next order, and train until it arrives."""
+    while True:
+        queue = member.queue
+        if queue is None or not queue.can_step:
+            order = yield effects.ReceiveMessage()
+        elif (order := (yield effects.PollMessage())) is None:
+            yield from _take_step(member, queue)
+            continue
+        if isinstance(order, QueuedLease) and queue is not None and order.queue == queue.id:
+            queue.add(order)
+        elif not isinstance(order, KeepChunks):  # The data feed has seen it on arrival.
+            return order
+
+
+def beside_steps(member: GroupMember, work: EffectGenerator[T]) -> EffectGenerator[T]:
+    """Run some work with peers in the background, train meanwhile, and return its result.
+
+    `work` must not touch anything that a step changes. If this function raises an error, `work` may
+    still be running, so its buffers must not be used again.
+    """
+    queue = member.queue
+    if queue is None:
+        return (yield from work)
+    handle = yield effects.StartCollective(work)
+    try:
+        while not (yield effects.PollCollective(handle)):
+            # A lease that follows the end of a round may belong to an epoch that the round lacks.
+            for lease in (yield effects.TakeMessages(QueuedLease, before=EndRound)):
+                queue.add(lease)
+            if not queue.can_step:
+                break
+            yield from _take_step(member, queue)
+        return cast("T", (yield effects.FinishCollective(handle)))
+    except Exception:
+        yield effects.AbandonCollective(handle)
+        raise
+
+
+def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
+    learner = member.learner
+    lease, spans, indices, group_step, ends_lease = queue.batches[0]
+    began_s = yield effects.WallTime()
+    if member.aborted_at_s is not None and queue.stepped_at_s is not None:
+        queue.longest_gap_s = max(queue.longest_gap_s, began_s - queue.stepped_at_s)
+    if member.receives_samples:
+        try:
+            yield effects.AwaitSamples(indices)
+        except Aborted:
+            return  # The caller finds the urgent order.
+
+    learner.end_epoch(lease.data_epoch, lease.epoch_loss, lease.epoch_scores)
+    learner.hooks.before_epoch()
+    queue.schedule.advance_to(group_step)
+    learner.stated_weight = None
+    member.batch_in_progress = size = len(indices)
+    mu = member.active_strategy.proximal_mu
+    global_params_N = member.global_params().to(learner.trained.device) if mu else None
+    run = partial(learner.step, indices, mu, global_params_N, is_counted=False)
+    computing_since_s = yield effects.Now(awaits_device=False)
+    try:
+        loss = yield effects.Compute(run, (size,))
+    except NonFiniteError as error:
+        queue.failure = str(error)
+        learner.reset_optimizer()
+        yield effects.SendMessage(queue.progress())
+        return
+    compute_s = (yield effects.Now(awaits_device=False)) - computing_since_s
+    queue.stepped_at_s = ended_s = yield effects.WallTime()
+
+    step = TakenStep(
+        data_epoch=lease.data_epoch,
+        spans=spans,
+        num_samples=size,
+        weight=size if learner.stated_weight is None else learner.stated_weight,
+        loss_sum=size * loss,
+        compute_s=compute_s,
+        wall_s=ended_s - began_s,
+        excess_cost=learner.excess_cost([indices]),
+        padding_s=compute_s * learner.padding_fraction([indices]),
+    )
+    queue.batches.popleft()
+    queue.taken.append(step)
+    queue.unreported.append(step)
+    if ends_lease:
+        yield effects.SendMessage(queue.finish_lease())

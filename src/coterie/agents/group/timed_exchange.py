@@ -1,0 +1,214 @@
+"""The part of a timed round that runs in the background: encode, exchange and take the outer step.
+
+It works on copies, and changes neither the learner nor the agent's global state. An aborted
+exchange therefore leaves no trace, and its steps enter the next round.
+
+Shape suffixes: N trainable parameters, M agents, E epochs of the round, B buffers.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from coterie.agents.group.member import GroupMember
+from coterie.agents.group.round_state import RoundShares, UpdateNorms
+from coterie.agents.group.step import MIN_WEIGHT, NO_LEASE
+from coterie.agents.group.timed_state import StepQueue
+from coterie.agents.runtime import effects
+from coterie.agents.runtime.effects import EffectGenerator
+from coterie.leases import Span, merge_spans
+from coterie.machine.compute.host_copies import start_copy_to_host
+from coterie.sync import large_vectors
+from coterie.sync.exchange import RoundContext
+from coterie.sync.parser import parse
+from coterie.sync.strategy import LocalContribution, Memories
+from coterie.training.checksums import digest_of
+from coterie.training.sketches import sketch_of
+from coterie.transport.control.timed_messages import EndRound, TrainedEpoch
+from coterie.types import Message
+
+
+class _Tally(NamedTuple):
+    """What the agents have told each other about their steps."""
+
+    weights: dict[str, float]
+    trained: tuple[TrainedEpoch, ...]
+    changed_MB: Tensor  # whether an agent sends a buffer
+    have_all_failed: bool
+
+
+@dataclass
+class TimedResult:
+    """The global state after a round."""
+
+    trained: tuple[TrainedEpoch, ...]
+    have_all_failed: bool
+    memory: Memories
+    global_params_N: Tensor | None = None  # None if nobody has trained
+    correction_N: Tensor | None = None  # the new global parameters minus the sent ones
+    buffers: dict[int, Tensor] = field(default_factory=dict)
+    norms: UpdateNorms | None = None
+    digest: int | None = None
+    sketch: str | None = None
+    digest_s: float = 0.0
+    seconds: float = 0.0
+
+
+class TimedExchange:
+    """One agent's exchange. Create it between two steps, because it copies the model."""
+
+    def __init__(self, member: GroupMember, queue: StepQueue, order: EndRound) -> None:
+        self.order = order
+        self.strategy = parse(order.strategy)
+        self.failure = queue.failure
+        self.steps = list(queue.taken)
+        self.sent_buffers = queue.buffers.changed()
+        self.result: TimedResult | None = None
+        self._name = member.name
+        self._members = member.membership.members
+        self._layout = member.layout
+        self._spans = member.learner.trained.spans
+        self._previous = member.active_strategy, member.memory
+        self._global_N = member.global_params()
+        self._global_buffers = dict(queue.buffers.values)
+        shares = RoundShares(self._members, dict.fromkeys(self._members, NO_LEASE), {})
+        self._ctx = member.step_context(order.last_round, shares)
+        vectors, queue.spare_vectors = queue.spare_vectors, None
+        if vectors is None:
+            vectors = torch.empty_like(self._global_N), torch.empty_like(self._global_N)
+        self._sent_N, self._update_N = vectors
+        member.learner.trained.copy_values(self._sent_N)
+
+    def run(self) -> EffectGenerator[None]:
+        """Exchange with all agents of the group, and set `result`."""
+        began_s = yield effects.WallTime()
+        update_N = torch.sub(self._global_N, self._sent_N, out=self._update_N)
+        if not (self.failure or math.isfinite(update_N.sum()) or update_N.isfinite().all()):
+            self.failure = f"The update of round {self.order.last_round} contains NaN or infinity."
+        if self.failure:
+            self.steps = []
+        if not self.steps:
+            update_N.zero_()
+        memory = self.strategy.carry_memory(*self._previous, self._layout, update_N)
+        payload, encoded = self.strategy.encode(
+            update_N, self._global_N, memory, self._layout, self._ctx
+        )
+        tally = yield from self._exchange_tallies()
+        result = TimedResult(tally.trained, tally.have_all_failed, memory)
+        if any(tally.weights.values()):
+            result.buffers = yield from self._average_buffers(tally)
+            agreed_N, encoded = yield from self._average_updates(payload, encoded, tally.weights)
+            if self.steps:
+                result.norms = self._compare_with(agreed_N, tally.weights)
+            else:
+                encoded = self.strategy.memory_if_uncounted(memory, encoded, self._ctx)
+            new_N, result.memory = self._take_outer_step(agreed_N, payload, encoded)
+            result.global_params_N = new_N
+            result.correction_N = torch.sub(new_N, self._sent_N, out=self._sent_N)
+        ended_s = yield effects.WallTime()
+        result.seconds = ended_s - began_s
+        if self.order.digest and result.global_params_N is not None:
+            parts = [result.global_params_N[span] for span in self._spans]
+            result.digest = digest_of(parts, result.global_params_N.dtype)
+            result.sketch = sketch_of(parts) if self.order.sketch else None
+            result.digest_s = (yield effects.WallTime()) - ended_s
+        self.result = result
+
+    def _exchange_tallies(self) -> EffectGenerator[_Tally]:
+        """Tell each other the trained samples, so that any one agent can report the round."""
+        epochs = list(self.order.num_untrained)
+        spans: dict[int, list[Span]] = {epoch: [] for epoch in epochs}
+        losses = dict.fromkeys(epochs, 0.0)
+        for step in self.steps:
+            spans[step.data_epoch] += step.spans
+            losses[step.data_epoch] += step.loss_sum
+        rows = [(epoch, *span) for epoch in epochs for span in merge_spans(spans[epoch])]
+        weight = 0.0
+        changed_B = [False] * len(self._global_buffers)
+        if self.steps:
+            weight = max(MIN_WEIGHT, sum(step.weight for step in self.steps))
+            weight *= self.order.trust.get(self._name, 1.0)
+            for index, values in self.sent_buffers.items():
+                changed_B[index] = bool(values.isfinite().all())
+
+        header = [len(rows), weight, bool(self.failure), *losses.values(), *changed_B]
+        headers = torch.stack((yield effects.AllGather(torch.tensor(header, dtype=torch.float64))))
+        counts_M, weights_M, failed_M = headers[:, :3].T
+        padding = [(0, 0, 0)] * (max(1, int(counts_M.max())) - len(rows))
+        tables = yield effects.AllGather(torch.tensor(rows + padding).flatten())
+
+        losses_E = headers[:, 3 : 3 + len(epochs)].sum(0).tolist()
+        trained = {e: TrainedEpoch({}, loss) for e, loss in zip(epochs, losses_E, strict=True)}
+        for name, count, table in zip(self._members, counts_M.tolist(), tables, strict=True):
+            for epoch, start, stop in table.view(-1, 3).tolist()[: int(count)]:
+                by_agent = trained[epoch].spans
+                by_agent[name] = (*by_agent.get(name, ()), (start, stop))
+        weights = dict(zip(self._members, weights_M.tolist(), strict=True))
+        changed_MB = headers[:, 3 + len(epochs) :]
+        return _Tally(weights, tuple(trained.values()), changed_MB, bool(failed_M.all()))
+
+    def _average_buffers(self, tally: _Tally) -> EffectGenerator[dict[int, Tensor]]:
+        """Average the changed buffers. A counter comes from the agent that has trained most."""
+        indices = tally.changed_MB.any(0).nonzero().flatten().tolist()
+        if not indices:
+            return {}
+        rank = self._members.index(self._name)
+        weights_M = torch.tensor(list(tally.weights.values()), dtype=torch.float64)
+        weights_MB = weights_M[:, None] * tally.changed_MB
+        fractions_B = (weights_MB[rank] / weights_MB.sum(0)).tolist()
+        leaders_B = weights_MB.argmax(0).tolist()
+        parts = []
+        for index in indices:
+            like = self._global_buffers[index]
+            fraction = fractions_B[index] if like.is_floating_point() else leaders_B[index] == rank
+            if fraction > 0:
+                parts.append(self.sent_buffers[index].double().flatten() * float(fraction))
+            else:
+                parts.append(torch.zeros(like.numel(), dtype=torch.float64))
+        total = yield effects.AllReduce(torch.cat(parts))
+        means = {}
+        for index, part in zip(indices, total.split([len(each) for each in parts]), strict=True):
+            like = self._global_buffers[index]
+            means[index] = part.view(like.shape).to(like.dtype)
+        return means
+
+    def _average_updates(
+        self, payload: Tensor, memory: Memories, weights: dict[str, float]
+    ) -> EffectGenerator[tuple[Tensor, Memories]]:
+        strategy = self.strategy
+        message = Message(self._name, payload, weights[self._name])
+        group = self._name, self._members, weights, self._update_N
+        if large_vectors.reduces_whole(strategy, self._layout):
+            context = RoundContext(*group, strategy.pack, self._ctx)
+            collective = large_vectors.synchronize(strategy, message, memory, context)
+        else:
+            context = strategy.round_context(*group, self._layout, self._ctx)
+            collective = strategy.synchronize(message, memory, context, self._layout)
+        agreed, memory = yield from collective
+        return agreed.vector_K, memory
+
+    def _compare_with(self, agreed_N: Tensor, weights: dict[str, float]) -> UpdateNorms:
+        own_N = self._update_N
+        products = torch.stack([own_N.dot(own_N), agreed_N.dot(agreed_N), own_N.dot(agreed_N)])
+        num_samples = sum(step.num_samples for step in self.steps)
+        fraction = weights[self._name] / sum(weights.values())
+        return UpdateNorms(start_copy_to_host(products), float(num_samples), fraction)
+
+    def _take_outer_step(
+        self, agreed_N: Tensor, payload: Tensor, memory: Memories
+    ) -> tuple[Tensor, Memories]:
+        """Return the new global parameters, which take the place of the update, and the memory."""
+        if large_vectors.applies_in_place(self.strategy, self._layout):
+            if isinstance(momentum_N := memory[-1], Tensor):
+                memory = (*memory[:-1], momentum_N.clone())
+            new_N = self._update_N.copy_(self._global_N)
+            large_vectors.apply_in_place(self.strategy, agreed_N, new_N, memory, self._ctx)
+            return new_N, memory
+        own = LocalContribution(self._update_N, self._global_N, payload, bool(self.steps))
+        step_N, memory = self.strategy.apply(agreed_N, own, memory, self._layout, self._ctx)
+        return torch.sub(self._global_N, step_N, out=self._update_N), memory

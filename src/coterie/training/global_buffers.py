@@ -1,0 +1,88 @@
+"""The buffers of the global model, while local steps keep changing those of an agent's model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor, nn
+
+from coterie.machine.compute.host_copies import all_to_host, copy_from_host
+from coterie.training.learned_buffers import norms_of
+
+
+class GlobalBuffers:
+    """Copies of a model's floating-point buffers and counters, in main memory and by index.
+
+    A buffer whose shape has changed is a cache, and is left alone.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._places = [
+            (module, name)
+            for module in model.modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if buffer.is_floating_point() or (buffer.numel() == 1 and not buffer.is_complex())
+        ]
+        self.values = self._copy(list(range(len(self._places))))
+        self._constant_norms = self._norms(list(self.values))  # of those that never changed
+
+    def changed(self) -> dict[int, Tensor]:
+        """Return copies of the model's buffers that differ from the global ones."""
+        norms = self._norms(list(self._constant_norms))
+        self._constant_norms = dict(norms.items() & self._constant_norms.items())
+        local = self._copy([index for index in self.values if index not in self._constant_norms])
+        changed = {}
+        for index, values in local.items():
+            if values.shape == self.values[index].shape and not values.equal(self.values[index]):
+                changed[index] = values
+        return changed
+
+    def commit(self, agreed: Mapping[int, Tensor], sent: Mapping[int, Tensor]) -> None:
+        """Adopt a round's buffers, and keep the model's changes since it copied `sent`."""
+        for index, now in self._copy(list(agreed)).items():
+            before = sent.get(index, self.values[index])
+            merged = self.values[index] = agreed[index]
+            self._constant_norms.pop(index, None)
+            if now.shape != before.shape:
+                continue
+            if now.is_floating_point():
+                lowest = torch.minimum(merged, now)  # A variance must not fall to zero or below.
+                merged = merged + (now - before).nan_to_num(0.0, 0.0, 0.0)
+                merged = torch.where(lowest >= 0, torch.maximum(merged, lowest), merged)
+            elif not now.equal(before):
+                merged = now
+            copy_from_host(self._tensor(index), merged)
+
+    def load(self) -> dict[int, Tensor]:
+        """Give the model the global buffers, and return the values that they have replaced."""
+        local = self.changed()
+        for index in local:
+            copy_from_host(self._tensor(index), self.values[index])
+        return local
+
+    @contextmanager
+    def loaded(self) -> Iterator[None]:
+        """Give the model the global buffers temporarily."""
+        local = self.load()
+        try:
+            yield
+        finally:
+            for index, values in local.items():
+                if self._tensor(index).shape == values.shape:
+                    copy_from_host(self._tensor(index), values)
+
+    def _tensor(self, index: int) -> Tensor:
+        module, name = self._places[index]
+        buffer: Tensor = getattr(module, name)  # by name, since a model may replace it
+        return buffer.detach()
+
+    def _copy(self, indices: list[int]) -> dict[int, Tensor]:
+        on_host = all_to_host([self._tensor(index) for index in indices])
+        return {index: each.clone() for index, each in zip(indices, on_host, strict=True)}
+
+    def _norms(self, indices: list[int]) -> dict[int, float]:
+        floats = [index for index in indices if self._tensor(index).is_floating_point()]
+        norms = norms_of([self._tensor(index) for index in floats]).tolist()
+        return dict(zip(floats, norms, strict=True))
