@@ -209,6 +209,7 @@ def summarize_run(
     windows["command"] = command
     logged = logged_pauses(events)
     found = {}
+    longest_s = 0.0
     for name, work in works.items():
         own_s = min((each["start_s"] for each in select(work, kind="forward")), default=last_s)
         reports = [e for e in select(events, kind="work") if _host_of(e, [*devices]) == name]
@@ -219,6 +220,10 @@ def summarize_run(
             known["input"] = gaps_before(work, "input", "forward")
             known["exchange"] = gaps_before(work, "optimizer") if len(devices) > 1 else []
         found[name] = {key: shares(work, reports, known, span) for key, span in windows.items()}
+        if own_s < last_s:
+            found[name]["training"] = shares(work, reports, known, (own_s, last_s))
+        gaps = gaps_before(work, "input", "forward", "backward", "optimizer", "evaluation")
+        longest_s = max([longest_s, *(b - a for a, b in gaps if own_s < a and b < last_s)])
     losses = [each["metrics"].get("test_loss") for each in select(events, kind="scores")]
     return {
         "shares": found,
@@ -226,6 +231,7 @@ def summarize_run(
         "epochs_s": [stop_s - start_s for start_s, stop_s in pairwise([first_s, *ends_s])],
         "whole_s": command[1] - command[0],
         "samples": num_trained,
+        "longest_pause_s": longest_s,
         "test_loss": losses[-1] if losses else None,
         "strategy": plans[-1]["chosen"].get("strategy") if plans else None,
         **positions(everything),

@@ -26,7 +26,8 @@ CACHED_FRACTION = 1 / 8  # of the pixels, which is less than one host's part of 
 NUM_TEXTS = 640
 LEGEND = """
 `accelerators` is the speed in units of one accelerator of speed 1 that trains full batches without
-waiting. `cores` is the mean CPU use of all hosts, and `private_mb` is the first host's memory."""
+waiting. `cores` is the mean CPU use of all hosts, and `private_mb` is the first host's memory.
+The time `training` runs from a host's first step to the last step of the run."""
 
 
 def goal_cells(args: argparse.Namespace) -> dict[str, Cell]:
@@ -134,6 +135,7 @@ def run_row(row: Row) -> Row:
         "later_epoch_s": fmean(row["epochs_s"][1:]) if row["epochs"] > 1 else None,
         "samples_per_s": per_s,
         "accelerators": per_s * row["slowdown"] * shape.step_s / shape.batch,
+        "longest_pause_s": row.get("longest_pause_s"),
         "sent_mb": row["sent_bytes"] / 1e6,
         "private_mb": row["private_bytes"] / 1e6,
         "cores": row["cores"],
@@ -145,7 +147,7 @@ def run_row(row: Row) -> Row:
 def share_rows(row: Row, has_every_epoch: bool) -> Iterator[Row]:
     for host, windows in row.get("shares", {}).items():
         for window, shares in windows.items():
-            if has_every_epoch or window in ("epoch 1", "later epochs", "command"):
+            if has_every_epoch or window in ("epoch 1", "later epochs", "training", "command"):
                 names = {"run": label(row), "source": row["source"], "host": host, "time": window}
                 yield names | {key: round(100 * share, 1) for key, share in shares.items()}
 

@@ -16,6 +16,7 @@ from coterie.engines.simulation.simulation import Simulation
 from coterie.leases import chunk_spans
 from coterie.tasks.supervised import Supervised
 from coterie.transport.control import messages
+from coterie.transport.control.timed_messages import KeepChunks
 from coterie.world import Device, Link, World
 from tests.support import simulated_jobs
 
@@ -76,10 +77,13 @@ class ReceivingSimulation(Simulation):
         super()._send_to_coordinator(name, message)
 
     def _deliver(self, name: str, message: Any) -> None:
-        if isinstance(message, messages.Block) and name in message.chunks and name in self._agents:
+        chunks = message.chunks if isinstance(message, KeepChunks) else None
+        if isinstance(message, messages.Block):
+            chunks = message.chunks.get(name)
+        if chunks is not None and name in self._agents:
             order, anchor = self._agents[name].worker.sample_order, message.anchor_epoch
             spans = chunk_spans(order.num_train, order.seed, anchor, anchor)
-            own = {chunk: order.indices(anchor, [spans[chunk]]) for chunk in message.chunks[name]}
+            own = {chunk: order.indices(anchor, [spans[chunk]]) for chunk in chunks}
             self._wanted[name] = own
         super()._deliver(name, message)
 
@@ -100,7 +104,8 @@ class ReceivingSimulation(Simulation):
         self._schedule(TICK_S, self._transfer)
 
     def _compute(self, name: str, agent: Any, coroutine: Any, effect: Any) -> None:
-        if not agent.worker.is_computing:
+        is_queued = agent.worker.queue is not None and type(effect) is effects.Compute
+        if not (agent.worker.is_computing or is_queued):
             super()._compute(name, agent, coroutine, effect)
             return
         learner = agent.worker.learner

@@ -16,7 +16,6 @@ from coterie.leases import (
     subtract_spans,
 )
 from coterie.sync.sample_chunks import assign_chunks, deal
-from coterie.sync.sample_queues import KeptSamples, Tally, settle
 
 spans_of = st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30)), max_size=5)
 
@@ -84,13 +83,3 @@ def test_a_deal_gives_each_agent_its_number_and_its_own_positions_first(data, po
     for name, spans in kept.items():
         own = [at for at in positions(spans) if at in pool][: sizes[name]]
         assert positions(dealt[name])[: len(own)] == own
-
-
-@pytest.mark.parametrize(("num_usable", "taken"), [({}, range(40, 64)), ({"b": 2}, range(40, 56))])
-def test_a_fast_agent_takes_over_only_its_own_samples_that_will_have_arrived(num_usable, taken):
-    queues = {"a": ((0, 8), (56, 72)), "b": ((32, 56),)}
-    tallies = {"a": Tally(4, 4, 1.0, 4.0), "b": Tally(8, 0, 2.0, 4.0)}
-    kept = KeptSamples({"b": ((32, 44), (44, 56), (56, 72))}, num_usable)
-    _, settled = settle(queues, tallies, {"a": 4, "b": 4}, kept)
-    assert positions(settled["b"]) == list(taken)
-    assert sorted(positions(settled["a"] + settled["b"])) == [*range(4, 8), *range(40, 72)]

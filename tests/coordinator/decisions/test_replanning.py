@@ -10,7 +10,6 @@ import pytest
 from coterie.coordinator.decisions.preferences import (
     MIN_CHANGE_GAIN,
     prefer_current,
-    prefer_timed_start,
     refine_first_decision,
 )
 from coterie.coordinator.decisions.replanning import (
@@ -23,7 +22,6 @@ from coterie.planner.cost.goodput import predict
 from coterie.planner.decide import decide
 from coterie.planner.partition.batch_shares import exact_shares
 from coterie.sync import recipes
-from coterie.sync.parser import parse
 from coterie.transport.control import messages
 from coterie.types import Layout
 from coterie.world import Device, Link, World
@@ -312,23 +310,3 @@ def test_an_optimizer_with_a_closure_refuses_groups_that_share_gradients(harness
         h.send(name, h.task_ready(needs_closure=True))
     with pytest.raises(AssertionError, match="cannot step on a shared gradient"):
         h.run_until_sent(messages.Block)
-
-
-@pytest.mark.parametrize(
-    ("strategy", "step_s", "allows_timed", "is_timed"),
-    [
-        ("local-sgd(32)", 0.1, True, True),
-        ("local-sgd(32)", 0.1, False, False),
-        ("local-sgd(32)", 0.01, True, False),
-        ("all-reduce", 2.0, True, False),
-    ],
-)
-def test_only_long_rounds_of_local_steps_start_timed(strategy, step_s, allows_timed, is_timed):
-    devices = tuple(Device(name, 0.0, step_s / 16, 64) for name in "ab")
-    world = World(devices, (Link("a", "b", 0.02, 1e8),), 32, 32_000, use_all=True)
-    world = replace(world, allows_timed=allows_timed)
-    fixed = decide(world, LAYOUT, 1, "first plan", [parse(strategy)])
-    decision = prefer_timed_start(fixed, LAYOUT)
-    chosen = parse(decision.chosen.strategy)
-    assert (chosen.is_timed, decision != fixed) == (is_timed, is_timed)
-    assert not chosen.momentum

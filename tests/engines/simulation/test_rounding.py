@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from coterie.agents.group import step
+from coterie.agents.group import step, timed_rounds
 from coterie.agents.group.worker import Worker
 from coterie.engines.simulation import simulation
 from coterie.engines.simulation.faults import Fault
@@ -30,9 +30,14 @@ def run(monkeypatch):
         weights.mul_(change(member, work.round))
         return finish_round(member, work, began_s)
 
+    def commit_changed(change, member, *arguments, commit=timed_rounds._commit):
+        yield from commit(member, *arguments)
+        member.global_params_N[:12].mul_(change(member, member.committed_round))
+
     def train(change, platforms, steps=250, names="ab", faults=(), **keys):
         monkeypatch.setattr(simulation, "Worker", partial(make_worker, platforms))
         monkeypatch.setattr(step, "finish_round", partial(finish_changed, change))
+        monkeypatch.setattr(timed_rounds, "_commit", partial(commit_changed, change))
         made = job(until={"steps": steps}, agents={"use_all": True}, score_every=1000, **keys)
         return play(made, faults, world(names)).outcome
 

@@ -228,8 +228,9 @@ def positions_for(
     kept = {keeper: positions_of(ledger.kept_chunks[keeper], first) for keeper in keepers}
     positions = subtract_spans(unleased[first], [s for spans in kept.values() for s in spans])
     keepers.sort(key=lambda n: -count_positions(kept[n]) / queues.by_agent[n].samples_per_s)
-    for keeper in keepers:  # The last chunks of the busiest agent are those that it will miss.
-        positions += kept[keeper][::-1]
+    for keeper in keepers:  # The busiest agent gives up the chunks that it would reach last.
+        in_order = kept[keeper] if _lacks_chunks(run, keeper) else sorted(kept[keeper])
+        positions += tuple(reversed(in_order))
     if name in keepers:  # These samples have to cross its link.
         positions = split_spans(positions, queues.shares[name])[0]
     return first, positions
