@@ -150,6 +150,7 @@ class World:
     main_agent: str = ""  # runs a script's main process, so no plan may leave it out for speed
     num_whole_parts: int = 0  # the micro-batches in a step, if they must not be cut
     share_slack: float = 0.0  # the fraction by which a batch's shortest sample is below average
+    num_steps: float = 0.0  # of the whole run on one machine, or 0 if that is unknown
 
     @cached_property
     def min_spare_bytes(self) -> float:

@@ -13,9 +13,11 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from itertools import islice
+from itertools import islice, product
 
-from coterie.planner.cost.goodput import ideal_samples_per_s, solo_samples_per_s
+from coterie.leases import MIN_MEMBER_SAMPLES
+from coterie.planner.cost.goodput import solo_samples_per_s
+from coterie.planner.cost.local_progress import outer_step
 from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
 from coterie.sync import recipes
 from coterie.sync.codecs import ChunkTopK, ErrorFeedback, Int4, Int8
@@ -23,7 +25,7 @@ from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Islands
 from coterie.sync.outer_optimizers import Outer
 from coterie.sync.strategy import Strategy, chain
-from coterie.sync.transforms import DyLU, Every, Timed
+from coterie.sync.transforms import DyLU, Every, Timed, Transform
 from coterie.world import Link, World
 
 MAX_LOCAL_STEPS = 512  # the efficiency priors were not measured beyond this
@@ -32,12 +34,10 @@ MIN_STREAMING_STEPS = 16
 UNEQUAL_SPEED_RATIO = 2.0  # DyLU is offered above this ratio of fastest to slowest
 MIN_SERVER_GAIN_S = 0.1  # per synchronisation
 MIN_GOSSIP_MEMBERS = 16  # from here on, gossip is much cheaper than an all-reduce
-MIN_FLUCTUATION = 0.01  # from which timed rounds are offered
-MIN_TIMED_STEPS = 4  # Fewer steps are too coarse to follow a change of speed.
-MAX_TIMED_ROUND_S = 3.0  # A stop or a new agent has to wait for a block of several rounds.
-MIN_TIMED_SHARE = 4  # Smaller batches cannot be divided evenly at the end of a block.
+TIMED_STEP_COUNTS = (512, 256, 128, 64, 32, 16, 8)
 NUM_FRAGMENTS = 4
 CODECS = (ErrorFeedback(Int8()), ErrorFeedback(Int4()))
+SPARSE_CODEC = ErrorFeedback(ChunkTopK())
 LOW_MOMENTUM, HIGH_MOMENTUM = Outer(0.7, 0.5, nesterov=True), Outer(0.7, 0.9, nesterov=True)
 MAX_OVERLAP_FRACTION = 0.5  # more overlap makes updates too stale
 MAX_ONE_BY_ONE = 12  # with more devices, similar ones are dropped together
@@ -50,7 +50,7 @@ Members = tuple[str, ...]
 def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple[Strategy, ...]:
     """List strategies that synchronise after 1, 2, 4, ... 512 steps, simplest first.
 
-    Agents synchronise at least once per epoch. With `needs_local_steps`, only strategies in which
+    Fixed rounds last at most an epoch. With `needs_local_steps`, only strategies in which
     each agent's optimizer steps on its own gradients are listed, even if an epoch is a single step.
 
     >>> strategies = candidate_strategies(World((), (), batch=64, num_train=160))
@@ -85,23 +85,31 @@ def _strategies_for(world: World, step_counts: tuple[int, ...]) -> tuple[Strateg
         groups=find_fast_link_groups(world),
         needs_server=bool(world.cut_off) or _server_saves_time(world),
     )
-    return fixed + _timed_strategies(_timed_step_counts(world, step_counts))
-
-
-def _timed_step_counts(world: World, step_counts: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the lengths of timed rounds to consider. An epoch needs several such rounds."""
-    is_divisible = 1 < len(world.devices) <= world.batch // MIN_TIMED_SHARE
-    if not (world.allows_timed and is_divisible and world.fluctuation >= MIN_FLUCTUATION):
-        return ()
-    max_samples = min(world.num_train / 2, MAX_TIMED_ROUND_S * ideal_samples_per_s(world))
-    return tuple(num for num in step_counts if MIN_TIMED_STEPS <= num < max_samples / world.batch)
+    if world.allows_timed and len(world.devices) > 1:
+        return fixed + _timed_strategies(world.batch)
+    return fixed
 
 
 @lru_cache(maxsize=16)
-def _timed_strategies(step_counts: tuple[int, ...]) -> tuple[Strategy, ...]:
-    endings = [(Reduce(), Outer(1.0)), (Reduce(), LOW_MOMENTUM)]
-    compressed = [(codec, Reduce(), LOW_MOMENTUM) for codec in CODECS]
-    return tuple(chain(Timed(num), *end) for num in step_counts for end in (*endings, *compressed))
+def _timed_strategies(batch: int) -> tuple[Strategy, ...]:
+    """List timed rounds, longest first: an exchange may stretch short ones to the same length."""
+    own_batches = [batch // part for part in (4, 2, 1) if batch // part >= MIN_MEMBER_SAMPLES]
+    packs: list[tuple[Transform, ...]] = [(), *((codec,) for codec in CODECS), (SPARSE_CODEC,)]
+    strategies = []
+    for num_steps, pack in product(TIMED_STEP_COUNTS, packs):
+        strategies.append(chain(Timed(num_steps), *pack, Reduce(), Outer(1.0)))
+        outer = outer_step(math.inf, num_steps)  # The coordinator uses at most this momentum.
+        for own_batch in own_batches:
+            strategies.append(chain(Timed(num_steps, batch=own_batch), *pack, Reduce(), outer))
+    return tuple(strategies)
+
+
+def is_replaced_by_timed(strategy: Strategy) -> bool:
+    """Return whether `auto` uses a strategy only where timed rounds are not possible."""
+    is_direct = (
+        isinstance(strategy.exchange, Reduce) and strategy.exchange.transport == "peer-to-peer"
+    )
+    return is_direct and steps_on_own_gradients(strategy) and not strategy.is_timed
 
 
 @lru_cache(maxsize=64)  # estimates change all the time, these arguments rarely
@@ -154,7 +162,7 @@ def _peer_to_peer_strategies(
         yield chain(Every(num_steps), Reduce(), LOW_MOMENTUM)
         for codec in CODECS:
             yield chain(Every(num_steps), codec, Reduce(), LOW_MOMENTUM)
-        yield chain(Every(num_steps), ErrorFeedback(ChunkTopK()), Reduce(), LOW_MOMENTUM)
+        yield chain(Every(num_steps), SPARSE_CODEC, Reduce(), LOW_MOMENTUM)
         for overlap in _overlaps(num_steps) if num_steps > 2 else ():
             yield chain(Every(num_steps, overlap=overlap), CODECS[0], Reduce(), LOW_MOMENTUM)
         if num_steps >= MIN_STREAMING_STEPS and num_steps % NUM_FRAGMENTS == 0:

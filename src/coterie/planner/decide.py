@@ -11,10 +11,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from coterie.errors import JobError
-from coterie.planner.candidates import MAX_ONE_BY_ONE, candidate_strategies, member_sets
+from coterie.planner.candidates import (
+    MAX_ONE_BY_ONE,
+    candidate_strategies,
+    is_replaced_by_timed,
+    member_sets,
+)
 from coterie.planner.cost.communication import Cohort, StrategyProfile, cohort_of, profile_of
 from coterie.planner.cost.goodput import are_shares_even, predict_for_cohort, shares_for, world_for
 from coterie.planner.cost.memory import displaced_bytes, with_strategy_memory
+from coterie.planner.cost.timed_rounds import suits_run
 from coterie.planner.listing import format_names
 from coterie.planner.partition.batch_shares import batch_capacity, check_capacity, check_devices
 from coterie.planner.partition.pipelines import fits_in_memory, pipeline_candidates
@@ -187,7 +193,8 @@ def _price_all(
     Strategies with the same rule for shares and the same memory reuse one cohort.
     """
     cohorts: dict[tuple[bool, bool, bool, int, int, int], tuple[Cohort, Refusal | None]] = {}
-    for each in profiles:
+
+    def cohort_for(each: StrategyProfile) -> tuple[Cohort, Refusal | None]:
         seen = world_for(world, each.strategy)
         is_even = are_shares_even(world, each.strategy)
         rule = (
@@ -205,7 +212,18 @@ def _price_all(
         cohort, refusal = cohorts[key]
         if each.exchange.asynchronous and whole is not None:
             cohort = replace(cohort, known_links=whole.links)
-        yield _price_cohort(each, cohort, refusal)
+        return cohort, refusal
+
+    timed = []
+    for each in (profile for profile in profiles if profile.strategy.is_timed):
+        cohort, refusal = cohort_for(each)
+        if len(profiles) == 1 or suits_run(each, cohort):
+            timed.append(_price_cohort(each, cohort, refusal))
+    has_timed = any(not each.option.refused for each in timed)
+    for each in profiles:
+        if not (each.strategy.is_timed or (has_timed and is_replaced_by_timed(each.strategy))):
+            yield _price_cohort(each, *cohort_for(each))
+    yield from timed
 
 
 def _unconstrained_cohort(world: World, profile: StrategyProfile) -> Cohort:

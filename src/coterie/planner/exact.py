@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from coterie.errors import JobError
 from coterie.planner.candidates import candidate_strategies
+from coterie.planner.cost.local_progress import loss_gap
 from coterie.planner.decide import AS_REQUESTED, decide
 from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Pipeline
@@ -16,6 +17,7 @@ from coterie.types import Layout
 from coterie.world import Decision, World
 
 PLAIN_MEANS = (Reduce(), Reduce(transport="server"))
+MAX_SILENT_GAP = 0.02  # of the held-out loss
 MIN_SCRIPT_GAIN = 0.5  # relative goodput for which `auto` changes how a script optimises
 
 
@@ -84,4 +86,21 @@ def approximation_notice(strategy: Strategy, num_members: int) -> str:
     return (
         f"`auto` uses {' and '.join(causes)} to save time, so the result only approximates "
         "training on one machine (--exact prevents this)."
+    )
+
+
+def quality_notice(efficiency: float) -> str:
+    """Return the sentences that announce a higher loss, or "" if it should stay within 2%.
+
+    >>> quality_notice(0.6)
+    "This plan may end with a held-out loss 3% to 8% above one machine's. To match it, ..."
+    >>> quality_notice(0.9)
+    ''
+    """
+    low, high = loss_gap(efficiency)
+    if (low + high) / 2 <= MAX_SILENT_GAP:
+        return ""
+    return (
+        f"This plan may end with a held-out loss {low:.0%} to {high:.0%} above one machine's. "
+        f"To match it, train for about {1 / efficiency:.1f} times as many epochs, or pass --exact."
     )

@@ -87,8 +87,6 @@ def _explain_errors(world: World, chosen: PricedStrategy) -> Iterator[str]:
     waiting = waiting_fraction(world.fluctuation, num_members)
     if waiting >= MIN_EXPLAINED_WAITING and option.waiting_s:
         effect = f"they wait for each other for {option.waiting_s / option.round_s:.0%} of the time"
-        if strategy.is_timed:
-            effect = f"rounds end by the clock. Waiting would prolong fixed rounds by {waiting:.0%}"
         yield f"The agents' speeds fluctuate by {world.fluctuation:.0%}, so {effect}."
     if (factor := time_factor(world, round_kind(strategy, num_members))) != 1:
         yield (
@@ -126,6 +124,11 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
         return f"{next(iter(shares))} trains alone, and communicates only with the server."
     if len(devices) == 1:
         return f"{next(iter(shares))} trains alone, so there is no communication."
+    if chosen.profile.strategy.own_batch:
+        return (
+            f"The batch sizes ({listed}) add up to more than the job's {world.batch}, because "
+            "larger batches keep the devices busier. Outer momentum makes up for the fewer steps."
+        )
     if chosen.profile.has_dynamic_steps:
         return (
             f"All agents use batch size {uniform_batch(world.batch, devices)}, and faster agents "
@@ -190,7 +193,7 @@ def _compare_longer_rounds(
         steps_text = f"{longer.profile.steps_per_sync} local steps"
         subject = steps_text if is_same_kind else capitalize(strategy_name(longer.option.strategy))
         yield f"{subject} {_describe_tradeoff(chosen.option, longer.option)}."
-    elif num_steps * world.batch > world.num_train:
+    elif num_steps * world.batch > world.num_train and not chosen.profile.strategy.is_timed:
         yield (
             f"{num_steps} local steps are too many, because the agents must synchronise at least "
             f"once in an epoch of {world.num_train:,} samples."

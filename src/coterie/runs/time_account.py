@@ -47,6 +47,7 @@ class TimeAccount:
         self._devices: dict[str, Device] = {}
         self._lost_s: dict[str, float] = {}
         self._batch = 0
+        self._efficiency = 1.0  # the current plan's estimated progress per sample
         self._has_pipelines = False
 
     def _add(self, event: Event) -> None:
@@ -64,6 +65,7 @@ class TimeAccount:
             case "decision" if world := event.get("world"):
                 self._batch = world["batch"]
                 self._devices |= {each["name"]: Device(**each) for each in world["devices"]}
+                self._efficiency = event["chosen"].get("efficiency", 1.0)
                 self._has_pipelines |= "Pipeline(" in event["chosen"]["strategy"]
             case "work":
                 self._add_work(name, event)
@@ -89,6 +91,8 @@ class TimeAccount:
     def _add_work(self, name: str, event: Event) -> None:
         for key in WORK_KEYS:
             self._sums[name][key] += event.get(key) or 0.0
+        num_samples = (event.get("num_samples") or 0.0) + (event.get("excess_cost") or 0.0)
+        self._sums[name]["effective_samples"] += self._efficiency * num_samples
 
     @property
     def total_s(self) -> float:
@@ -120,10 +124,13 @@ class TimeAccount:
         return accounts if any(each["compute_s"] for each in self._sums.values()) else {}
 
     def alone(self) -> tuple[str, float] | None:
-        """Return the fastest agent and its time for the whole command, if one could train alone."""
+        """Return the fastest agent and its time for the whole command, if one could train alone.
+
+        It would need fewer samples for the same loss than an approximate strategy has trained on.
+        """
         steps_s = {name: self._whole_step_s(device) for name, device in self._devices.items()}
         able = [name for name, each in self._devices.items() if each.max_batch >= self._batch]
-        num_samples = sum(each["num_samples"] + each["excess_cost"] for each in self._sums.values())
+        num_samples = sum(each["effective_samples"] for each in self._sums.values())
         if len(self._sums) < 2 or self._has_pipelines or not (able and num_samples):
             return None
         fastest = min(able, key=steps_s.__getitem__)

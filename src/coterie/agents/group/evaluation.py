@@ -35,7 +35,7 @@ Evaluation = dict[str, Any]  # fields of `Scores`
 def evaluate(member: GroupMember, order: Evaluate) -> effects.EffectGenerator[Evaluation | None]:
     """Return the metrics and how they were computed, or None on a helper."""
     if not order.bounds:
-        num_simulated = member.learner.task.num_train // 4
+        num_simulated = _num_simulated(member)
         result: Evaluation = yield effects.ComputeMetrics(partial(_alone, member), (num_simulated,))
         return result
     digest = yield effects.ComputeMetrics(partial(_digest, member), ())
@@ -47,12 +47,21 @@ def evaluate(member: GroupMember, order: Evaluate) -> effects.EffectGenerator[Ev
     return latest
 
 
+def _num_simulated(member: GroupMember) -> int:
+    """Return the training samples whose time a simulation charges for an evaluation."""
+    task = member.learner.task
+    num_assumed = task.num_train // 4
+    if isinstance(task, DivisibleTask) and task.is_divisible:
+        return min(num_assumed, task.num_test // 3)  # A forward pass is a third of a step.
+    return num_assumed
+
+
 def _divided(
     member: GroupMember, order: Evaluate, digest: int | None, is_start: bool
 ) -> effects.EffectGenerator[Evaluation | None]:
     (first, *helpers), own = order.bounds, order.bounds[member.name]
     fraction = (own[-1] - own[0]) / order.bounds[helpers[-1]][-1]
-    simulated = (int(fraction * member.learner.task.num_train / 4),)
+    simulated = (int(fraction * _num_simulated(member)),)
 
     def compute(part: Callable[..., Any], name: str) -> effects.ComputeMetrics:
         return effects.ComputeMetrics(

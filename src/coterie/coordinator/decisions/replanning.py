@@ -20,11 +20,8 @@ from coterie.coordinator.decisions.outlier_members import reprobe_left_out, upda
 from coterie.coordinator.decisions.prediction_errors import record_prediction_error
 from coterie.coordinator.decisions.preferences import (
     MIN_CHANGE_GAIN,
-    MIN_TIMED_GAIN,
-    begins_timed_rounds,
     cautious_goodput_per_s,
     prefer_current,
-    prefer_timed_start,
     refine_first_decision,
 )
 from coterie.coordinator.decisions.timed_support import timed_refusal
@@ -42,12 +39,14 @@ from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
-from coterie.planner.exact import approximation_notice, decide_exactly, prefer_exact
+from coterie.planner.exact import approximation_notice, decide_exactly, prefer_exact, quality_notice
 from coterie.runs.log import events
+from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 
 REPLAN_INTERVAL_S = 2.0
+RENEWED_NOTICE_RATIO = 0.85  # of the progress per sample
 MIN_SHARES_GAIN = 0.02  # lower than for other changes, since new shares cost nothing
 NOISE_FRACTION = 2 / 3  # two standard errors, each a third of a report's noise
 MIN_TIMED_ROUNDS = 3  # rounds needed to log a plan's outcome
@@ -65,6 +64,18 @@ def decide_plan(run: Run, cause: str) -> None:
     log_quorum(run.planning, run.outbox)
     run.outbox.log(events.Decision(**decision_to_event(decision)))
     log_owners(run, decision)
+    _announce_quality(run, decision.chosen)
+
+
+def _announce_quality(run: Run, option: Option) -> None:
+    """Say if `auto` expects a clearly higher loss than one machine's, or than it has announced."""
+    planning = run.planning
+    is_known = option.efficiency > RENEWED_NOTICE_RATIO * planning.announced_efficiency
+    if planning.requested_strategy or is_known or _optimizer_needs(run)[0]:
+        return
+    if text := quality_notice(option.efficiency):
+        planning.announced_efficiency = option.efficiency
+        run.outbox.log(events.Note(text=text))
 
 
 def _warn_if_strategy_is_unused(run: Run, decision: Decision) -> None:
@@ -115,7 +126,6 @@ def _make_decision(run: Run, cause: str) -> Decision:
         best = _choose_freely(run, world, number, cause)
     if planning.strategy is None:
         preferred = refine_first_decision(best, layout, requested)
-        preferred = preferred if requested else prefer_timed_start(preferred, layout)
     else:
         preferred = prefer_current(best, layout, current)
     return apply_trial_results(run.measurements, preferred, run.now_s)
@@ -162,7 +172,9 @@ def plannable_world(run: Run, includes_home: bool = False) -> World:
 
 
 def _allowed_world(run: Run) -> World:
-    return replace(run.world, allows_timed=not timed_refusal(run), main_agent=required_agent(run))
+    # The estimates of timed rounds hold for plain gradient steps, and not for rollouts or LBFGS.
+    allows_timed = not (timed_refusal(run) or _optimizer_needs(run)[0])
+    return replace(run.world, allows_timed=allows_timed, main_agent=required_agent(run))
 
 
 def apply_trial_results(measurements: Measurements, decision: Decision, now_s: float) -> Decision:
@@ -380,8 +392,6 @@ def would_gain(run: Run, plan: Option) -> bool:
     min_gain = max(MIN_CHANGE_GAIN, noise)
     if is_same_group:
         min_gain = max(MIN_SHARES_GAIN, NOISE_FRACTION * noise)
-    elif begins_timed_rounds(current, best):
-        min_gain = MIN_TIMED_GAIN
     bandit = run.measurements.bandit
     best_per_s, current_per_s = (
         option.goodput_per_s * bandit.correction(option.strategy, run.now_s)
@@ -390,7 +400,11 @@ def would_gain(run: Run, plan: Option) -> bool:
     is_free_and_alone = len(plan.shares) == 1 and not run.planning.requested_strategy
     if is_free_and_alone and not run.measurements.has_learned_sync_cost:
         best_per_s *= cautious_goodput_per_s(best) / best.goodput_per_s
-    best_per_s *= 1 - handover_fraction(run, best.shares)
+    handover = handover_fraction(run, best.shares)
+    if parse(best.strategy).is_timed:  # The current agents train while newcomers get the state.
+        best_per_s -= min(1.0, handover) * (best_per_s - current_per_s)
+    else:
+        best_per_s *= 1 - handover
     return best_per_s >= (1 + min_gain) * current_per_s
 
 

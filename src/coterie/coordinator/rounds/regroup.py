@@ -291,7 +291,8 @@ def _is_too_late(run: Run, arriving: list[str]) -> bool:
     """Return whether newcomers would not make up for the time that their state takes to send."""
     job, plan = run.job, run.planning.plan
     is_free = job.strategy == "auto" and not (job.agents.use_all or job.deterministic)
-    is_costly = has_large_state(run) and handover_fraction(run, arriving) > MIN_CHANGE_GAIN
+    max_fraction = 1.0 if run.planning.is_timed else MIN_CHANGE_GAIN  # Timed rounds do not pause.
+    is_costly = has_large_state(run) and handover_fraction(run, arriving) > max_fraction
     if plan and is_free and is_costly and not run.planning.waiting_reason:
         with suppress(JobError):  # Replanning rejects newcomers that make a plan impossible.
             return not would_gain(run, plan)

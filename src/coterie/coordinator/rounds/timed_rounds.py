@@ -23,8 +23,11 @@ from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
 from coterie.leases import MIN_MEMBER_SAMPLES, count_positions
+from coterie.planner.cost.local_progress import momentum_ramp, outer_step
+from coterie.planner.cost.timed_rounds import MIN_ROUND_DELAYS, MIN_ROUND_S
 from coterie.runs.log import events
 from coterie.sync.parser import parse
+from coterie.sync.strategy import chain
 from coterie.transport.control.timed_messages import CloseQueue, EndRound, OpenQueue
 
 MAX_PAUSE_FRACTION = 0.02  # `auto` lengthens its rounds if their exchanges cost more than this.
@@ -109,13 +112,31 @@ def _is_round_due(run: Run) -> bool:
 
 
 def _round_length_s(run: Run) -> float:
+    """Return the planned length of a round, which `auto` adapts to the measured exchanges."""
     queues = run.progress.queues
     strategy = run.planning.strategy
     assert strategy is not None
-    planned_s = strategy.steps_per_sync * sum(queues.shares.values()) / queues.samples_per_s
+    planned_s = strategy.steps_per_sync * queues.step_s
     if run.planning.requested_strategy:
         return planned_s
-    return min(MAX_STRETCH * planned_s, max(planned_s, queues.pause_s / MAX_PAUSE_FRACTION))
+    for_pause_s = min(MAX_STRETCH * planned_s, queues.pause_s / MAX_PAUSE_FRACTION)
+    return max(planned_s, for_pause_s, MIN_ROUND_DELAYS * queues.exchange_s, MIN_ROUND_S)
+
+
+def _round_strategy(run: Run, is_last: bool) -> str:
+    """Return the strategy of the round that ends now. `auto` sets its outer momentum."""
+    queues = run.progress.queues
+    strategy = parse(queues.strategy)
+    if run.planning.requested_strategy or not strategy.momentum:
+        return queues.strategy
+    batch = sum(queues.shares.values())
+    fresh_steps = queues.num_trained / batch - queues.exchange_s / queues.step_s
+    num_steps = run.progress.ledger.num_steps + queues.num_trained / run.job.batch
+    run_steps = run.planning.decisions[-1].world.num_steps
+    left_fraction = min(1 - run.fraction(), num_unleased(run) / run.job.batch / run_steps)
+    ramp = momentum_ramp(num_steps / run_steps, 0.0 if is_last else left_fraction)
+    outer = outer_step(batch / run.job.batch, min(fresh_steps, strategy.steps_per_sync), ramp)
+    return repr(chain(*strategy.transforms[:-1], outer))
 
 
 def end_round(run: Run, is_last: bool = False) -> Steps:
@@ -170,7 +191,7 @@ def _issue_round(run: Run, is_last: bool) -> EndRound:
         num_untrained={e: count_positions(s) for e, s in sorted(ledger.free.items()) if s},
         num_steps=ledger.num_steps,
         batch=run.job.batch,
-        strategy=queues.strategy,
+        strategy=_round_strategy(run, is_last),
         is_last=is_last,
         trust=run.planning.trust,
         digest=is_checked,

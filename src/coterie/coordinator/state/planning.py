@@ -35,6 +35,7 @@ class PlanningState:
         self.decisions: list[Decision] = []
         self.equal_shares_per_s: float | None = None  # predicted for equal shares under the plan
         self.is_approximate = False  # whether `auto` has used an approximate strategy
+        self.announced_efficiency = 1.0  # see `quality_notice`
         self.logged_quorum = 0
         self.last_replan_check_s = 0.0
         self.report_delay_s = 0.0  # how late agents report while they send files

@@ -79,6 +79,11 @@ class Queues:
         """The speed of all agents together."""
         return sum(queue.samples_per_s for queue in self.by_agent.values())
 
+    @property
+    def step_s(self) -> float:
+        """The mean duration of a local step."""
+        return sum(self.shares.values()) / self.samples_per_s
+
     def unleased(self, free: Mapping[int, tuple[Span, ...]]) -> dict[int, tuple[Span, ...]]:
         """Return those of the ledger's free positions that are in no queue, by epoch."""
         for epoch in free.keys() - self._unleased.keys():

@@ -19,6 +19,7 @@ from coterie.coordinator.state.planning import Measurements, PlanningState, uses
 from coterie.coordinator.state.progress import RunResults, TrainingProgress
 from coterie.leases import chunk_size
 from coterie.planner.cost.goodput import sizes_to_time, solo_samples_per_s
+from coterie.planner.cost.timed_rounds import with_run_length
 from coterie.planner.deterministic import (
     check_deterministic,
     check_owner_strategy,
@@ -145,7 +146,7 @@ class Run(BaseRun):
             if link.joins(names)
         ]
         costs = next((m.ready.sample_costs for m in members if m.ready), ())
-        return World(
+        world = World(
             tuple(sorted(devices, key=lambda d: d.name)),
             tuple(sorted(links, key=lambda k: (k.a, k.b))),
             self.job.batch,
@@ -159,6 +160,7 @@ class Run(BaseRun):
             num_whole_parts=self.num_whole_parts,
             share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
         )
+        return with_run_length(world, self.job.until, self.job.has_patience)
 
     def keeps_samples(self, name: str) -> bool:
         """Return whether local steps lease an agent mostly the samples that it has received."""

@@ -25,6 +25,7 @@ from coterie.machine.compute.torch_device import fork_random_state
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes
 from coterie.machine.processes.signals import call_on_interrupt
 from coterie.planner.cost.goodput import fit_device, sizes_to_time
+from coterie.planner.cost.timed_rounds import with_run_length
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -105,6 +106,7 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
 
     def world_of(other: Cluster, on: Sequence[str] | None = None) -> World:
         world = other.for_job(job.name).world(job.batch, num_train, layout.size, load, on)
+        world = with_run_length(world, job.until, job.has_patience)
         return replace(world, chain=chain, use_all=job.agents.use_all)
 
     claim = cluster.tasks.get(job.name, PrioritizedJob())

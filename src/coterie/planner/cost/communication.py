@@ -90,6 +90,11 @@ class Cohort:
     def num_members(self) -> int:
         return len(self.shares)
 
+    @cached_property
+    def own_speeds_per_s(self) -> tuple[float, ...]:
+        """Each agent's samples per second if it waits for nobody."""
+        return tuple(each.samples_per_s(self.shares[each.name]) for each in self.world.devices)
+
 
 @lru_cache(maxsize=1024)
 def profile_of(strategy: Strategy, layout: Layout) -> StrategyProfile:
@@ -165,7 +170,7 @@ def cohort_of(world: World, shares: Mapping[str, int], has_dynamic_steps: bool =
     )
 
 
-def num_effective_members(shares: Iterable[int]) -> float:
+def num_effective_members(shares: Iterable[float]) -> float:
     """Return the number of equal agents that would average out as much noise, 1 / Σ pᵢ².
 
     >>> num_effective_members((8, 8)), num_effective_members((16, 0))

@@ -1,8 +1,8 @@
 """Predicts the goodput of timed rounds, in which every agent trains at its own speed.
 
     samples_per_s = Σ bᵢ / (aᵢ + cᵢ · bᵢ)
-    delay_s       = exchange_s + the wait for the end of a step, before and after it
-    round_s       = max(num_steps · Σ bᵢ / samples_per_s, delay_s) + the exchange's CPU time
+    delay_s       = exchange_s + the wait for the end of the longest step
+    round_s       = max(num_steps · Σ bᵢ / samples_per_s, 3 · delay_s) + the exchange's CPU time
 
 A slow link therefore costs no samples per second. It lengthens the rounds, which costs progress.
 """
@@ -10,6 +10,9 @@ A slow link therefore costs no samples per second. It lengthens the rounds, whic
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import NamedTuple
 
 from coterie.planner.cost.communication import (
     CORE_S_PER_BYTE,
@@ -18,39 +21,117 @@ from coterie.planner.cost.communication import (
     codec_s,
     core_wait_s,
     mean_s,
+    num_effective_members,
     transfer_times_s,
 )
+from coterie.planner.cost.local_progress import (
+    ASSUMED_EPOCHS,
+    dilution,
+    epochs_factor,
+    planned_steps,
+)
 from coterie.planner.cost.round_errors import round_kind, time_factor
-from coterie.planner.cost.statistical_efficiency import conservative_efficiency
-from coterie.world import FIRST_SYNC_OVERHEAD_S, Option
+from coterie.planner.cost.statistical_efficiency import uncertainty_of
+from coterie.sync.outer_optimizers import LOW_MOMENTUM_RECOVERY
+from coterie.sync.transforms import OVERLAP_COST, EfficiencyPrior, Every
+from coterie.world import FIRST_SYNC_OVERHEAD_S, Option, World
 
 MIN_ROUND_S = 0.1  # The coordinator takes part in every round.
-NUM_LATENCIES = 4  # for the order, the two tallies and the report
+MIN_ROUND_DELAYS = 3.0  # A result that is late by most of a round costs much progress.
+NUM_TALLIES = 2  # which precede the updates
+MIN_ROUNDS = 10  # of a run for which `auto` considers timed rounds
+MAX_DILUTION = 2.0  # Beyond this, larger batches may save time, but end with a much higher loss.
+
+
+class _Round(NamedTuple):
+    """The figures of one round."""
+
+    num_samples: float
+    compute_s: float
+    cpu_s: float  # of the exchange
+    transfer_s: float
+    delay_s: float
+    num_effective_members: float
+    dilution: float
+    num_in_run: float
+
+
+def with_run_length(world: World, until: Mapping[str, float], has_patience: bool) -> World:
+    """Return the world with the number of steps that these limits allow."""
+    steps_per_s = sum(1 / device.step_s(world.batch) for device in world.devices)
+    num_steps = planned_steps(until, world.num_train / world.batch, steps_per_s, has_patience)
+    return replace(world, num_steps=num_steps)
 
 
 def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
     """Predict the performance of a strategy with `Timed` for agents with these batch sizes."""
-    world = cohort.world
-    steps_s = {each.name: each.step_s(cohort.shares[each.name]) for each in world.devices}
-    samples_per_s = sum(cohort.shares[name] / step_s for name, step_s in steps_s.items())
-    step_s = cohort.batch / samples_per_s
-    cpu_s = FIRST_SYNC_OVERHEAD_S + CORE_S_PER_BYTE * profile.shared_payload.num_bytes
-    cpu_s += codec_s(profile, cohort.num_members, cohort.min_cores) + core_wait_s(profile, cohort)
-    transfer_s = mean_s(transfer_times_s(profile, cohort))
-    transfer_s += NUM_LATENCIES * cohort.link_speed.latency_s
-    delay_s = transfer_s + 2 * max(steps_s.values())
-    compute_s = max(profile.steps_per_sync * step_s, delay_s, MIN_ROUND_S)
-    hidden_s = transfer_s
-    factor = time_factor(world, round_kind(profile.strategy, cohort.num_members))
-    round_s = factor * (compute_s + cpu_s + transfer_s - hidden_s)
+    one = _predict_round(profile, cohort)
+    hidden_s = one.transfer_s * max(0.0, 1 - 1 / one.num_in_run)  # No step follows the last round.
+    factor = time_factor(cohort.world, round_kind(profile.strategy, cohort.num_members))
+    round_s = factor * (one.compute_s + one.cpu_s + one.transfer_s - hidden_s)
     return Option(
         strategy=profile.text,
         shares=cohort.shares,
         round_s=round_s,
-        exchange_s=cpu_s + transfer_s,
-        samples_per_round=compute_s * samples_per_s,
-        efficiency=conservative_efficiency(profile, cohort),
+        exchange_s=one.cpu_s + one.transfer_s,
+        samples_per_round=one.num_samples,
+        efficiency=_efficiency(profile, cohort, one),
         # A lost agent costs only its own steps.
         survival=math.exp(-cohort.failures_per_s / cohort.num_members * round_s),
         hidden_s=hidden_s,
     )
+
+
+def suits_run(profile: StrategyProfile, cohort: Cohort) -> bool:
+    """Return whether the run is long enough for `auto` to use these timed rounds and batches."""
+    one = _predict_round(profile, cohort)
+    if cohort.num_members < 2 or one.num_in_run < MIN_ROUNDS:
+        return False
+    if not profile.strategy.own_batch:
+        return True
+    return cohort.batch > cohort.world.batch and one.dilution <= MAX_DILUTION
+
+
+def _predict_round(profile: StrategyProfile, cohort: Cohort) -> _Round:
+    world = cohort.world
+    samples_per_s = sum(cohort.own_speeds_per_s)
+    step_s = cohort.batch / samples_per_s
+    cpu_s = FIRST_SYNC_OVERHEAD_S + CORE_S_PER_BYTE * profile.shared_payload.num_bytes
+    cpu_s += codec_s(profile, cohort.num_members, cohort.min_cores) + core_wait_s(profile, cohort)
+    transfer_s = mean_s(transfer_times_s(profile, cohort))
+    transfer_s += NUM_TALLIES * cohort.link_speed.latency_s
+    delay_s = cpu_s + transfer_s + cohort.step_s
+    compute_s = max(profile.steps_per_sync * step_s, MIN_ROUND_DELAYS * delay_s, MIN_ROUND_S)
+    num_samples = compute_s * samples_per_s
+    run_steps = world.num_steps or ASSUMED_EPOCHS * world.num_train / world.batch
+    num_members = max(1.0, num_effective_members(cohort.own_speeds_per_s))
+    num_batches = cohort.batch / world.batch
+    return _Round(
+        num_samples=num_samples,
+        compute_s=compute_s,
+        cpu_s=cpu_s,
+        transfer_s=transfer_s,
+        delay_s=delay_s,
+        num_effective_members=num_members,
+        dilution=dilution(
+            num_members, num_batches, compute_s / step_s, delay_s / step_s, run_steps
+        ),
+        num_in_run=run_steps * world.batch / num_samples,
+    )
+
+
+def _efficiency(profile: StrategyProfile, cohort: Cohort, one: _Round) -> float:
+    """Estimate the progress per sample with a divided batch, and then the cost of larger batches.
+
+    The dilution was fitted to long runs, and the prior of all local steps to short ones. Each is
+    too pessimistic where the other applies, so the higher estimate counts.
+    """
+    num_steps = math.ceil(one.num_samples / cohort.batch)
+    local_steps = EfficiencyPrior(Every(num_steps).progress_cost, LOW_MOMENTUM_RECOVERY, 1.0)
+    prior = local_steps.efficiency(one.num_effective_members)
+    prior /= 1 + OVERLAP_COST * one.delay_s / one.compute_s
+    divided_factor = epochs_factor(one.dilution / max(1.0, cohort.batch / cohort.world.batch))
+    divided = max(prior * math.exp(-uncertainty_of(prior)), 1 / divided_factor)
+    pack = profile.strategy.pack
+    compression = pack.efficiency() if pack else 1.0
+    return compression * divided * divided_factor / epochs_factor(one.dilution)

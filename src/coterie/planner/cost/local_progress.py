@@ -1,0 +1,95 @@
+"""Estimates what timed rounds cost in progress, and chooses the outer momentum that limits it.
+
+With n agents, batches of b out of the job's B samples, rounds of H steps whose results are d steps
+late, and a run of S steps on one machine, the *dilution* is
+
+    x = 10.6 · (n − 1) · b / B · ((H + 8 d) / S)^0.75
+
+and the group reaches one machine's loss in k times its epochs, where k = 1 + x · k^−0.75. These
+formulas were fitted to 42 runs of a CNN, an MLP and a LoRA fine-tuning, with an error of about 30%.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from coterie.sync.outer_optimizers import Outer
+
+DILUTION_FACTOR, DELAY_WEIGHT, EXPONENT = 10.6, 8.0, 0.75
+GAP_FACTORS = 0.04, 0.11  # of the fine-tuning, and of the classifiers
+ASSUMED_EPOCHS = 10.0  # of a run that a metric may end
+MAX_OUTER_GAIN = 5.0
+STEPS_PER_GAIN = 3.0  # Training diverged with more momentum in short rounds.
+RISING_FRACTION, FALLING_FRACTION = 0.5, 0.2  # of the run, in which the momentum changes
+
+
+def planned_steps(
+    until: Mapping[str, float], steps_per_epoch: float, steps_per_s: float, has_patience: bool
+) -> float:
+    """Return the length of a run, in steps on the job's batch.
+
+    >>> planned_steps({"epochs": 50}, 10, 1, False), planned_steps({"accuracy": 1}, 10, 1, False)
+    (500, 100.0)
+    """
+    per_unit = {"epochs": steps_per_epoch, "steps": 1.0, "minutes": 60 * steps_per_s}
+    lengths = [until[unit] * steps for unit, steps in per_unit.items() if unit in until]
+    if has_patience or not lengths or until.keys() - per_unit.keys():
+        lengths.append(ASSUMED_EPOCHS * steps_per_epoch)
+    return min(lengths)
+
+
+def dilution(
+    num_members: float, num_batches: float, round_steps: float, delay_steps: float, run_steps: float
+) -> float:
+    """Return x. `num_batches` is the sum of the agents' batch sizes, divided by the job's."""
+    lateness = (round_steps + DELAY_WEIGHT * delay_steps) / run_steps
+    return DILUTION_FACTOR * (1 - 1 / num_members) * num_batches * math.pow(lateness, EXPONENT)
+
+
+def epochs_factor(x: float) -> float:
+    """Return k for a dilution.
+
+    >>> epochs_factor(0.0), round(epochs_factor(1.0), 2)
+    (1.0, 1.68)
+    """
+    factor = math.pow(1 + x, 1 / (1 + EXPONENT))
+    for _ in range(6):
+        factor = 1 + x / factor**EXPONENT
+    return factor
+
+
+def loss_gap(efficiency: float) -> tuple[float, float]:
+    """Return the range of the relative excess over one machine's held-out loss, at equal epochs.
+
+    >>> [round(gap, 3) for gap in loss_gap(0.6)]
+    [0.027, 0.075]
+    """
+    factor = 1 / efficiency
+    log_dilution = math.log1p((factor - 1) * factor**EXPONENT)
+    return GAP_FACTORS[0] * log_dilution, GAP_FACTORS[1] * log_dilution
+
+
+def outer_step(num_batches: float, fresh_steps: float, ramp: float = 1.0) -> Outer:
+    """Return the outer step that makes up for the steps which larger batches save.
+
+    Args:
+        num_batches: The sum of the agents' batch sizes, divided by the job's.
+        fresh_steps: The steps of a round after the previous result has arrived.
+        ramp: How much of that momentum to use, from 0 to 1.
+
+    >>> outer_step(4.0, 24), outer_step(4.0, 6), outer_step(1.0, 24)
+    (Outer(1.0, 0.75, nesterov=True), Outer(1.0, 0.5, nesterov=True), Outer(1.0))
+    """
+    peak_gain = max(1.0, min(num_batches, fresh_steps / STEPS_PER_GAIN, MAX_OUTER_GAIN))
+    momentum = round(1 - 1 / (1 + (peak_gain - 1) * ramp), 2)
+    return Outer(1.0, momentum, nesterov=momentum > 0)
+
+
+def momentum_ramp(done_fraction: float, left_fraction: float) -> float:
+    """Let the momentum rise slowly, since early updates overshoot, and fall again at the end.
+
+    >>> momentum_ramp(0.1, 0.9), momentum_ramp(0.6, 0.4), momentum_ramp(0.9, 0.1)
+    (0.2, 1.0, 0.5)
+    """
+    return max(0.0, min(1.0, done_fraction / RISING_FRACTION, left_fraction / FALLING_FRACTION))
