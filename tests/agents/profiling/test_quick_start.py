@@ -46,6 +46,14 @@ def test_only_the_first_probe_of_an_unthrottled_agent_is_brief():
     assert len(first) < len(second) == len(probe(profiler=throttled)[1])
 
 
+def test_steps_of_a_second_are_probed_with_fewer_samples_than_one_batch():
+    sizes = []
+    order = ProbeSteps(batch_sizes=(4, 32), seconds=0.6)
+    steps = new_profiler()(learner(), order, math.inf, lambda: False)
+    run_on_virtual_clock(steps, lambda b: sizes.extend(b) or 0.15 + 0.85 * sum(b) / 32)
+    assert sizes == [4, 4, 16, 4]
+
+
 def test_the_next_run_computes_only_one_small_batch():
     profile, _ = probe()
     assert probe() == (profile, [2])

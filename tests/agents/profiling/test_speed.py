@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from coterie.agents.profiling import speed
 from coterie.agents.profiling.speed import (
     MAX_STEPS,
     MIN_STEPS,
@@ -83,7 +84,7 @@ def test_a_long_step_that_is_slow_for_once_does_not_count() -> None:
 
 @pytest.mark.parametrize(
     ("num_computed", "timings"),
-    [(2, ((2, 1.0 + A_S),)), (3, ((2, 1.0),)), (4, ((2, 1.0), (8, 2.5)))],
+    [(3, ((2, 1.0),)), (4, ((2, 1.0), (8, 2.5)))],
 )
 def test_a_slow_device_for_which_others_wait_starts_no_further_step(num_computed, timings):
     computed = []  # the warm-up and the optimizer's first step, then the timed steps
@@ -98,6 +99,39 @@ def test_a_slow_device_for_which_others_wait_starts_no_further_step(num_computed
     )
     assert (len(computed), probed.timings) == (num_computed, timings)
     assert probed.bytes_per_sample >= probe(learner(), (2, 64), 0.6).bytes_per_sample
+
+
+def probe_after_cold_pass(sample_s, is_awaited):
+    delays_s = iter([60.0])
+    order = ProbeSteps(batch_sizes=(2, 64), seconds=0.6)
+    return run_on_virtual_clock(
+        probe_steps(learner(), order, is_awaited=lambda: is_awaited),
+        lambda b: sample_s * sum(b) + next(delays_s, 0.0),
+    )
+
+
+def test_a_probe_that_is_cut_short_reports_a_warm_step():
+    assert probe_after_cold_pass(1 / 8, is_awaited=True).timings == ((2, 0.25),)
+
+
+def test_a_fast_device_with_a_slow_first_pass_is_timed_on_the_whole_batch():
+    assert probe_after_cold_pass(1 / 1024, is_awaited=False).timings[-1] == (64, 1 / 16)
+
+
+def test_a_useless_device_extrapolates_the_beginning_of_its_warm_step(monkeypatch):
+    monkeypatch.setattr(speed, "MAX_AWAITED_S", -1.0)
+    ((_, step_s),) = probe_after_cold_pass(1.0, is_awaited=True).timings
+    assert 2.0 < step_s < 60.0
+
+
+def test_a_cold_large_step_that_cannot_be_repeated_is_not_reported():
+    sizes = []
+    order = ProbeSteps(batch_sizes=(2, 64), seconds=0.6)
+    probed = run_on_virtual_clock(
+        probe_steps(learner(), order, is_awaited=lambda: 8 in sizes),
+        lambda b: sizes.extend(b) or (5.0 if 8 in b else 0.5),
+    )
+    assert probed.timings == ((2, 0.5),)
 
 
 @pytest.mark.parametrize("last", ["forward", "backward"])

@@ -73,18 +73,18 @@ def test_a_slow_agent_is_profiled_at_growing_intervals(harness):
     h.default_sample_s, h.sample_s["c"] = 0.005, 1.0
     h.connect().run_until_sent(messages.Block)
     assert h.run.planning.left_out == {"c"}
-    h.run_until(lambda: h.now_s > 2.9 * FIRST_WAIT_S)
-    assert len(h.messages_of(messages.ProbeSteps, to="c")) == 2
+    h.run_until(lambda: h.now_s > FIRST_WAIT_S)
+    assert len(h.messages_of(messages.ProbeSteps, to="c")) == 5  # after 0, 3, 9, 21 and 45 s
     assert len(h.messages_of(messages.ProbeSteps, to="a")) == 1
     del h.sample_s["c"]
     h.run_until(lambda: "c" in h.run.planning.plan.shares)
-    assert h.now_s < 3.2 * FIRST_WAIT_S
+    assert h.now_s < 2 * FIRST_WAIT_S
     assert h.events_of("decision")[-1]["cause"] == "measured speeds changed"
 
 
 def test_an_agent_with_short_steps_soon_returns_after_a_disturbed_measurement(harness):
     h = harness(strategy="auto", until=ENDLESS)
-    h.sample_s["c"] = 0.05
+    h.sample_s["c"] = 1.0
     h.connect().run_until_sent(messages.Block)
     assert h.run.planning.left_out == {"c"}
     del h.sample_s["c"]

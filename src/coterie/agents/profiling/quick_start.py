@@ -13,7 +13,7 @@ from coterie.machine.limits.resources import cpu_quota_cores, granted_cores
 from coterie.training.learner import ModelLearner
 from coterie.transport.control.messages import Hello, ProbeSteps, StepProfile
 
-BRIEF = Effort(max_probe_s=1.0, max_sample_s=0.2, recalls=True)
+BRIEF = Effort(max_probe_s=1.0, max_sample_s=0.2, max_step_s=0.5, recalls=True)
 BRIEF_S = 0.05  # for each batch size
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ MAX_PROBE_S = 5.0  # if the minimum of steps takes longer, each size is timed on
 MAX_STEP_S = 1.5  # the target for such a single step
 MIN_SIZE_RATIO = 4  # closer batch sizes say little about the time per sample
 MAX_REPEATED_S = 6.0  # longer steps are not repeated, even if they look like outliers
+MAX_AWAITED_S = 2.0  # while others wait, a longer warm step is extrapolated from its beginning
 MAX_SHORT_S = 0.5  # a shorter step on the small batch is always timed twice
 STEP_TOLERANCE = 1.1  # a larger batch may be this much slower per sample
 MIN_STEP_S = 1e-9  # clocks may not resolve shorter steps
@@ -52,6 +54,7 @@ class Effort:
 
     max_probe_s: float = MAX_PROBE_S
     max_sample_s: float = MAX_STEP_S  # If one micro-batch takes longer, nothing else is timed.
+    max_step_s: float = MAX_STEP_S
     recalls: bool = False  # whether an earlier run's record may replace the timing
     predicts: bool = False  # whether a count of operations may replace a slow micro-batch
 
@@ -72,7 +75,8 @@ def probe_steps(
     Times are wall-clock times, so CPU quotas are included. Memory is measured as what autograd
     saves. If the largest batch might not fit into `free_bytes`, memory is first estimated from
     shapes, and batches that do not fit are not tried. Slow models are timed less often and on
-    smaller batches, and the timing stops once `is_awaited` says that other agents are waiting.
+    smaller batches. Once `is_awaited` says that other agents are waiting, only one small step is
+    timed. The first pass is not reported, because it can be many times slower than later ones.
     """
     if not learner.allows_trials:
         return (yield from _guess_profile(learner, probe))
@@ -158,14 +162,18 @@ class _Trial:
         self.small = min(probe.batch_sizes) if learner.accumulating_task is None else 1
         self.saved: dict[int, int] = {}  # bytes by batch size
         self.is_cut_short = False
+        self._num_accesses = 0  # how often one pass saves or uses a tensor
 
     def warm_up(self) -> effects.EffectGenerator[float]:
         """Compute the gradient of a small batch unless that is done, and return its seconds."""
         if not self.saved:
             self._scratch = self._learner.scratch_copy()
-            measure = partial(_measure_saved, self._scratch, self._draw(self.small))
+            measure = partial(_measure_saved, self._scratch, self._draw(self.small), self._count)
             self.saved[self.small], self._warm_up_s = yield from _timed(measure, self.small)
         return self._warm_up_s
+
+    def _count(self) -> None:
+        self._num_accesses += 1
 
     def predict(self, check_s: float) -> StepTimes | None:
         """Estimate a language model's time per example from its size and the device's speed.
@@ -194,20 +202,60 @@ class _Trial:
         sample_s = warm_up_s / self.small
         is_slow = scratch.collector is None and _is_slow(sample_s, sizes, probe.seconds, effort)
         if is_slow:
-            batches = [self._draw(size) for size in _affordable_sizes(sizes, sample_s)]
-            first_s = warm_up_s + (yield from _start_optimizer(scratch))
+            yield from _start_optimizer(scratch)
             if _is_small_batch_enough(self._learner, warm_up_s, effort):
                 timings = yield from _time_small_batch(scratch, self._draw(self.small))
             else:
-                timings = yield from _time_long_steps(scratch, batches, saved, self._is_awaited)
-                self.is_cut_short = self._is_awaited()
-            timings = timings or [(self.small, first_s)]
+                timings = yield from self._time_if_slow(sizes)
+                is_slow = bool(timings)
         for size in () if is_slow else sizes:
             timings += yield from _time_steps(scratch, self._draw(size), saved, probe.seconds)
         skips_layers = is_slow and not probe.cuts and self._is_awaited()  # others measure them
         layers = measure_layers(scratch, self._draw(self.small), probe.cuts, is_slow)
         chain = () if skips_layers else (yield from layers)
         return StepTimes(timings=tuple(timings), saved_bytes=saved, chain=chain, check_s=check_s)
+
+    def _time_if_slow(
+        self, sizes: Sequence[int]
+    ) -> effects.EffectGenerator[list[tuple[int, float]]]:
+        """Time single steps, or return no timings if only the first pass was slow."""
+        small = min(sizes)
+        small_s = yield from self._time_warm_step(small)
+        sample_s = small_s / small
+        if not (self._is_awaited() or _is_slow(sample_s, sizes, self._probe.seconds, self._effort)):
+            return []
+        sizes = _affordable_sizes(sizes, sample_s, self._effort.max_step_s)
+        batches = [self._draw(size) for size in sizes]
+        timings = yield from _time_long_steps(
+            self._scratch, batches, small_s, self.saved, self._is_awaited
+        )
+        self.is_cut_short = self._is_awaited()
+        return timings
+
+    def _time_warm_step(self, size: int) -> effects.EffectGenerator[float]:
+        """Return the seconds of one step, for which others wait at most about `MAX_AWAITED_S`."""
+        indices = self._draw(size)
+        deadline_s = time.monotonic() + MAX_AWAITED_S
+        num_accesses = 0
+
+        def check() -> None:
+            nonlocal num_accesses
+            num_accesses += 1
+            if time.monotonic() > deadline_s and self._is_awaited():
+                raise Aborted("others wait for this device")
+
+        def try_step() -> bool:
+            with suppress(Aborted):
+                _checked_step(self._scratch, indices, self.saved, check)
+                return True
+            return False
+
+        is_whole, step_s = yield from _timed(try_step, size)
+        if is_whole:
+            return step_s
+        # Layers differ in cost, so the extrapolation needs the first pass as an upper bound.
+        pass_s = min(step_s * self._num_accesses / max(1, num_accesses), self._warm_up_s)
+        return max(step_s, pass_s * size / self.small)
 
 
 def _time_products(device: str, width: int) -> effects.EffectGenerator[float]:
@@ -278,13 +326,15 @@ def _is_small_batch_enough(learner: ModelLearner, warm_up_s: float, effort: Effo
     return (has_images or learner.accumulating_task is not None) and warm_up_s > effort.max_sample_s
 
 
-def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
+def _affordable_sizes(
+    sizes: Sequence[int], sample_s: float, max_step_s: float = MAX_STEP_S
+) -> list[int]:
     """Choose batch sizes with short steps that differ enough to give the time per sample.
 
     >>> _affordable_sizes((2, 12), 0.15), _affordable_sizes((2, 12), 5.0)
     ([2, 10], [2, 8])
     """
-    limit = max(MIN_SIZE_RATIO * min(sizes), int(MAX_STEP_S / sample_s))
+    limit = max(MIN_SIZE_RATIO * min(sizes), int(max_step_s / sample_s))
     return sorted({min(size, limit) for size in sizes})
 
 
@@ -316,13 +366,10 @@ def _are_enough(steps_s: Sequence[float], seconds: float) -> bool:
     )
 
 
-def _start_optimizer(learner: ModelLearner) -> effects.EffectGenerator[float]:
-    """Take one step so that the optimizer allocates its state, and return its seconds."""
-    if learner.needs_closure or learner.optimizer.state:
-        return 0.0
-    began_s = yield effects.Now()
-    yield effects.Compute(learner.optimizer.step, ())
-    return float((yield effects.Now()) - began_s)
+def _start_optimizer(learner: ModelLearner) -> effects.EffectGenerator[None]:
+    """Take one step so that the optimizer allocates its state."""
+    if not (learner.needs_closure or learner.optimizer.state):
+        yield effects.Compute(learner.optimizer.step, ())
 
 
 def _time_small_batch(
@@ -337,10 +384,11 @@ def _time_small_batch(
 def _time_long_steps(
     learner: ModelLearner,
     batches: Sequence[list[int]],
+    small_s: float,
     saved: dict[int, int],
     is_awaited: Callable[[], bool],
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Time one step of each batch, from the smallest up, and record their memory in `saved`.
+    """Time one step of each batch after the first, which took `small_s`, and fill `saved`.
 
     A larger step also maps fresh memory, which can take longer than the work itself. It is
     therefore repeated if it was slower per sample than the small step, unless that would take too
@@ -351,25 +399,31 @@ def _time_long_steps(
         if is_awaited():
             raise Aborted("others wait for this device")
 
-    def step(indices: list[int]) -> None:
-        with saved_bytes(check=check) as sizes:
-            learner.step(indices)
-        saved.setdefault(len(indices), sum(sizes.values()))
-
-    def time_step(indices: list[int]) -> effects.EffectGenerator[tuple[int, float]]:
+    def time_step(indices: list[int]) -> effects.EffectGenerator[float]:
         check()
-        return len(indices), (yield from _timed(partial(step, indices), len(indices)))[1]
+        step = partial(_checked_step, learner, indices, saved, check)
+        return (yield from _timed(step, len(indices)))[1]
 
-    timings: list[tuple[int, float]] = []
+    small = len(batches[0])
+    timings = [(small, small_s)]
     with suppress(Aborted):
-        for indices in batches:
-            timings += [(yield from time_step(indices))]
-        (small, small_s), (large, large_s) = timings[0], timings[-1]
-        if STEP_TOLERANCE * small_s * large / small < large_s < MAX_REPEATED_S:
-            timings[-1] = min(timings[-1], (yield from time_step(batches[-1])))
-        if small < large and small_s < MAX_SHORT_S:  # Its noise would pass for the step's overhead.
-            timings[0] = min(timings[0], (yield from time_step(batches[0])))
+        for indices in batches[1:]:
+            step_s = yield from time_step(indices)
+            if STEP_TOLERANCE * small_s * len(indices) / small < step_s < MAX_REPEATED_S:
+                step_s = min(step_s, (yield from time_step(indices)))
+            timings.append((len(indices), step_s))
+        if batches[1:] and small_s < MAX_SHORT_S:  # Its noise would pass for the step's overhead.
+            timings[0] = small, min(small_s, (yield from time_step(batches[0])))
     return timings
+
+
+def _checked_step(
+    learner: ModelLearner, indices: list[int], saved: dict[int, int], check: Callable[[], None]
+) -> None:
+    """Take a step that `check` may abort, and record its memory in `saved`."""
+    with saved_bytes(check=check) as sizes:
+        learner.step(indices)
+    saved.setdefault(len(indices), sum(sizes.values()))
 
 
 def _timed(run: Callable[[], T], size: int) -> effects.EffectGenerator[tuple[T, float]]:
@@ -431,8 +485,10 @@ def _fitting_sizes(
     return sorted({min(size, max_size) for size in sizes})
 
 
-def _measure_saved(learner: ModelLearner, indices: list[int]) -> int:
+def _measure_saved(
+    learner: ModelLearner, indices: list[int], check: Callable[[], None] = lambda: None
+) -> int:
     """Return the bytes that a step saves for the backward pass. This is also the warm-up."""
-    with saved_bytes() as sizes:
+    with saved_bytes(check=check) as sizes:
         learner.backward(indices)
     return sum(sizes.values())

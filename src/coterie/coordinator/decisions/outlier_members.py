@@ -25,7 +25,7 @@ from coterie.runs.log import events
 from coterie.transport.control.messages import RoundReport
 
 FIRST_WAIT_S = 60.0  # until an excluded agent is retried; doubles each time
-SECOND_OPINION_STEPS, MIN_SECOND_OPINION_S = 4, 3.0  # until an idle agent is first timed again
+FIRST_REPROBE_S = 3.0  # until an idle agent is timed again; doubles each time
 PROBATION_TRUST = 1 / 4  # the weight of a readmitted agent until it has reported enough
 
 
@@ -83,8 +83,8 @@ def reprobe_left_out(run: Run) -> None:
     """Ask idle agents to time their steps again, at doubling intervals.
 
     Idle agents send no reports, but may have been slow only temporarily. One disturbed measurement
-    can leave an agent out, so the first interval is short if its steps are. The interval is reset
-    once an agent has trained for longer than it.
+    can leave an agent out, so the first interval does not depend on that measurement. The interval
+    is reset once an agent has trained for longer than it.
     """
     planning = run.planning
     present = planning.left_out & run.membership.members.keys()
@@ -95,10 +95,7 @@ def reprobe_left_out(run: Run) -> None:
         if name in left_out or wait.until_s > run.now_s
     }
     for name in sorted(left_out):
-        device = run.membership.members[name].device
-        steps_s = SECOND_OPINION_STEPS * device.step_s(run.job.batch) if device else math.inf
-        first_s = min(FIRST_WAIT_S, max(MIN_SECOND_OPINION_S, steps_s))
-        first = Exclusion(run.now_s + first_s, FIRST_WAIT_S)
+        first = Exclusion(run.now_s + FIRST_REPROBE_S, FIRST_REPROBE_S)
         wait = planning.reprobe_waits.setdefault(name, first)
         if wait.until_s <= run.now_s:
             wait.wait_s *= 2
