@@ -1,17 +1,23 @@
 """What `--invite` changes in a job and on the screen, and what `join` refuses at once."""
 
 import io
+import queue
+import re
+from contextlib import closing
 
 import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
 from coterie.cli import app
+from coterie.cli.machines.join_code import obtain_key
 from coterie.config.job import load_job, parse_job
+from coterie.errors import JobError
 from coterie.launch.display import invite_codes
 from coterie.launch.jobs.open_job import ONE_DAY_S, inviting_job
 from coterie.monitor.screen import LiveScreen
 from coterie.transport.control.key_files import write_key_files
+from coterie.transport.control.port_forwarder import PortForwarder, open_listen_socket
 from tests.support.desk import JOB
 
 FEDERATED = {"agents": None, "strategy": None, "until": {"rounds": 1}}
@@ -44,6 +50,52 @@ def test_a_resumed_federation_invites_only_the_remaining_guests(desk):
     write_key_files(desk.folder, ["ann", "bob"])
     invite_codes._make_inviter(job, desk.folder, len).skip_guest("ann")
     assert invite_codes._make_inviter(job, desk.folder, len).refresh().guest == "bob"
+
+
+@pytest.mark.parametrize(
+    ("command", "slow_part"),
+    [
+        ("train rows.csv --label y", "cli.training.train.write_data_job"),
+        ("finetune model rows.csv", "cli.training.finetune.write_job"),
+        ("run script.py", "launch.start.choose_trainer.launch"),
+    ],
+)
+def test_the_code_is_printed_before_anything_is_loaded(command, slow_part, tmp_path, monkeypatch):
+    def load(*args, **options):
+        raise JobError("Loading has begun.")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COTERIE_FORK", "off")
+    monkeypatch.setattr(f"coterie.{slow_part}", load)
+    (tmp_path / "rows.csv").write_text("x,y\n1,0\n")
+    (tmp_path / "script.py").write_text("import coterie\n")
+    name, *rest = command.split()
+    result = CliRunner().invoke(app, [name, "--invite", "--listen", "127.0.0.1:0", *rest])
+    assert "Loading has begun." in result.stderr
+    assert "coterie join " in result.stdout
+
+
+@pytest.mark.parametrize("is_command_right", [True, False])
+def test_the_run_takes_over_the_port_and_code_of_an_early_invitation(desk, is_command_right):
+    job = inviting_job(load_job(desk.job()), [])
+    write_key_files(desk.folder, [])
+    commands = queue.Queue()
+
+    def write(_, lines):
+        if found := re.search(r"join (\S+) --at (\S+)", "".join(lines)):
+            commands.put(found.groups())
+
+    with (
+        invite_codes.inviting_early("127.0.0.1:0", is_command_right, write),
+        invite_codes.inviting(job, len, write, lambda *_: []) as show,
+        closing(PortForwarder(open_listen_socket("127.0.0.1:0"), control_port=0)) as port,
+    ):
+        code, at = commands.get_nowait()
+        assert port.endpoint == at
+        show({"kind": "run", "endpoint": at, "folder": desk.folder})
+        if not is_command_right:  # It lacks --accept-code.
+            code, at = commands.get(timeout=30)
+        assert obtain_key(code, at, "laptop", waits=False).key
 
 
 def test_the_live_screen_shows_the_code_on_a_short_terminal():

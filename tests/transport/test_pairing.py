@@ -101,6 +101,37 @@ def test_no_single_typing_error_gives_another_word():
         assert typed & words == {w}
 
 
+def test_a_machine_waits_for_a_starting_run_whose_code_does_not_expire(start_run):
+    run = start_run(key=None, is_starting=True, workload="pretrained")
+    code, key, workloads = run.code, new_key(), []
+    run.now_s = 2 * LIFETIME_S
+    assert run.code == code
+    assert run.outcome(Code(code.number % 99 + 1, code.words)) == "unknown"
+
+    def on_wait(workload):
+        workloads.append(workload)
+        run.inviter.admit(key)
+
+    assert redeem(code, [run.endpoint], REQUEST, on_wait)[1].key == key.text()
+    assert workloads == ["pretrained"]
+
+
+def test_a_wrong_code_that_has_waited_costs_one_attempt(start_run):
+    run = start_run(key=None, is_starting=True)
+    with pytest.raises(Refused, match="is wrong"):
+        redeem(wrong(run.code), [run.endpoint], REQUEST, lambda _: run.inviter.admit(new_key()))
+    assert "attempt 1 of" in run.told.get(timeout=10)
+    assert run.told.empty()
+
+
+def test_a_waiting_machine_learns_that_the_run_has_ended(tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.transport.pairing.redeem.RETRY_S", 0.0)
+    with ExitStack() as stack:
+        run = Run(stack, PairingStore(tmp_path), key=None, is_starting=True)
+        with pytest.raises(Refused, match="ended before it was ready"):
+            redeem(run.code, [run.endpoint], REQUEST, lambda _: stack.close())
+
+
 def test_wrong_used_and_expired_codes_are_told_apart(start_run):
     run = start_run()
     first, key = run.code, run.inviter.key.text()

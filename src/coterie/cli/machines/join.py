@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -24,7 +25,7 @@ from coterie.machine.compute.devices import announce_device, visible_gpus
 from coterie.machine.compute.gpu_use import YIELD_ABOVE, check_share
 from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.console.terminal import outliving_terminal
-from coterie.machine.dependencies.torch_import import import_torch
+from coterie.machine.dependencies.torch_import import import_torch, rare_collections
 from coterie.machine.host.keep_awake import keep_awake
 from coterie.machine.host.lent_agents import follow_lender
 from coterie.machine.limits.resources import granted_cores
@@ -265,12 +266,26 @@ def _redeem(code: str, name: str, options: LendOptions) -> tuple[str, str]:
     """Return the endpoint and the join key of the run that has issued a code."""
     from coterie.cli.machines.join_code import obtain_key
 
-    redeemed = obtain_key(code, options.at, name, options.wait)
+    redeemed = obtain_key(code, options.at, name, options.wait, partial(_import_ahead, options))
     if redeemed.is_guest and not options.is_guest:
         raise JobError("This code invites a guest of a federation. Use it again with --data FILE.")
     if options.is_guest and not redeemed.is_guest:
         raise JobError("This run is not a federation. Use the code again without --data or --edge.")
     return redeemed.endpoint, redeemed.key
+
+
+def _import_ahead(options: LendOptions, workload: str) -> None:
+    """Import the next of an agent's libraries while the run is starting."""
+    from coterie.launch.start.early_imports import import_workload
+
+    # With several GPUs, and on Windows, agents are new processes.
+    if options.is_guest or options.all_gpus or os.name == "nt":
+        return
+    if "torch" not in sys.modules:
+        import_torch(AGENT_MODULE)
+    elif not options.memory:  # An agent with a limit must not hold libraries that it may not need.
+        with rare_collections():
+            import_workload(workload)
 
 
 def _stay(code: str, name: str | None, options: LendOptions) -> None:

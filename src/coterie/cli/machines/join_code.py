@@ -6,7 +6,7 @@ import math
 import signal
 import sys
 import time
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from coterie.cli.deployment.containers import is_listening, wait_until
@@ -20,7 +20,7 @@ from coterie.transport.connection.multicast import find_run
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.exchange import Grant, Identity, Refused, Request
-from coterie.transport.pairing.redeem import SEARCH_S, discover_and_redeem, redeem
+from coterie.transport.pairing.redeem import SEARCH_S, OnWait, discover_and_redeem, redeem
 from coterie.transport.pairing.store import PairingStore, RedeemedCode, StoredPairing
 from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 
@@ -39,7 +39,9 @@ STORES_SAMPLES = (
 )
 
 
-def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
+def obtain_key(
+    text: str, at: str, name: str, waits: bool, on_wait: OnWait = lambda workload: None
+) -> RedeemedCode:
     """Redeem a code, or return what this machine has already received for it."""
     code = Code.parse(text)
     store = PairingStore()
@@ -55,7 +57,7 @@ def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
             )
         print("Using the key that this machine received for this code. A new run has a new code.")
         return known.model_copy(update={"endpoint": endpoint})
-    endpoint, grant = _redeem(code, at, Request(machine=Identity(name=name)), waits)
+    endpoint, grant = _redeem(code, at, Request(machine=Identity(name=name)), waits, on_wait)
     redeemed = RedeemedCode(endpoint=endpoint, key=grant.key, is_guest=grant.is_guest)
     try:
         store.remember(code, redeemed)
@@ -105,12 +107,20 @@ def pair(text: str, at: str, name: str, waits: bool, arguments: list[str], **rul
     print(STORES_SAMPLES)
 
 
-def _redeem(code: Code, at: str, request: Request, waits: bool) -> tuple[str, Grant]:
+def _redeem(
+    code: Code, at: str, request: Request, waits: bool, on_wait: OnWait = lambda workload: None
+) -> tuple[str, Grant]:
+    print_once = cache(partial(print, flush=True))
+
+    def wait(workload: str) -> None:
+        print_once("The run is still starting. This machine joins as soon as it is ready.")
+        on_wait(workload)
+
     if not at:
-        return discover_and_redeem(code, request, math.inf if waits else SEARCH_S)
+        return discover_and_redeem(code, request, math.inf if waits else SEARCH_S, wait)
     if waits:
         wait_until(lambda: is_listening(at), f"a run at {at}")
-    return redeem(code, [at], request)
+    return redeem(code, [at], request, wait)
 
 
 def stay() -> None:

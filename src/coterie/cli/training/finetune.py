@@ -36,6 +36,7 @@ from coterie.cli.training.train import (
 )
 from coterie.config.chat_options import ColumnRole
 from coterie.errors import JobError
+from coterie.launch.display.joining import inviting_before_job
 from coterie.launch.display.screens import showing_run
 from coterie.launch.finetuning import Finetuning, write_job
 from coterie.launch.jobs.finetune_settings import FinetuneSettings
@@ -324,6 +325,12 @@ def finetune(
         settings = options.settings()
         # A run that is continued must keep its examples and its starting point.
         written = replace(settings, resume=options.resume or options.continues)
+        # An earlier run, guests and the user's own code can each change the printed command.
+        if options.invite and data and not (written.resume or options.guests or options.rewards):
+            changed_keys = settings.changed_keys or ()
+            stack.enter_context(
+                inviting_before_job(options.listen, changed_keys, write_output, "language_model")
+            )
         with rare_collections():
             path, prepared = write_job(model, data, written, runs, write_output, options.dry_run)
             gc.freeze()  # The next collection would scan all imported modules.

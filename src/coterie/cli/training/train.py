@@ -38,7 +38,11 @@ from coterie.cli.output import (
 from coterie.cli.training.data_job import DataOptions, write_data_job
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
 from coterie.errors import JobError
-from coterie.launch.display.joining import showing_how_to_join
+from coterie.launch.display.joining import (
+    inviting_before_job,
+    inviting_before_run,
+    showing_how_to_join,
+)
 from coterie.launch.display.screens import showing_run
 from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.start.command_clock import timing_command
@@ -332,6 +336,9 @@ def load_job_or_data(
             f"A run is resumed from its job file, not from {data}. Name the job file that the "
             "first command wrote, as in: coterie train NAME.yaml --resume"
         )
+    if options.invite:
+        changed_keys = parse_overrides(options.changed_keys or ())
+        stack.enter_context(inviting_before_job(options.listen, changed_keys, write_output))
     from coterie.data.tables.kept_tables import keeping_tables
 
     stack.enter_context(keeping_tables())
@@ -386,7 +393,7 @@ def launch_and_exit(
     """
     from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 
-    with fork_server_for(job):
+    with fork_server_for(job), inviting_before_run(job, write_output) if invites else nullcontext():
         from coterie.launch.start.choose_trainer import launch
 
         gc.freeze()  # Collecting the imported modules would delay the exit.

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import math
 import shlex
+import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from coterie.config.job import Job
-from coterie.coordinator.files.offer import offer_lines
-from coterie.errors import JoinError
+from coterie.errors import JobError, JoinError
 from coterie.launch.display.output import WriteOutput
 from coterie.launch.display.screens import SCREEN_HEADER
 from coterie.machine.network.interfaces import reachable_endpoint
@@ -21,9 +21,14 @@ from coterie.runs.log.event_text import EventCallback
 from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
 from coterie.transport.control.key_files import guest_key_file
 from coterie.transport.control.keys import JoinKey
+from coterie.transport.control.port_reservation import PortReservation
 from coterie.transport.pairing.inviter import InvitationState, Inviter
 from coterie.transport.pairing.server import PairingServer
 
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+
+SHOW_TIMEOUT_S = 5.0
 INVITED_FILE = "invited"  # the public keys of the guests who have received their keys
 
 
@@ -58,6 +63,58 @@ class CodePrinter:
         self.set_header(f"To add {who}: {command}")
 
 
+class EarlyInvitation:
+    """Shows a code before the run exists. Machines that use it wait until `admit` is called."""
+
+    def __init__(self, server: PairingServer, printer: CodePrinter, workload: str) -> None:
+        self.server = server
+        self._header = ""
+        self._printer = replace(printer, set_header=self._keep_header)
+        self._inviter = Inviter(None, printer.tell, is_starting=True, workload=workload)
+        self._is_shown = threading.Event()
+        server.start(self._inviter, printer.endpoint, self._show)
+        self._is_shown.wait(SHOW_TIMEOUT_S)  # The command's imports would delay the thread.
+
+    def admit(self, inviter: Inviter, printer: CodePrinter) -> bool:
+        """Give out the run's key for the shown code, or return False if its command is wrong."""
+        shown = self._printer
+        is_same = (shown.endpoint, shown.ships_code) == (printer.endpoint, printer.ships_code)
+        if not is_same or inviter.key is None or math.isfinite(inviter.until_s):
+            printer.tell("The job's settings need a new code, which replaces the one above.")
+            return False
+        self._printer = printer
+        printer.set_header(self._header)
+        self._inviter.admit(inviter.key)
+        return True
+
+    def _keep_header(self, text: str) -> None:
+        self._header = text
+
+    def _show(self, state: InvitationState, is_advertised: bool) -> None:
+        self._printer.show(state, is_advertised)
+        self._is_shown.set()
+
+
+_early: ContextVar[EarlyInvitation | None] = ContextVar("early_invitation", default=None)
+
+
+@contextmanager
+def inviting_early(
+    listen: str, ships_code: bool, write_output: WriteOutput, workload: str = ""
+) -> Iterator[None]:
+    """Show a code at once, unless an enclosing block has. `inviting` later takes it over."""
+    with ExitStack() as stack:
+        if _early.get() is None:
+            server = stack.enter_context(closing(PairingServer()))
+            with suppress(JobError):  # The run reports a taken port, unless it has a better cause.
+                port = stack.enter_context(closing(PortReservation(listen)))
+                printer = CodePrinter(
+                    write_output, reachable_endpoint(port.endpoint), ships_code, list
+                )
+                stack.callback(_early.reset, _early.set(EarlyInvitation(server, printer, workload)))
+        yield
+
+
 @contextmanager
 def inviting(
     job: Job,
@@ -66,7 +123,10 @@ def inviting(
     key_instructions: Callable[[dict[str, Any], Job], list[str]],
 ) -> Iterator[EventCallback]:
     """Yield a callback that shows a run's events, and that invites once the run listens."""
+    from coterie.coordinator.files.offer import offer_lines
+
     inviter: Inviter | None = None
+    early = _early.get()
 
     def set_header(text: str) -> None:
         on_screen({"kind": SCREEN_HEADER, "text": text})
@@ -82,11 +142,12 @@ def inviting(
             with suppress(JoinError):  # The run has already ended, and has removed its keys.
                 inviter = _make_inviter(job, Path(event["folder"]), printer.tell)
                 write_output(None, offer_lines(event.get("offers", ())) + _describe_sharing(job))
-                server.start(inviter, at, printer.show)
+                if not (early and early.admit(inviter, printer)):
+                    server.start(inviter, at, printer.show)
         elif event["kind"] == "agent" and inviter is not None:
             inviter.skip_guest(event["member"])
 
-    with closing(PairingServer()) as server:
+    with closing(early.server if early else PairingServer()) as server:
         yield show
 
 

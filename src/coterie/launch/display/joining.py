@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,30 @@ from coterie.runs.log.event_text import Event, EventCallback
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
+
+# With these keys, only the complete job shows how machines join.
+JOINING_KEYS = ("listen", "engine", "federation", "agents=", "agents.ship", "agents.key_minutes")
+
+
+def inviting_before_job(
+    listen: str, overrides: Sequence[str], write_output: WriteOutput, workload: str = ""
+) -> AbstractContextManager[None]:
+    """Show the code of a built-in task before its data and model are read."""
+    from coterie.launch.display.invite_codes import inviting_early
+
+    if any(each.replace(" ", "").startswith(JOINING_KEYS) for each in overrides):
+        return nullcontext()
+    return inviting_early(listen or "*:0", False, write_output, workload)
+
+
+def inviting_before_run(job: Job, write_output: WriteOutput) -> AbstractContextManager[None]:
+    """Show the code of a job before its run is checked and started."""
+    from coterie.launch.display.invite_codes import inviting_early
+    from coterie.launch.start.early_imports import workload_of
+
+    if job.federation or job.agents.key_minutes is not None:
+        return nullcontext()
+    return inviting_early(job.listen, job.agents.ship, write_output, workload_of(job)[0])
 
 
 def showing_how_to_join(

@@ -43,13 +43,14 @@ PAIRING_SIGNATURE = b"\xffinvite/1\x7f"
 _CONTROL = "/control"
 _PAIRING = "/pairing"
 PAIRING_PORT_VARIABLE = "COTERIE_PAIRING_PORT"  # set while the command invites
+RESERVATION_VARIABLE = "COTERIE_RESERVATION_PORT"  # set by a `PortReservation`
 INVITING_PORT = 7391  # Tunnels, firewalls and machines that stay need a predictable port.
 
 
 def open_listen_socket(address: str) -> socket.socket:
     """Listen on HOST:PORT, or raise `JobError` if that is not possible.
 
-    For port 0, a run that invites prefers `INVITING_PORT` to other free ports.
+    For port 0, a run that invites prefers the port that it has printed, or else `INVITING_PORT`.
 
     >>> with open_listen_socket("127.0.0.1:0") as listener:
     ...     listener.getsockname()[0]
@@ -57,9 +58,10 @@ def open_listen_socket(address: str) -> socket.socket:
     """
     host, port = parse_listen_address(address)
     host = moved_host(host)
+    reserved_port = _release_reservation()
     if port == 0 and PAIRING_PORT_VARIABLE in os.environ:
         with suppress(OSError):
-            return listen_on(host, INVITING_PORT)
+            return listen_on(host, reserved_port or INVITING_PORT)
     try:
         return listen_on(host, port)
     except OSError as error:
@@ -67,6 +69,15 @@ def open_listen_socket(address: str) -> socket.socket:
             f"Cannot listen on {address}: {error.strerror or error}. Choose another port with "
             "--set listen=HOST:PORT, where port 0 means any free port."
         ) from error
+
+
+def _release_reservation() -> int:
+    """Have the command free the port that it holds for this run, and return that port or 0."""
+    if holder_port := int(os.environ.get(RESERVATION_VARIABLE, 0)):
+        address = LOOPBACK, holder_port
+        with suppress(OSError), socket.create_connection(address, TARGET_TIMEOUT_S) as holder:
+            return int.from_bytes(holder.recv(2))
+    return 0
 
 
 class _Backlog:

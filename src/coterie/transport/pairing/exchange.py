@@ -39,6 +39,8 @@ REFUSALS = {
     "locked": "The run no longer accepts codes, because too many attempts have failed. Join with "
     "the key that it has printed, or restart it with --invite.",
     "busy": "Other machines are trying this code right now. Try again in a minute.",
+    "starting": "The run at {endpoint} is still starting. Try again in a minute.",
+    "ended": "The run at {endpoint} has ended before it was ready. See its screen for the cause.",
     "unknown": "The run at {endpoint} has no code with this number. Use the newest code that it "
     "has printed.",
     "guests": "This code invites a guest of a federation, who has to agree to each run. Replace "
@@ -58,10 +60,15 @@ Message = TypeVar("Message", bound=BaseModel)
 class Refused(JoinError):
     """The exchange has failed for one of the reasons in `REFUSALS`."""
 
-    def __init__(self, reason: str, endpoint: str = "") -> None:
+    def __init__(self, reason: str, endpoint: str = "", workload: str = "") -> None:
+        self.workload = workload
         self.reason = reason if reason in REFUSALS else "closed"
         text = REFUSALS[self.reason].format(endpoint=endpoint, advice=doctor_advice(endpoint))
         super().__init__(text)
+
+
+class NoResponse(Refused):
+    """The run has not responded. Trying again is safe, because it cannot have tested a guess."""
 
 
 class Opening(BaseModel):
@@ -79,6 +86,7 @@ class Challenge(BaseModel):
     protocol: int = 1
     refusal: str = ""
     element: Hex = ""
+    workload: str = ""  # While the run starts, this says which libraries its agents will import.
 
 
 class Identity(BaseModel):
@@ -189,10 +197,10 @@ def request_grant(endpoint: str, proof: Code | tuple[str, PinnedKeys], request: 
     try:
         connection = socket.create_connection(split_host_port(endpoint), CONNECT_TIMEOUT_S)
     except (OSError, UnicodeError):
-        raise Refused("unreachable", endpoint) from None
+        raise NoResponse("unreachable", endpoint) from None
     with closing(Session(connection, is_run=False)) as session:
         try:
-            grant = _exchange(session, proof, request)
+            grant = _exchange(session, proof, request, endpoint)
         except ssl.SSLCertVerificationError:
             raise Refused("wrong", endpoint) from None
         except (OSError, ValueError):
@@ -202,14 +210,19 @@ def request_grant(endpoint: str, proof: Code | tuple[str, PinnedKeys], request: 
     return grant
 
 
-def _exchange(session: Session, proof: Code | tuple[str, PinnedKeys], request: Request) -> Grant:
-    if isinstance(proof, Code):
-        session.send(Opening(number=proof.number, element=session.start(str(proof))))
-    else:
-        session.send(Opening(pairing_id=proof[0], element=_ANY_ELEMENT))
-    challenge = session.receive(Challenge)
+def _exchange(
+    session: Session, proof: Code | tuple[str, PinnedKeys], request: Request, endpoint: str
+) -> Grant:
+    try:
+        if isinstance(proof, Code):
+            session.send(Opening(number=proof.number, element=session.start(str(proof))))
+        else:
+            session.send(Opening(pairing_id=proof[0], element=_ANY_ELEMENT))
+        challenge = session.receive(Challenge)
+    except OSError:
+        raise NoResponse("closed", endpoint) from None
     if challenge.refusal or challenge.protocol != PROTOCOL:
-        return Grant(refusal=challenge.refusal or "version")
+        raise Refused(challenge.refusal or "version", endpoint, challenge.workload)
     session.secure(session.finish(challenge.element) if isinstance(proof, Code) else proof[1])
     session.send(request.model_copy(update={"version": coterie.__version__}))
     return session.receive(Grant)

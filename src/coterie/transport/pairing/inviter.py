@@ -46,6 +46,7 @@ class Inviter:
     """Responds to key exchanges, which may run in parallel threads.
 
     Agents all receive `key`. A federation instead has `guest_keys`, each of which is sent once.
+    A run that `is_starting` has a code but no key, so machines are told to wait until `admit`.
     """
 
     key: JoinKey | None
@@ -55,6 +56,8 @@ class Inviter:
     until_s: float = math.inf  # when `key` stops admitting agents
     store: PairingStore = field(default_factory=PairingStore)
     clock: Callable[[], float] = time.monotonic
+    is_starting: bool = False
+    workload: str = ""  # see `Challenge`
 
     def __post_init__(self) -> None:
         self._book = CodeBook()
@@ -67,15 +70,22 @@ class Inviter:
         with self._lock:
             book = self._book
             now_s = self.clock()
-            if book.current and now_s >= book.expires_s:
+            if book.current and now_s >= book.expires_s and not self.is_starting:
                 book.retire("expired")
                 self._tell_expired()
             has_key = (self._admits_agents or self.guest_keys) and now_s < self.until_s
-            if has_key and not (book.current or book.is_locked):
+            if (has_key or self.is_starting) and not (book.current or book.is_locked):
                 book.issue(min(now_s + codes.LIFETIME_S, self.until_s))
             numbers = tuple(book.by_number)
             remaining_s = book.expires_s - now_s
             return InvitationState(book.current, self._guest, remaining_s, numbers, book.is_locked)
+
+    def admit(self, key: JoinKey) -> None:
+        """Begin to give out the run's key. The code's lifetime counts from now."""
+        with self._lock:
+            self._book.expires_s = self.clock() + codes.LIFETIME_S
+            self.key = key
+            self.is_starting = False
 
     def skip_guest(self, name: str) -> None:
         """Stop inviting a guest who has its key."""
@@ -93,6 +103,10 @@ class Inviter:
             if opening.protocol != PROTOCOL:
                 self._tell_version("A machine")
                 session.send(Challenge(refusal="version"))
+            elif self.is_starting and (
+                opening.pairing_id or opening.number in self._book.by_number
+            ):
+                session.send(Challenge(refusal="starting", workload=self.workload))
             elif opening.pairing_id:
                 self._respond_to_pairing(session, opening)
             else:

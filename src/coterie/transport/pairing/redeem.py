@@ -3,34 +3,62 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from itertools import islice
+from itertools import chain, islice
 
 from coterie.errors import JoinError
 from coterie.transport.connection.multicast import DISCOVERY_VARIABLE
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.discovery import Browser
-from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
+from coterie.transport.pairing.exchange import Grant, NoResponse, Refused, Request, request_grant
 
 SEARCH_S = 10.0
 FURTHER_SEARCH_S = 3.0  # after a refusal, for another run that has drawn the same number
 POLL_S = 0.05
+RETRY_S = 0.5
+MAX_MISSES = 6  # A starting run is briefly unreachable while its coordinator takes over the port.
 MAX_RUNS = 4  # Each of them could be an impostor who tests one guess.
 # A run that has not issued the code can also give these reasons. The most helpful ones come first.
-UNCERTAIN_REASONS = ("version", "busy", "locked", "unreachable", "wrong", "unknown", "closed")
+UNCERTAIN_REASONS = (
+    "version",
+    "busy",
+    "locked",
+    "ended",
+    "unreachable",
+    "wrong",
+    "unknown",
+    "closed",
+)
+OnWait = Callable[[str], object]  # receives the workload of a run that is still starting
 
 
-def redeem(code: Code, endpoints: Iterable[str], request: Request) -> tuple[str, Grant]:
-    """Return the endpoint that accepts a code and its grant, or raise JoinError."""
+def redeem(
+    code: Code, endpoints: Iterable[str], request: Request, on_wait: OnWait = lambda workload: None
+) -> tuple[str, Grant]:
+    """Return the endpoint that accepts a code and its grant, or raise JoinError.
+
+    While a run is starting, this calls `on_wait` and tries again, which costs no attempt.
+    """
     refusals = []
-    for at in islice(endpoints, MAX_RUNS):
+    starting: dict[str, int] = {}  # with the number of failed connections
+    for at in chain(islice(endpoints, MAX_RUNS), _repeated(starting)):
         try:
             return at, request_grant(at, code, request)
         except Refused as refusal:
-            if refusal.reason not in UNCERTAIN_REASONS:
+            if refusal.reason == "starting":
+                starting[at] = 0
+                on_wait(refusal.workload)
+            elif refusal.reason not in UNCERTAIN_REASONS:
                 raise
-            refusals.append(refusal)
+            elif at in starting and isinstance(refusal, NoResponse):
+                starting[at] += 1
+                if starting[at] == MAX_MISSES:
+                    del starting[at]
+                    refusals.append(Refused("ended", at))
+            else:
+                starting.pop(at, None)
+                refusals.append(refusal)
     if refusals:
         raise min(refusals, key=lambda each: UNCERTAIN_REASONS.index(each.reason))
     raise JoinError(
@@ -40,7 +68,16 @@ def redeem(code: Code, endpoints: Iterable[str], request: Request) -> tuple[str,
     )
 
 
-def discover_and_redeem(code: Code, request: Request, search_s: float) -> tuple[str, Grant]:
+def _repeated(endpoints: Iterable[str]) -> Iterator[str]:
+    """Yield the endpoints in turn, until the caller has removed them all."""
+    while remaining := list(endpoints):
+        yield from remaining
+        time.sleep(RETRY_S)
+
+
+def discover_and_redeem(
+    code: Code, request: Request, search_s: float, on_wait: OnWait = lambda workload: None
+) -> tuple[str, Grant]:
     """Find the run on the local network, and exchange an invitation code for its join key."""
     with closing(Browser()) as browser:
         if not browser.is_active:
@@ -48,16 +85,15 @@ def discover_and_redeem(code: Code, request: Request, search_s: float) -> tuple[
                 f"This machine cannot search for runs, because {DISCOVERY_VARIABLE} is off or "
                 "multicast is unavailable. Add --at with the address that the run printed."
             )
-        return redeem(code, _discovered(browser, code.number, search_s), request)
+        return redeem(code, _discovered(browser, code.number, search_s), request, on_wait)
 
 
 def _discovered(browser: Browser, number: int, search_s: float) -> Iterator[str]:
     tried = set[str]()
-    remaining_s = search_s
-    while remaining_s > 0:
-        for endpoint in sorted(set(browser.endpoints(number)) - tried):
+    until_s = time.monotonic() + search_s
+    while (found := set(browser.endpoints(number)) - tried) or time.monotonic() < until_s:
+        for endpoint in sorted(found):
             tried.add(endpoint)
+            until_s = time.monotonic() + FURTHER_SEARCH_S
             yield endpoint
-            remaining_s = FURTHER_SEARCH_S
         time.sleep(POLL_S)
-        remaining_s -= POLL_S

@@ -27,7 +27,7 @@ ShowState = Callable[[InvitationState, bool], object]  # also told whether the r
 
 
 class PairingServer:
-    """Serves invitation codes. Create it before the run listens, and start it once keys exist."""
+    """Serves invitation codes. Create it before the run listens."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server((LOOPBACK, 0))
@@ -39,16 +39,21 @@ class PairingServer:
 
     def start(self, inviter: Inviter, endpoint: str, show: ShowState) -> None:
         """Serve in a thread, which calls `show` whenever the code changes."""
+        self._stop()
+        self._closing.clear()
         arguments = (inviter, endpoint, show)
         self._thread = threading.Thread(target=self._serve, args=arguments, daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         os.environ.pop(PAIRING_PORT_VARIABLE, None)
+        self._stop()
+        self._listener.close()
+
+    def _stop(self) -> None:
         self._closing.set()
         if self._thread is not None:
             self._thread.join()
-        self._listener.close()
 
     def _serve(self, inviter: Inviter, endpoint: str, show: ShowState) -> None:
         shown: InvitationState | None = None
@@ -56,7 +61,9 @@ class PairingServer:
         addresses = ListenAddresses(host)
         with (
             closing(Advertisement(SERVICE, secrets.token_hex(8), port)) as advertisement,
-            inviter.store.inviting_at(port) if inviter.key else nullcontext(),
+            inviter.store.inviting_at(port)
+            if inviter.is_starting or inviter.key
+            else nullcontext(),
         ):
             while not self._closing.is_set():
                 state = inviter.refresh()
