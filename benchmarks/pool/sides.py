@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.pool.jobs import FIRST, Cluster, Failure, on_one_core, wait_for
@@ -190,7 +191,7 @@ class SlurmSide(Side):
 class PoolSide(Side):
     """The pool runs on the fastest host, which also checks the submitted jobs."""
 
-    def __init__(self, hosts: Cluster) -> None:
+    def __init__(self, hosts: Cluster, joining: Sequence[str] = ("slow", "medium")) -> None:
         super().__init__(hosts)
         self.environment = {"COTERIE_POOL": str(hosts.folder / "pool")}
         self.queue = Queue(hosts.folder / "pool")
@@ -200,18 +201,18 @@ class PoolSide(Side):
         self.programs["pool"] = hosts.start(FIRST, line, self.environment)
         self.programs["pool"].expect("The pool is running", SET_UP_S)
         used = [""]
-        for host in list(CORES)[:0:-1]:
+        for host in joining:
             used.append(wait_for(lambda: self._new_code(used), SET_UP_S, "a code"))
             line = f"coterie join {used[-1]} --at {endpoint} --stay --accept-code"
             self.programs[f"join-{host}"] = hosts.bed.start(host, on_one_core(host, line))
-        wait_for(self._is_measured, SET_UP_S, "the speeds of the hosts")
+        wait_for(lambda: self._num_measured() > len(joining), SET_UP_S, "the speeds of the hosts")
 
     def _new_code(self, used: list[str]) -> str:
         found = re.search(r"join (\S+)", self.queue.fact("join") or "")
         return found[1] if found and found[1] not in used else ""
 
-    def _is_measured(self) -> bool:
-        return sum(each["flops"] > 0 for each in self.queue.fact("devices") or ()) == len(CORES)
+    def _num_measured(self) -> int:
+        return sum(each["flops"] > 0 for each in self.queue.fact("devices") or ())
 
     def submit(self, name: str, arrival: Arrival) -> None:
         priority = " --priority high" * (arrival.priority > 0)

@@ -8,6 +8,7 @@ import threading
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from typer.testing import CliRunner
@@ -30,7 +31,7 @@ from coterie.transport.control.port_forwarder import PAIRING_PORT_VARIABLE, Port
 from coterie.transport.pairing import server
 from coterie.transport.pairing.assignments import Assignment, DeviceState
 from coterie.transport.pairing.codes import Code
-from coterie.transport.pairing.exchange import Identity, Refused, Request, request_grant
+from coterie.transport.pairing.exchange import Identity, Refused, Request, Session, request_grant
 from coterie.transport.pairing.inviter import Inviter
 from coterie.transport.pairing.store import PairingStore
 
@@ -181,6 +182,18 @@ def test_a_pool_refuses_codes_without_stay_and_old_releases(setup, monkeypatch):
     assert len(setup.pool.paired_ids()) == 2
     with pytest.raises(Refused, match="again with --stay"):
         join_code.obtain_key(code, "", "laptop", False)
+
+
+@pytest.mark.parametrize("num_slots", [0, 1])
+def test_polls_share_one_handshake_if_the_pool_has_a_slot(setup, monkeypatch, num_slots):
+    monkeypatch.setattr(port.PoolInviter, "max_kept_connections", num_slots)
+    setup.pool.close()
+    setup.open_pool()
+    setup.lend()
+    setup.exchange()
+    with mock.patch.object(Session, "secure", autospec=True, side_effect=Session.secure) as secure:
+        setup.exchange()
+    assert secure.called == (num_slots == 0)
 
 
 def test_a_port_in_use_is_reported(setup, monkeypatch):

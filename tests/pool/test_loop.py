@@ -1,5 +1,6 @@
 """The pool's loop with imitated runs and machines, in virtual time."""
 
+import os
 import random
 import shutil
 
@@ -22,6 +23,19 @@ def make_pool(tmp_path, monkeypatch):
 
 def states(pool):
     return {each.name: each.state for each in pool.queue.entries()}
+
+
+def test_an_idle_pool_opens_its_queue_only_after_a_change(make_pool, monkeypatch):
+    pool = make_pool("own")
+    pool.loop.tick(0)
+    os.utime(pool.queue.path, (0, 0))
+    pool.loop.tick(0)
+    with monkeypatch.context() as patch:
+        patch.setattr("sqlite3.connect", lambda *_: pytest.fail("The queue was opened."))
+        pool.loop.tick(5)
+    pool.submit("job", 5)
+    pool.drain()
+    assert states(pool) == {"job": "done"}
 
 
 def test_a_failed_job_does_not_stop_the_others(make_pool):

@@ -245,7 +245,8 @@ class PoolLoop:
             if targets.get(name) != report.target:
                 report.target = targets.get(name)
                 report.target_since_s = self._now_s
-        self._store_reasons()
+        if demands:
+            self._store_reasons()
 
     def _demands(self) -> Iterator[Demand]:
         is_replaced = len(self._starts) < len(self._entries) and upgrade.is_replaced()

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from coterie.config.engine import Engine
 from coterie.errors import CoterieError
+from coterie.machine.files.file_stamp import file_stamp
 from coterie.machine.network.addresses import (
     MAX_PORT,
     dial,
@@ -42,10 +43,13 @@ class RunningJobs:
     _watches: dict[int, RunWatch] = field(default_factory=dict)
     _keys: dict[str, str] = field(default_factory=dict)  # by the run IDs of starts that listen
     _steps: dict[int, float] = field(default_factory=dict)  # of each job when it last started
+    _empty_stamp: object = None  # of the queue's file, while it has no active job
 
     def refresh(self) -> list[Entry]:
         """Notice what has happened to the jobs, and return those that have not ended."""
         self._children = {job: each for job, each in self._children.items() if each.poll() is None}
+        if (stamp := file_stamp(self.queue.path)) == self._empty_stamp:
+            return []
         for entry in self.queue.active():
             is_unwanted = entry.is_cancelled or (entry.is_held and entry.state == "running")
             if is_unwanted and not entry.is_stopping:
@@ -53,6 +57,7 @@ class RunningJobs:
             if entry.state == "running" and entry.id not in self._children:
                 job_process.settle(self.queue, entry)
         entries = self.queue.active()
+        self._empty_stamp = None if entries else stamp
         self._watches = {entry.id: self._watch(entry) for entry in entries}
         self._steps = {job: steps for job, steps in self._steps.items() if job in self._watches}
         running = [entry for entry in entries if entry.state == "running"]

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from coterie.machine.network.addresses import format_host_port, split_host_port
 from coterie.transport.pairing.discovery import Browser
-from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
+from coterie.transport.pairing.exchange import Grant, GrantClient, Refused, Request
 from coterie.transport.pairing.store import StoredPairing
 
 POOL_POLL_S = 1.0
@@ -63,11 +63,11 @@ class Asker:
     def _keep_asking(
         self, describe: Callable[[Asker], Request], wake: Callable[[], object]
     ) -> None:
-        proof = (self.owner.id, self.owner.keys)
+        client = GrantClient(self.endpoint, (self.owner.id, self.owner.keys))
         while not self._is_closed:
             self._is_due.clear()
             try:
-                self.grant = request_grant(self.endpoint, proof, describe(self))
+                self.grant = client.request(describe(self))
                 self.granted_s = time.monotonic()
                 self.refusal = None
             except Refused as refusal:
@@ -76,6 +76,7 @@ class Asker:
                     self.grant = None
             wake()
             self._is_due.wait(POOL_POLL_S if self.pool_id else POLL_S)
+        client.close()
 
 
 class Discovery:

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path, PurePosixPath
 
 import psutil
@@ -257,7 +258,7 @@ def cgroup_of(controller: str, root: Path = ROOT) -> Cgroup | None:
     True
     """
     paths = _own_paths(root)
-    mounts = _mounts(root)
+    mounts = _own_mounts() if root == ROOT else _mounts(root)
     for name in (controller, _UNIFIED):
         groups = [m.locate(paths[name]) for m in mounts if name in paths and name in m.controllers]
         if groups:
@@ -291,6 +292,12 @@ def _own_paths(root: Path) -> dict[str, str]:
     """Parse this process's group for each controller from lines such as `4:cpu,cpuacct:/a/b`."""
     lines = (line.split(":", 2) for line in read_text(root / "proc/self/cgroup").splitlines())
     return {name: path for _, names, path in lines for name in names.split(",")}
+
+
+@cache
+def _own_mounts() -> list[_CgroupMount]:
+    """Read this machine's cgroup trees once, since the free memory is polled every second."""
+    return _mounts(ROOT)
 
 
 def _mounts(root: Path) -> list[_CgroupMount]:

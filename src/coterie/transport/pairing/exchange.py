@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 import ssl
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Annotated, TypeVar
 
 from pydantic import BaseModel, Field
@@ -167,8 +167,8 @@ class Session:
             raise ValueError("The connection is not secured.")
         self._write(message.model_dump_json().encode())
 
-    def receive(self, kind: type[Message]) -> Message:
-        return kind.model_validate_json(self._read())
+    def receive(self, kind: type[Message], timeout_s: float | None = None) -> Message:
+        return kind.model_validate_json(self._read(timeout_s or MESSAGE_TIMEOUT_S))
 
     def close(self) -> None:
         self._connection.close()
@@ -176,8 +176,8 @@ class Session:
     def _write(self, data: bytes) -> None:
         self._connection.sendall(PAIRING_SIGNATURE + len(data).to_bytes(2) + data)
 
-    def _read(self) -> bytes:
-        deadline_s = time.monotonic() + MESSAGE_TIMEOUT_S
+    def _read(self, timeout_s: float) -> bytes:
+        deadline_s = time.monotonic() + timeout_s
         if self._read_exactly(len(PAIRING_SIGNATURE), deadline_s) != PAIRING_SIGNATURE:
             raise ValueError("The other side uses another protocol.")
         return self._read_exactly(int.from_bytes(self._read_exactly(2, deadline_s)), deadline_s)
@@ -194,20 +194,57 @@ class Session:
 
 def request_grant(endpoint: str, proof: Code | tuple[str, PinnedKeys], request: Request) -> Grant:
     """Obtain the join key with a code, or with a pairing's ID and keys. Raise `Refused`."""
-    try:
-        connection = socket.create_connection(split_host_port(endpoint), CONNECT_TIMEOUT_S)
-    except (OSError, UnicodeError):
-        raise NoResponse("unreachable", endpoint) from None
-    with closing(Session(connection, is_run=False)) as session:
+    with closing(GrantClient(endpoint, proof)) as client:
+        return client.request(request)
+
+
+class GrantClient:
+    """Requests grants. It keeps its connection to a pool, since a handshake costs far more."""
+
+    def __init__(self, endpoint: str, proof: Code | tuple[str, PinnedKeys]) -> None:
+        self._endpoint = endpoint
+        self._proof = proof
+        self._session: Session | None = None
+
+    def request(self, request: Request) -> Grant:
+        """Return the response to a request, or raise `Refused`."""
+        request = request.model_copy(update={"version": coterie.__version__})
+        grant = None
         try:
-            grant = _exchange(session, proof, request, endpoint)
+            grant = self._request_again(request) or self._connect_and_request(request)
+        finally:
+            if not (grant and grant.is_pool):
+                self.close()
+        if grant.refusal:
+            raise Refused(grant.refusal, self._endpoint)
+        return grant
+
+    def close(self) -> None:
+        if self._session is not None:
+            self._session.close()
+            self._session = None
+
+    def _request_again(self, request: Request) -> Grant | None:
+        if self._session is not None:
+            with suppress(OSError, ValueError):  # The pool may close the connection at any time.
+                self._session.send(request)
+                return self._session.receive(Grant, CONNECT_TIMEOUT_S)
+        self.close()
+        return None
+
+    def _connect_and_request(self, request: Request) -> Grant:
+        endpoint = self._endpoint
+        try:
+            connection = socket.create_connection(split_host_port(endpoint), CONNECT_TIMEOUT_S)
+        except (OSError, UnicodeError):
+            raise NoResponse("unreachable", endpoint) from None
+        self._session = Session(connection, is_run=False)
+        try:
+            return _exchange(self._session, self._proof, request, endpoint)
         except ssl.SSLCertVerificationError:
             raise Refused("wrong", endpoint) from None
         except (OSError, ValueError):
             raise Refused("closed", endpoint) from None
-    if grant.refusal:
-        raise Refused(grant.refusal, endpoint)
-    return grant
 
 
 def _exchange(
@@ -224,5 +261,5 @@ def _exchange(
     if challenge.refusal or challenge.protocol != PROTOCOL:
         raise Refused(challenge.refusal or "version", endpoint, challenge.workload)
     session.secure(session.finish(challenge.element) if isinstance(proof, Code) else proof[1])
-    session.send(request.model_copy(update={"version": coterie.__version__}))
+    session.send(request)
     return session.receive(Grant)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
+from typing import ClassVar
 
 from coterie.errors import JoinError
 from coterie.transport.control.admission import to_agent_name
@@ -48,6 +49,8 @@ class Inviter:
     Agents all receive `key`. A federation instead has `guest_keys`, each of which is sent once.
     A run that `is_starting` has a code but no key, so machines are told to wait until `admit`.
     """
+
+    max_kept_connections: ClassVar[int] = 0
 
     key: JoinKey | None
     tell: Callable[[str], object]
@@ -137,6 +140,10 @@ class Inviter:
                 session.send(Grant(refusal=refusal))
             else:
                 session.send(self._grant_to_paired(pairing, request))
+                self._keep_responding(session, pairing)
+
+    def _keep_responding(self, session: Session, pairing: StoredPairing) -> None:
+        """End the exchange, because a run has only one response."""
 
     def _find(self, pairing_id: str) -> StoredPairing | None:
         return self.store.find("agent", pairing_id)

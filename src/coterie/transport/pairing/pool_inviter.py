@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
 import coterie
 from coterie.transport.control.encoding import version_refusal
-from coterie.transport.pairing.exchange import Grant, Pairing, Request
+from coterie.transport.pairing.exchange import Grant, Pairing, Request, Session
 from coterie.transport.pairing.inviter import Inviter
 from coterie.transport.pairing.store import StoredPairing
 
@@ -16,8 +17,26 @@ from coterie.transport.pairing.store import StoredPairing
 class PoolInviter(Inviter):
     """Pairs machines that stay, and lets `grant` respond to their reports."""
 
+    max_kept_connections = 32  # Each takes three descriptors. Further machines reconnect.
+
     find_pairing: Callable[[str], StoredPairing | None]  # among those that only the pool has
-    grant: Callable[[StoredPairing, Request], Grant]
+    grant: Callable[[StoredPairing, Request], Grant]  # It must refuse a revoked pairing.
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._kept_slots = threading.Semaphore(self.max_kept_connections)
+
+    def _keep_responding(self, session: Session, pairing: StoredPairing) -> None:
+        """Respond to a machine's further reports, until it disconnects or falls silent."""
+        if not self._kept_slots.acquire(blocking=False):
+            return
+        try:
+            grant = Grant()
+            while not grant.refusal:
+                grant = self._grant_to_paired(pairing, session.receive(Request))
+                session.send(grant)
+        finally:
+            self._kept_slots.release()
 
     @property
     def _admits_agents(self) -> bool:

@@ -11,6 +11,7 @@ import os
 import secrets
 import socket
 import threading
+import time
 from collections.abc import Callable
 from contextlib import closing, nullcontext, suppress
 
@@ -22,6 +23,7 @@ from coterie.transport.pairing.discovery import SERVICE
 from coterie.transport.pairing.inviter import InvitationState, Inviter
 
 POLL_S = 0.2
+ADDRESSES_S = 2.0  # between two listings of the network interfaces
 MAX_CONNECTIONS = 32
 ShowState = Callable[[InvitationState, bool], object]  # also told whether the run is advertised
 
@@ -41,6 +43,8 @@ class PairingServer:
         """Serve in a thread, which calls `show` whenever the code changes."""
         self._stop()
         self._closing.clear()
+        for _ in range(inviter.max_kept_connections):
+            self._slots.release()
         arguments = (inviter, endpoint, show)
         self._thread = threading.Thread(target=self._serve, args=arguments, daemon=True)
         self._thread.start()
@@ -59,6 +63,8 @@ class PairingServer:
         shown: InvitationState | None = None
         host, port = split_host_port(endpoint)
         addresses = ListenAddresses(host)
+        hosts: list[str] = []
+        list_at_s = 0.0
         with (
             closing(Advertisement(SERVICE, secrets.token_hex(8), port)) as advertisement,
             inviter.store.inviting_at(port)
@@ -68,7 +74,10 @@ class PairingServer:
             while not self._closing.is_set():
                 state = inviter.refresh()
                 numbers = ",".join(map(str, sorted(state.numbers)))
-                advertisement.update(addresses.current(), {"numbers": numbers})
+                if time.monotonic() >= list_at_s:
+                    list_at_s = time.monotonic() + ADDRESSES_S
+                    hosts = addresses.current()
+                advertisement.update(hosts, {"numbers": numbers})
                 if shown is None or state.code != shown.code:
                     show(shown := state, advertisement.is_active)
                 self._accept(inviter)
