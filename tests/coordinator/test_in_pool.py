@@ -35,6 +35,16 @@ def test_its_only_agent_may_leave_at_any_time(job, num_messages):
     assert not h.events_of("error")
 
 
+def test_it_begins_without_a_further_agent_that_is_still_building_the_task():
+    h = CoordinatorHarness(1, **IN_POOL, until={"minutes": 10})
+    h.default_sample_s = 0.005
+    h.send_hello("b")
+    h.connect("a").run_until(lambda: h.run.progress.ledger.num_steps > 2 or h.now_s > 10)
+    assert h.run.progress.ledger.num_steps > 2
+    h.send("b", h.task_ready())
+    h.run_until(lambda: len(h.run.planning.plan.shares) == 2)
+
+
 def test_a_silent_agent_uses_up_no_minutes():
     h = CoordinatorHarness(1, **IN_POOL, until={"minutes": 1.0})
     h.run.own_agents = ()

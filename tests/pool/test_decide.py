@@ -41,8 +41,15 @@ def applied(decision, devices):
     ]
 
 
-def test_a_new_job_is_measured_on_the_fastest_device_and_then_grows():
-    assert given([job(1)], pool(None, None, None)) == {1: "a"}
+def test_a_new_job_starts_on_the_idle_devices_that_should_help():
+    fast, *others = idle = pool(None, None, None)
+    assert given([job(1)], idle) == {1: "abc"}
+    assert given([job(1)], [replace(fast, flops=20.0), *others]) == {1: "a"}
+    assert given([job(1, is_script=True)], idle) == {1: "a"}
+    assert len(given([job(1, 600), job(2)], pool(1, 1, 1))[2]) == 1
+
+
+def test_a_measured_job_grows():
     assert given([job(1, 600)], pool(1, None, None)) == {1: "abc"}
 
 
@@ -73,7 +80,7 @@ def test_an_idle_agent_is_reclaimed_but_can_replace_the_preferred_one():
 
 
 def test_a_job_that_is_still_starting_moves_to_a_much_faster_idle_device():
-    assert given([job(1)], pool(None, None, 1, assigned_s=5)) == {1: "a"}
+    assert given([job(1, max_devices=1)], pool(None, None, 1, assigned_s=5)) == {1: "a"}
 
 
 def test_a_slow_start_on_a_slow_device_does_not_keep_a_job_there():
@@ -116,7 +123,7 @@ def test_an_urgent_job_gets_the_fastest_device_of_a_full_pool():
 
 def test_measurements_of_other_jobs_correct_the_flops():
     witness = job(1, 60, {"solo_per_s": {"a": 1.0, "b": 2.0, "c": 9.0}}, min_devices=4)
-    assert given([witness, job(2)], pool(None, None, None))[2] == "c"
+    assert given([witness, job(2, max_devices=1)], pool(None, None, None))[2] == "c"
 
 
 @pytest.mark.parametrize("measured", [{}, {"steps": 5}, {"can_resume": True}])
@@ -141,7 +148,7 @@ def test_real_ranks_start_and_stop_as_a_whole():
     ranks = job(1, 600, {"can_resume": True}, is_script=True, is_rigid=True, min_devices=2)
     assert given([ranks], pool(None, None, None)) == {1: "ab"}
     assert given([replace(ranks, max_devices=5)], pool(None, None, None)) == {1: "abc"}
-    assert given([ranks, job(2, priority=1)], pool(1, 1)) == {1: "", 2: "a"}
+    assert given([ranks, job(2, priority=1)], pool(1, 1)) == {1: "", 2: "ab"}
 
 
 def test_a_split_model_keeps_the_memory_that_it_needs():

@@ -149,12 +149,19 @@ def probe_devices(run: Run) -> Steps:
             missing,
         )
 
+    def can_others_join_later() -> bool:
+        """Return whether a pool's job lacks only optional agents that still build the task."""
+        has_enough = len(members) - len(missing()) >= run.num_agents
+        return (
+            run.job.agents.in_pool and has_enough and not any(members[n].ready for n in missing())
+        )
+
     yield wait_for_all(unless=lambda: len(missing()) < len(members))
     until_s = run.now_s + PROBE_GRACE_S
     yield wait_for_all(unless=lambda: run.now_s >= until_s)
-    for name in missing():
+    for name in () if can_others_join_later() else missing():
         run.outbox.send(name, messages.EndProbe())
-    yield wait_for_all(unless=lambda: False)
+    yield wait_for_all(unless=can_others_join_later)
     if not members:
         run.is_model_lost = run.job.agents.in_pool  # It starts again, and waits for other agents.
         raise TrainingError(

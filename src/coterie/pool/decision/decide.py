@@ -19,6 +19,7 @@ PATIENCE_S = 3600.0  # after which the oldest job gets a turn; later jobs wait l
 TURN_S = 300.0
 PRIORITY_WEIGHT = 10.0  # by which a job's speed counts more than that of the next lower priority
 MIN_SPEEDUP = 0.02  # for which a job gets another device
+MIN_GUESSED_SPEEDUP = 0.1  # the same for a job that has not been measured
 MARGIN = 1.25  # by which an advantage must exceed a loss, since both are estimates
 MAX_HORIZON_S = 3600.0  # within which a move must pay
 MAX_MOVES = 8  # that are compared in full for a device that is in use
@@ -360,7 +361,7 @@ class _Division:
                 continue
             speed = job.speeds[name]
             surplus = self.weights[job] - price
-            may_add = len(names) < job.max_devices
+            may_add = len(names) < job.max_devices and self._is_worth_trying(name, job)
             if may_add and (can_spare or (holder and self._yields(holder, job, name))):
                 moves.append(Move(surplus * speed * job.gain(name), job))
             slowest = min(names, key=job.speeds.__getitem__)
@@ -372,6 +373,14 @@ class _Division:
         if holder is not None:
             moves = sorted(moves, key=lambda move: -move.estimated_gain)[:MAX_MOVES]
         return moves
+
+    def _is_worth_trying(self, name: str, job: Forecast) -> bool:
+        """Return False if a new job would take a device from another job, or gain little by it."""
+        if job.is_measured or job.is_rigid:
+            return True
+        names = self.given[job]
+        is_faster = job.rate([*names, name]) >= job.rate(names) * (1 + MIN_GUESSED_SPEEDUP)
+        return is_faster and name not in self.holders
 
     def _value_of_move(self, name: str, job: Forecast, returned: str) -> float:
         """Return the weighted work that is gained if a job takes a device, and may return one."""

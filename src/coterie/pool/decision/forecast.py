@@ -75,7 +75,7 @@ class Forecast:
             wanted = job.measured.replicas
         elif self.is_rigid:
             wanted = job.max_devices or 0
-        elif self.is_measured and self.can_resume:
+        elif self.can_resume:
             # A job grows in stages, because its gain is known only for about its present size.
             wanted = 2 * max(1, len(job.measured.timed_on)) + 1
         else:
