@@ -7,17 +7,26 @@ kernels that produce and use their values. Devices other than CUDA's get blockin
 
 from __future__ import annotations
 
-from collections import defaultdict
+import math
+import weakref
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
+
+from coterie.machine.dependencies.torch_import import LARGE_BLOCK_BYTES
 
 # PyTorch keeps pinned memory for reuse, and a wait costs little next to a copy of this size.
 MAX_PINNED_BYTES = 64 << 20
+MIN_REUSED_BYTES = 4 << 20
+MAX_SPARE_BUFFERS = 4
+
+_spare_buffers: deque[NDArray[np.uint8]] = deque(maxlen=MAX_SPARE_BUFFERS)
 
 
 class HostCopy(NamedTuple):
@@ -83,10 +92,28 @@ def stack_for(device: torch.device, samples: Sequence[Tensor]) -> Tensor:
         with suppress(RuntimeError), torch.cuda.device(device):
             stacked = torch.empty(shape, dtype=torch.uint8, pin_memory=True)
     if stacked is None:
-        stacked = torch.empty(shape, dtype=torch.uint8)
+        stacked = _empty_bytes(shape)
     # Unlike torch, NumPy starts no threads that would compete with those of the model.
     np.stack([sample.numpy() for sample in samples], out=stacked.numpy())
     return stacked
+
+
+def _empty_bytes(shape: tuple[int, ...]) -> Tensor:
+    """Return an uninitialised tensor, if possible in the memory of a batch that has been freed.
+
+    glibc has a heap for each thread, and each of them would keep several freed batches.
+    """
+    num_bytes = math.prod(shape)
+    if not MIN_REUSED_BYTES <= num_bytes <= LARGE_BLOCK_BYTES:
+        return torch.empty(shape, dtype=torch.uint8)
+    try:
+        while len(buffer := _spare_buffers.pop()) < num_bytes:
+            continue
+    except IndexError:
+        buffer = np.empty(num_bytes, np.uint8)
+    view = buffer[:num_bytes].reshape(shape)
+    weakref.finalize(view, _spare_buffers.append, buffer)  # The tensor's storage holds the view.
+    return torch.from_numpy(view)
 
 
 def hand_over(tensor: Tensor, device: torch.device) -> Tensor:
