@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 from coterie.config.engine import Engine
 from coterie.errors import CoterieError
-from coterie.machine.files.file_stamp import file_stamp
 from coterie.machine.network.addresses import (
     MAX_PORT,
     dial,
@@ -22,6 +21,7 @@ from coterie.machine.processes.fork_client import ForkedProcess, ForkServer
 from coterie.pool import job_process
 from coterie.pool.decision.inputs import Measurements
 from coterie.pool.decision.run_watch import RunWatch
+from coterie.pool.file_stamp import file_stamp
 from coterie.pool.moves import Start
 from coterie.pool.queue import Entry, Queue
 from coterie.transport.control.admission import RUN_KEY_FILE
