@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import make_parser, print_table
+from coterie.config.job import Agents
 from coterie.launch.demos import demo
 from coterie.launch.start.choose_trainer import launch
 from coterie.runs.log.event_log import read
@@ -20,7 +21,9 @@ FIGURES = ("accuracy", "ideal_fraction", "vs_equal", "pause_s", "samples_lost", 
 
 
 def once(seed: int, runs: Path) -> dict[str, Any]:
-    job = demo.job(f"unequal-{seed}").model_copy(update={"seed": seed})
+    agents = Agents(speeds=[4, 2, 1])
+    changes = {"seed": seed, "agents": agents, "baselines": ["solo", "equal"]}
+    job = demo.job(f"unequal-{seed}").model_copy(update=changes)
     result = launch(job, runs, None, lambda event: None)
     events = read(result.folder / "events.jsonl")
     errors = [abs(event["error"]) for event in events if event["kind"] == "outcome"]

@@ -17,7 +17,7 @@ REHEARSED = {
     "agents",
     "shares",
     "ideal_fraction",
-    "vs_equal",
+    "speed_up",
     "kills_survived",
     "rejoined",
     "samples_lost",
@@ -57,9 +57,9 @@ def test_faster_agents_get_larger_shares(finished: Any) -> None:
     assert shares["agent-0"] > shares["agent-1"] > shares.get("agent-2", 0)
 
 
-def test_both_arms_of_the_comparison_were_run(finished: Any, shared_desk: Any) -> None:
+def test_no_time_is_spent_on_baselines(finished: Any, shared_desk: Any) -> None:
     arms = {event["arm"] for event in shared_desk.events() if event["kind"] == "window"}
-    assert arms == {"solo", "equal"}
+    assert not arms
 
 
 def test_a_killed_member_is_logged_as_lost_rejoined_and_healed(
@@ -80,7 +80,7 @@ def test_explain_shows_predictions_and_outcomes(finished: Any, shared_desk: Any)
     assert decisions[0]["cause"] == "first plan"
     assert decisions[0]["rejected"]
     outcomes = [decision["outcome"] for decision in decisions if decision["outcome"]]
-    # On a slow machine the comparisons leave no plan enough rounds for an outcome.
+    # On a slow machine a plan may have too few rounds for an outcome.
     logged = {event["decision"] for event in shared_desk.events() if event["kind"] == "outcome"}
     assert {decision["number"] for decision in decisions if decision["outcome"]} == logged
     for outcome in outcomes:

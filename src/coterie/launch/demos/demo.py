@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 from coterie.config.job import Agents, CallableRef, Drill, Job, TaskSpec
 
 LEARNING_RATE = 0.002
 WIDTH = 64
 BATCH = 256
-SPEEDS = (4.0, 2.0, 1.0)
+SPEEDS = (4.0, 3.0, 2.0)
 MINUTES = 0.9
-BASELINES: tuple[Literal["solo", "equal"], ...] = ("solo", "equal")
 KILLED_AGENT = "agent-1"
 KILLED_AT_FRACTION = 0.3  # of the run
 CHECKPOINT_EVERY_S = 15.0
@@ -22,7 +19,7 @@ def job(run_name: str) -> Job:
     """Build the job of `coterie demo`.
 
     >>> job("demo-1").agents.speeds
-    [4.0, 2.0, 1.0]
+    [4.0, 3.0, 2.0]
     """
     return Job(
         name=run_name,
@@ -39,6 +36,5 @@ def job(run_name: str) -> Job:
         agents=Agents(local=len(SPEEDS), speeds=list(SPEEDS)),
         checkpoint_every_s=CHECKPOINT_EVERY_S,
         score_every=SCORE_EVERY,
-        baselines=list(BASELINES),
         drill=Drill(kill=KILLED_AGENT, at=KILLED_AT_FRACTION),
     )
