@@ -59,11 +59,16 @@ def parse_arguments() -> argparse.Namespace:
     add("--images", type=int, default=20_000, help="of the goals on one host")
     add("--group-images", type=int, default=5_000, help="of the goals on four hosts")
     add("--group-slowdown", type=float, default=8.0, help="of their accelerators and links")
-    add("--group-strategy", default="local-sgd(8)", help="their local steps")
+    add(
+        "--group-strategy",
+        default="chain(Timed(8), Reduce(), Outer(1.0))",
+        help="their local steps",
+    )
     add = parser.add_argument_group("cells").add_argument
     add("--cells", nargs="+", type=parse_cells, metavar="CELL")
     add("--samples", type=int, help="in the training set; the default depends on the shape")
     add("--speeds", type=float, nargs="+", default=[1.0], help="of the accelerators in turn")
+    add("--shrink", type=int, default=1, help="divide the parameters and the links' rate by this")
     add("--round-trip-ms", type=float, default=0.0, help="between two hosts")
     args = parser.parse_args()
     if "memory" in args.rows and args.images < (least := 10 * SHAPES["photos"].batch):
@@ -80,7 +85,7 @@ def chosen_cells(args: argparse.Namespace) -> list[tuple[str | None, Cell]]:
     for shape, side, hosts, mbit in (each for expanded in args.cells for each in expanded):
         num_train = args.samples or SHAPES[shape].num_train
         cell = Cell(shape, side, hosts, num_train, args.epochs, mbit, **options)
-        cells.append((None, replace(cell, speeds=tuple(args.speeds))))
+        cells.append((None, replace(cell, speeds=tuple(args.speeds), shrink=args.shrink)))
     return cells
 
 

@@ -154,7 +154,10 @@ def cluster(cell: Cell, setup: Setup, folder: Path) -> Iterator[Cluster]:
     if why := why_not_isolated():
         raise SystemExit(f"This machine cannot emulate hosts ({why}). Run as root on Linux.")
     delay_s = cell.slowdown * cell.round_trip_ms / 4000
-    hosts = [Host(name, mbit=cell.mbit / cell.slowdown, delay_s=delay_s) for name in cell.names]
+    hosts = [
+        Host(name, mbit=cell.mbit / cell.slowdown / cell.shrink, delay_s=delay_s)
+        for name in cell.names
+    ]
     machines: dict[str, Machine] = {}
     with ExitStack() as after, (isolated_bed if delay_s else testbed)(hosts) as bed:
         for name in () if delay_s else cell.names:

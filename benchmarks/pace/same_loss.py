@@ -105,7 +105,6 @@ def train(job: Job, cluster: Cluster) -> Row:
         exit_code, summary = simulate(job, cluster, Path(runs), events.append)
     if exit_code:
         raise SystemExit(summary.get("error") or "The simulation was stopped. Run it again.")
-    # A simulated evaluation costs a quarter of an epoch, which would distort the comparison.
     scores = select(events, kind="scores")
     curve = [(e["time_s"] - e["seconds"], e["metrics"]["test_loss"]) for e in scores]
     run_s, loss = curve[-1]

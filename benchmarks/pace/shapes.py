@@ -78,6 +78,7 @@ class Cell:
     has_emulated_gpu: bool = False
     is_prepared: bool = False  # whether hosts with the photos have decoded them in an earlier run
     seed: int = 0
+    shrink: int = 1  # divides the parameters and the links' rate, so an exchange needs less CPU
 
     @classmethod
     def from_json(cls, text: str) -> Cell:

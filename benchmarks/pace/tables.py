@@ -120,6 +120,8 @@ def label(row: Row) -> str:
         parts.append("speeds " + " : ".join(f"{each:g}" for each in row["speeds"]))
     if row["slowdown"] != 1:
         parts.append(f"slowed {row['slowdown']:g} times")
+    if row.get("shrink", 1) != 1:
+        parts.append(f"shrunk {row['shrink']} times")
     return ", ".join([*parts, *row["settings"]])
 
 

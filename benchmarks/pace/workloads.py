@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -75,7 +76,9 @@ class Paced(nn.Module):
         self.number = os.getpid() * 1000 + next(_model_numbers)  # Probes train other models.
         self.copies_inputs = copies_inputs
         self.training_s = 0.0
-        self.weights = nn.ParameterList(2 + torch.rand(size) for size in self.shape.tensors)
+        sizes = self.shape.tensors[:: this_cell().shrink]
+        scale = sum(self.shape.tensors) / this_cell().shrink / max(1, sum(sizes))
+        self.weights = nn.ParameterList(2 + torch.rand(math.ceil(scale * size)) for size in sizes)
         self.gradients = [each.detach() - 2 for each in self.weights]
         self.network = _small_network() if self.shape.is_real else None
 
@@ -197,7 +200,9 @@ class SparseAdam(torch.optim.Optimizer):
                 state.update(exp_avg=each + 1, exp_avg_sq=each + 2)
             self._views += [values.detach().view(-1)[::4096] for values in (each, *state.values())]
         self._viewed = self.state[params[-1]]["exp_avg"]
-        moved_bytes = device.OPTIMIZER_BYTES * sum(each.numel() for each in params)
+        moved_bytes = (
+            device.OPTIMIZER_BYTES * this_cell().shrink * sum(each.numel() for each in params)
+        )
         self._work_s = moved_bytes / device.MEMORY_BYTES_PER_S
 
 

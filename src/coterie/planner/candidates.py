@@ -18,6 +18,7 @@ from itertools import islice, product
 from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.planner.cost.goodput import solo_samples_per_s
 from coterie.planner.cost.local_progress import outer_step
+from coterie.planner.cost.timed_rounds import max_total_batch
 from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
 from coterie.sync import recipes
 from coterie.sync.codecs import ChunkTopK, ErrorFeedback, Int4, Int8
@@ -86,14 +87,20 @@ def _strategies_for(world: World, step_counts: tuple[int, ...]) -> tuple[Strateg
         needs_server=bool(world.cut_off) or _server_saves_time(world),
     )
     if world.allows_timed and len(world.devices) > 1:
-        return fixed + _timed_strategies(world.batch)
+        return fixed + _timed_strategies(_own_batches(world))
     return fixed
 
 
+def _own_batches(world: World) -> tuple[int, ...]:
+    """Return some fractions of the job's batch, and the largest size that all agents can have."""
+    for_all = int(min(world.batch, max_total_batch(world) / len(world.devices)))
+    sizes = {world.batch // 4, world.batch // 2, world.batch, for_all}
+    return tuple(size for size in sorted(sizes) if size >= MIN_MEMBER_SAMPLES)
+
+
 @lru_cache(maxsize=16)
-def _timed_strategies(batch: int) -> tuple[Strategy, ...]:
+def _timed_strategies(own_batches: tuple[int, ...]) -> tuple[Strategy, ...]:
     """List timed rounds, longest first: an exchange may stretch short ones to the same length."""
-    own_batches = [batch // part for part in (4, 2, 1) if batch // part >= MIN_MEMBER_SAMPLES]
     packs: list[tuple[Transform, ...]] = [(), *((codec,) for codec in CODECS), (SPARSE_CODEC,)]
     strategies = []
     for num_steps, pack in product(TIMED_STEP_COUNTS, packs):

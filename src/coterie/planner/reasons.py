@@ -298,6 +298,15 @@ def _best_of_each_kind(priced: Iterable[PricedStrategy]) -> list[PricedStrategy]
     return list(best_by_kind.values())
 
 
+def _timed_on_most_members(
+    feasible: Sequence[PricedStrategy], chosen: PricedStrategy
+) -> PricedStrategy | None:
+    if not chosen.profile.strategy.is_timed:
+        return None
+    timed = [each for each in feasible if each.profile.strategy.is_timed]
+    return max(timed, key=lambda each: (len(each.members), each.option.goodput_per_s))
+
+
 def _neighbours(feasible: Sequence[PricedStrategy], chosen: PricedStrategy) -> list[PricedStrategy]:
     neighbours = (
         averaging_every_step(feasible, chosen),
@@ -305,6 +314,7 @@ def _neighbours(feasible: Sequence[PricedStrategy], chosen: PricedStrategy) -> l
         with_more_local_steps(feasible, chosen),
         best_single_device(feasible),
         with_more_members(feasible, chosen),
+        _timed_on_most_members(feasible, chosen),
     )
     return [each for each in neighbours if each is not None]
 

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 from coterie.agents.group import queued_steps, step, timed_exchange
 from coterie.agents.runtime import effects
-from coterie.coordinator.rounds import receive_files
+from coterie.coordinator.rounds import fill_queues, receive_files
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
 from coterie.leases import count_positions
@@ -29,10 +29,11 @@ from coterie.tasks.reinforcement import DQN, PPO
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.snapshot import Snapshot
-from coterie.world import Link
+from coterie.world import Device, Link
 from tests.support.refusals import refusal
 from tests.support.simulate import simulate
 from tests.support.timed_rounds import (
+    BATCH,
     NUM_TRAIN,
     TIMED,
     Counter,
@@ -298,19 +299,35 @@ def test_agents_hardly_wait_beside_a_competing_program():
     assert timed < 0.03 < 0.1 < fixed
 
 
-@pytest.mark.parametrize(
-    ("fluctuates", "given", "is_chosen"),
-    [(True, {}, True), (False, {}, False), (True, {"exact": True}, False)],
-)
-def test_auto_chooses_timed_rounds_only_if_speeds_fluctuate(
-    monkeypatch, fluctuates, given, is_chosen
-):
-    # The run starts with fixed rounds, as it does if they are short.
-    monkeypatch.setattr("coterie.coordinator.decisions.preferences.MIN_TIMED_START_ROUND_S", 1e9)
-    faults = competing(0, 30) if fluctuates else ()
-    result = simulate(timed_job(strategy="auto", **given), counting(), world("ab", 0.02), faults)
+@pytest.mark.parametrize(("given", "is_chosen"), [({}, True), ({"exact": True}, False)])
+def test_auto_takes_local_steps_in_timed_rounds(given, is_chosen):
+    result = simulate(timed_job(strategy="auto", **given), counting(), world("ab", 0.05))
     assert ("Timed" in result.summary["strategy"]) == is_chosen
     assert audit(result.events).is_exact
+
+
+def test_auto_raises_its_outer_momentum_and_ends_with_a_plain_average(monkeypatch):
+    monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
+    links = world("ab", 0.02)
+    gpus = replace(links, devices=tuple(Device(name, 0.1, 0.001) for name in "ab"))
+    result = simulate(timed_job(strategy="auto", until={"epochs": 8}), counting(), gpus)
+    assert result.summary["shares"] == {"a": BATCH, "b": BATCH}
+    momenta = [parse(event["strategy"]).momentum for event in of_kind(result, "block")]
+    assert momenta[-1] == 0 < momenta[0] < 0.2 < max(momenta) <= 0.5
+    assert len({each.digest() for each in final_workers(result)}) == 1
+    assert "held-out loss" in of_kind(result, "note")[0]["text"]
+
+
+def test_an_agent_with_an_empty_queue_continues_during_an_exchange(step_times, monkeypatch):
+    num_wanted = fill_queues._num_wanted
+
+    def hesitating(run, *arguments):
+        return 0.0 if 5 < run.now_s < 7 else num_wanted(run, *arguments)
+
+    monkeypatch.setattr(fill_queues, "_num_wanted", hesitating)
+    slow = world("ab").with_links((Link("a", "b", 0.0, 200.0),))
+    simulate(timed_job(until={"epochs": 2}), counting(), slow)
+    assert any(7 <= began_s < 8 for began_s, _ in step_times["a"])
 
 
 @pytest.mark.parametrize("seed", seeds(0, 40))

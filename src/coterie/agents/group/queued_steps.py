@@ -13,6 +13,8 @@ from coterie.errors import Aborted, NonFiniteError
 from coterie.transport.control.timed_messages import EndRound, KeepChunks, QueuedLease
 
 T = TypeVar("T")
+# A lease that follows the end of a round may belong to an epoch that the round lacks.
+TAKE_LEASES = effects.TakeMessages(QueuedLease, before=EndRound)
 
 
 def next_order(member: GroupMember) -> EffectGenerator[Any]:
@@ -42,12 +44,12 @@ def beside_steps(member: GroupMember, work: EffectGenerator[T]) -> EffectGenerat
     handle = yield effects.StartCollective(work)
     try:
         while not (yield effects.PollCollective(handle)):
-            # A lease that follows the end of a round may belong to an epoch that the round lacks.
-            for lease in (yield effects.TakeMessages(QueuedLease, before=EndRound)):
+            for lease in (yield TAKE_LEASES):
                 queue.add(lease)
-            if not queue.can_step:
-                break
-            yield from _take_step(member, queue)
+            if queue.can_step:
+                yield from _take_step(member, queue)
+            else:
+                yield effects.AwaitCollective(handle, unless=TAKE_LEASES)
         return cast("T", (yield effects.FinishCollective(handle)))
     except Exception:
         yield effects.AbandonCollective(handle)

@@ -184,6 +184,14 @@ class PollCollective(WorkerEffect):
 
 
 @dataclass(frozen=True)
+class AwaitCollective(WorkerEffect):
+    """Wait until a background collective ends or is aborted, or `unless` would return a message."""
+
+    handle: Any
+    unless: TakeMessages
+
+
+@dataclass(frozen=True)
 class FinishCollective(WorkerEffect):
     """Wait for a collective in the background, and return its result."""
 

@@ -17,7 +17,7 @@ from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
 from coterie.machine.compute.torch_device import best_device, device_time_s
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import host_of, peer_endpoint, time_dials
-from coterie.transport.control.channel import ControlClient, Inbox
+from coterie.transport.control.channel import ControlClient, Inbox, messages_before
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import (
     Membership,
@@ -269,6 +269,8 @@ class AgentEffectExecutor:
                 return BackgroundCollective(collective, self._transports, self._client.inbox)
             case effects.FinishCollective(handle):
                 return handle.finish()
+            case effects.AwaitCollective(handle, unless):
+                return handle.wait(unless)
             case effects.PollCollective(handle):
                 return handle is not None and handle.ended_s is not None
             case effects.RunPipeline():
@@ -418,6 +420,15 @@ class BackgroundCollective:
     def leave(self) -> None:
         """Stop taking part in the collective."""
         self._is_abandoned = True
+
+    def wait(self, unless: effects.TakeMessages) -> None:
+        """Wait for the end of the collective, an urgent message or one of these messages."""
+
+        def can_continue() -> bool:
+            found = messages_before(self._inbox.waiting(), unless.kind, unless.before)
+            return bool(found) or self.ended_s is not None
+
+        self._inbox.wait(can_continue)
 
     def finish(self) -> Any:
         """Wait for the result and return it, or raise Aborted if the collective was aborted."""

@@ -380,11 +380,16 @@ def _changed_sync_s(run: Run) -> float | None:
     return fmean(syncs_s) if has_jumped else None
 
 
-def doubt_links_if_slow(run: Run, exchange_s: float) -> None:
-    """Have the links measured again if a timed exchange has unexpectedly outlasted its round."""
+def record_exchange(run: Run, exchange_s: float) -> None:
+    """Record a timed exchange, and doubt the links if it has suddenly outlasted its round."""
+    queues = run.progress.queues
     plan = run.planning.plan
-    if plan is not None and not run.planning.requested_strategy:
-        run.measurements.has_doubtful_links = exchange_s > 2 * plan.round_s
+    version = run.membership.group.version
+    is_comparable = queues.exchange_version == version and not run.planning.requested_strategy
+    if is_comparable and plan is not None and exchange_s > 2 * max(plan.round_s, queues.exchange_s):
+        run.measurements.has_doubtful_links = True
+    queues.exchange_s = exchange_s
+    queues.exchange_version = version
 
 
 def _can_judge_sync_cost(run: Run, strategy: Strategy) -> bool:

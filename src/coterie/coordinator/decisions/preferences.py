@@ -18,6 +18,7 @@ from coterie.types import Layout
 from coterie.world import Decision, Option, World
 
 MIN_CHANGE_GAIN = 0.05  # relative goodput that a change of strategy or agents must gain
+MIN_DROPPING_GAIN, MIN_ADDED_SPEED = 0.2, 0.02  # see `prefer_all_timed`
 UNMEASURED_SYNC_FACTOR = 1.5  # safety factor until a synchronisation is measured
 
 
@@ -39,6 +40,27 @@ def refine_first_decision(
         if cautious_goodput_per_s(each.chosen) >= (1 + MIN_CHANGE_GAIN) * best_solo.goodput_per_s:
             return each
     return _choose_instead(decision, best_solo)
+
+
+def prefer_all_timed(decision: Decision) -> Decision:
+    """Keep all agents in timed rounds if they add speed, unless fewer are predicted to gain much.
+
+    One bad probe makes a link look slow, and under timed rounds a slow link stops nobody.
+    """
+    best = decision.chosen
+    with_all = [
+        option
+        for option in decision.rejected
+        if len(option.shares) == len(decision.world.devices) > len(best.shares) > 1
+        and parse(option.strategy).is_timed
+        and not option.refused
+        and option.throughput_per_s > (1 + MIN_ADDED_SPEED) * best.throughput_per_s
+        and (1 + MIN_DROPPING_GAIN) * option.goodput_per_s > best.goodput_per_s
+    ]
+    if not (with_all and parse(best.strategy).is_timed):
+        return decision
+    other = max(with_all, key=lambda option: option.goodput_per_s)
+    return _choose_instead(decision, other, MIN_DROPPING_GAIN)
 
 
 def cautious_goodput_per_s(option: Option) -> float:
@@ -97,19 +119,21 @@ def _is_usable(option: Option, layout: Layout, world: World) -> bool:
     return does_server_help or profile.exchange.transport == "peer-to-peer"
 
 
-def _choose_instead(decision: Decision, other: Option) -> Decision:
+def _choose_instead(
+    decision: Decision, other: Option, min_gain: float = MIN_CHANGE_GAIN
+) -> Decision:
     """Switch a decision to another option, and explain that the best one is hardly better."""
     best = decision.chosen
     if other == best:
         return decision
     gain = best.goodput_per_s / other.goodput_per_s - 1
     doubt = ""
-    if gain >= MIN_CHANGE_GAIN:
+    if gain >= min_gain:
         doubt = ", which would shrink if synchronising is slower than predicted"
     reason = (
         f"{other.strategy} on {format_names(other.shares)} is chosen. {best.strategy} on "
         f"{format_names(best.shares)} is predicted to gain {gain:.1%}{doubt}, and a change must "
-        f"gain at least {MIN_CHANGE_GAIN:.0%}."
+        f"gain at least {min_gain:.0%}."
     )
     rest = tuple(option for option in decision.rejected if option != other)
     reasons = reason, _speed_reason(other)

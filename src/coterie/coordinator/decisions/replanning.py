@@ -21,6 +21,7 @@ from coterie.coordinator.decisions.prediction_errors import record_prediction_er
 from coterie.coordinator.decisions.preferences import (
     MIN_CHANGE_GAIN,
     cautious_goodput_per_s,
+    prefer_all_timed,
     prefer_current,
     refine_first_decision,
 )
@@ -148,6 +149,7 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
         _check_allows_exact(run)
         return decide_exactly(world, run.layout, number, cause)
     best = choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)
+    best = prefer_all_timed(best)
     is_still_exact = not (run.planning.is_approximate or _optimizer_needs(run)[0])
     return prefer_exact(best, run.layout) if run.job.script and is_still_exact else best
 

@@ -347,8 +347,8 @@ def _saving_members(run: Run, sender: str) -> list[str]:
     is_free = run.job.strategy == "auto" and not (run.job.script or run.planning.is_asynchronous)
     differs = strategy and strategy.has_local_steps and strategy.worker_grouping is None
     is_shared = differs and strategy and strategy.exchange.has_consensus
-    if is_plain and is_free and is_shared and run.is_local(sender) and has_large_state(run):
-        return [*filter(run.is_local, members)]
+    if is_plain and is_free and is_shared and has_large_state(run):
+        return [name for name in members if name == sender or run.is_local(name)]
     return [*members]
 
 

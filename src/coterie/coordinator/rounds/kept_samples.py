@@ -217,8 +217,9 @@ def positions_for(
     if name in keepers:
         held = run.membership.members[name].arrival.held
         arrived = [chunk for chunk in ledger.kept_chunks[name] if chunk in held]
-        is_arriving = _lacks_chunks(run, name) and len(keepers) < len(queues.by_agent)
-        for epoch in (first, first + 1):
+        has_source = len(keepers) < len(queues.by_agent)  # It trains whatever the others leave.
+        is_arriving = has_source and _lacks_chunks(run, name)
+        for epoch in (first, first + 1) if has_source else (first,):
             positions = positions_of(arrived, epoch)
             if count_positions(positions) >= queues.shares[name]:
                 return epoch, tuple(sorted(positions))

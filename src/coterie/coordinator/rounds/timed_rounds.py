@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from coterie.coordinator.decisions.measurements import doubt_links_if_slow
+from coterie.coordinator.decisions.measurements import record_exchange
 from coterie.coordinator.decisions.replanning import announce_approximation
 from coterie.coordinator.rounds.compare_weights import (
     is_check_due,
@@ -168,10 +168,9 @@ def end_round(run: Run, is_last: bool = False) -> Steps:
     if not run.is_epoch_end_awaited:  # The next epoch would begin without the evaluation.
         progress.ledger.finalize()  # Every agent holds the round, so no failure can undo it.
         log_final(run)
-    queues.exchange_s = min(report.background_s for report in queues.reports.values())
+    record_exchange(run, min(report.background_s for report in queues.reports.values()))
     if queues.num_waiting and not is_last:  # Otherwise no steps have hidden the exchange.
         queues.pause_s = min(report.exchange_s for report in queues.reports.values())
-    doubt_links_if_slow(run, queues.exchange_s)
     ended = [name for name, queue in queues.by_agent.items() if is_last or queue.is_closed]
     close_queues(run, ended)
 

@@ -62,6 +62,7 @@ class Queues:
         self.reports: dict[str, RoundReport] = {}  # of the newest round
         self.exchange_s = 0.0  # the duration of the last exchange, on the agent that came last
         self.pause_s = 0.0  # for which it has stopped that agent's steps
+        self.exchange_version = 0  # of the group that has made that exchange
         self._unleased: dict[int, tuple[Span, ...]] = {}
 
     @property

@@ -29,7 +29,9 @@ class AgentCoroutine:
     """A running generator of effects: an agent's main loop, or a background synchronisation."""
 
     generator: Generator[Any, Any, Any]
-    waits_for: Literal["", "message", "data", "collective", "result", "background sync"] = ""
+    waits_for: Literal[
+        "", "message", "data", "collective", "result", "background sync", "either"
+    ] = ""
     schedule_version: int = 0  # events that were scheduled for an earlier version are ignored
     channel: str = ""  # the channel that it waits on
     result: Any = None  # once it is done
@@ -61,7 +63,7 @@ class SimulatedAgent:
     @property
     def is_waiting(self) -> bool:
         """Whether it only waits for other machines."""
-        waits = ("message", "data", "collective", "background sync")
+        waits = ("message", "data", "collective", "background sync", "either")
         return all(each.waits_for in waits or each.is_done for each in self.coroutines)
 
     @property

@@ -127,6 +127,8 @@ class EffectEngine(VirtualTimeEngine):
         if agent.main_coroutine is not None and agent.main_coroutine.waits_for == "background sync":
             agent.background_sync = None
             self._resume(name, agent.main_coroutine, result)
+        elif agent.main_coroutine is not None and agent.main_coroutine.waits_for == "either":
+            self._resume(name, agent.main_coroutine, None)
 
     def _perform_effect(
         self, name: str, agent: SimulatedAgent, coroutine: AgentCoroutine, effect: Any
@@ -197,6 +199,9 @@ class EffectEngine(VirtualTimeEngine):
                 return background_sync
             case effects.PollCollective(handle):
                 return handle is not None and handle.is_done
+            case effects.AwaitCollective():
+                coroutine.waits_for = "either"  # the background sync or a message
+                return PENDING
             case effects.FinishCollective(handle):
                 coroutine.waits_for = "background sync"
                 return handle.result if handle.is_done else PENDING

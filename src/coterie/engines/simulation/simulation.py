@@ -158,6 +158,8 @@ class Simulation(EffectEngine):
         agent.inbox.append(message)
         if agent.main_coroutine.waits_for == "message":
             self._resume(name, agent.main_coroutine, agent.inbox.popleft())
+        elif agent.main_coroutine.waits_for == "either":
+            self._resume(name, agent.main_coroutine, None)
         elif getattr(message, "at_once", False):
             self._transport.withdraw(name)
             for coroutine in agent.coroutines:

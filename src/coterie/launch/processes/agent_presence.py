@@ -35,6 +35,7 @@ WAITS = (
     | effects.SendTensor
     | effects.ReceiveBytes
     | effects.FormGroup
+    | effects.AwaitCollective
     | effects.FinishCollective
     | CollectiveOp
 )

@@ -40,7 +40,7 @@ MIN_ROUND_S = 0.1  # The coordinator takes part in every round.
 MIN_ROUND_DELAYS = 3.0  # A result that is late by most of a round costs much progress.
 NUM_TALLIES = 2  # which precede the updates
 MIN_ROUNDS = 10  # of a run for which `auto` considers timed rounds
-MAX_DILUTION = 2.0  # Beyond this, larger batches may save time, but end with a much higher loss.
+MIN_LOCAL_STEPS = 400  # Batches that leave an agent fewer steps end with a much higher loss.
 
 
 class _Round(NamedTuple):
@@ -89,7 +89,16 @@ def suits_run(profile: StrategyProfile, cohort: Cohort) -> bool:
         return False
     if not profile.strategy.own_batch:
         return True
-    return cohort.batch > cohort.world.batch and one.dilution <= MAX_DILUTION
+    return cohort.world.batch < cohort.batch <= max_total_batch(cohort.world)
+
+
+def max_total_batch(world: World) -> float:
+    """Return the largest sum of the agents' batch sizes that `auto` considers."""
+    return world.batch * _run_steps(world) / MIN_LOCAL_STEPS
+
+
+def _run_steps(world: World) -> float:
+    return world.num_steps or ASSUMED_EPOCHS * world.num_train / world.batch
 
 
 def _predict_round(profile: StrategyProfile, cohort: Cohort) -> _Round:
@@ -103,7 +112,7 @@ def _predict_round(profile: StrategyProfile, cohort: Cohort) -> _Round:
     delay_s = cpu_s + transfer_s + cohort.step_s
     compute_s = max(profile.steps_per_sync * step_s, MIN_ROUND_DELAYS * delay_s, MIN_ROUND_S)
     num_samples = compute_s * samples_per_s
-    run_steps = world.num_steps or ASSUMED_EPOCHS * world.num_train / world.batch
+    run_steps = _run_steps(world)
     num_members = max(1.0, num_effective_members(cohort.own_speeds_per_s))
     num_batches = cohort.batch / world.batch
     return _Round(

@@ -14,8 +14,9 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any
 
 import zmq
@@ -69,20 +70,21 @@ IDENTITY_VARIABLE = "COTERIE_AGENT_IDENTITY"
 _INHERITED_IDENTITY = os.environ.pop(IDENTITY_VARIABLE, "")
 
 
-def take_messages(waiting: deque[Any], kind: type, before: type) -> list[Any]:
-    """Remove and return the messages of one type, up to the first of another type.
+def messages_before(waiting: Iterable[Any], kind: type, before: type) -> list[Any]:
+    """Return the messages of one type, up to the first of another type.
 
-    >>> waiting = deque([1, "a", 2, 0.5, 3])
-    >>> take_messages(waiting, int, before=float), waiting
-    ([1, 2], deque(['a', 0.5, 3]))
+    >>> messages_before([1, "a", 2, 0.5, 3], int, before=float)
+    [1, 2]
     """
-    taken = []
-    for message in list(waiting):
-        if isinstance(message, before):
-            break
-        if isinstance(message, kind):
-            waiting.remove(message)
-            taken.append(message)
+    leading = takewhile(lambda message: not isinstance(message, before), waiting)
+    return [message for message in leading if isinstance(message, kind)]
+
+
+def take_messages(waiting: deque[Any], kind: type, before: type) -> list[Any]:
+    """Remove and return the messages that `messages_before` finds."""
+    taken = messages_before(waiting, kind, before)
+    for message in taken:
+        waiting.remove(message)
     return taken
 
 
