@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
@@ -210,17 +210,18 @@ def positions_for(
     anchor_epoch = ledger.anchor_epoch
     keepers = [n for n in queues.by_agent if n in ledger.kept_chunks and run.keeps_samples(n)]
 
-    def positions_of(chunks: Sequence[int], epoch: int) -> tuple[Span, ...]:
+    def positions_of(chunks: Iterable[int], epoch: int) -> tuple[Span, ...]:
         spans = chunk_spans(ledger.num_train, run.job.seed, epoch, anchor_epoch)
         return intersect_spans([spans[chunk] for chunk in chunks], unleased.get(epoch, ()))
 
+    def arrived_at(keeper: str) -> frozenset[int]:
+        return run.membership.members[keeper].arrival.held.intersection(ledger.kept_chunks[keeper])
+
     if name in keepers:
-        held = run.membership.members[name].arrival.held
-        arrived = [chunk for chunk in ledger.kept_chunks[name] if chunk in held]
         has_source = len(keepers) < len(queues.by_agent)  # It trains whatever the others leave.
         is_arriving = has_source and _lacks_chunks(run, name)
         for epoch in (first, first + 1) if has_source else (first,):
-            positions = positions_of(arrived, epoch)
+            positions = positions_of(arrived_at(name), epoch)
             if count_positions(positions) >= queues.shares[name]:
                 return epoch, tuple(sorted(positions))
         if is_arriving or queues.by_agent[name].num_waiting > queues.shares[name]:
@@ -230,7 +231,10 @@ def positions_for(
     positions = subtract_spans(unleased[first], [s for spans in kept.values() for s in spans])
     keepers.sort(key=lambda n: -count_positions(kept[n]) / queues.by_agent[n].samples_per_s)
     for keeper in keepers:  # The busiest agent gives up the chunks that it would reach last.
-        in_order = kept[keeper] if _lacks_chunks(run, keeper) else sorted(kept[keeper])
+        in_order = list(kept[keeper])
+        if first > anchor_epoch:  # The order of fetching would give the same batches in each epoch.
+            usable = set(positions_of(arrived_at(keeper), first))
+            in_order.sort(key=lambda span: (span not in usable, span))
         positions += tuple(reversed(in_order))
     if name in keepers:  # These samples have to cross its link.
         positions = split_spans(positions, queues.shares[name])[0]

@@ -467,7 +467,8 @@ class Block(Record, kind="block"):
     grid: int = OPTIONAL
     """The number of positions in a step if steps follow the batches of a script's loader, or 0."""
     first_step: int | None = OPTIONAL
-    """The number of steps before the block, if its rounds end by the clock."""
+    """The number of steps before a timed round. Such a round has no `spans`, because the agents
+    report them, and it has one event and one number for each epoch in progress."""
 
 
 class Committed(Record, kind="committed"):
