@@ -14,7 +14,6 @@ from coterie.agents.runtime import effects
 from coterie.agents.shared_data import data_access
 from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import Aborted, JobError
-from coterie.leases import Lease
 from coterie.tasks.building.kinds import load_task_data
 from coterie.tasks.sharing.codec import decode
 from coterie.tasks.sharing.loading import loading_with
@@ -22,6 +21,7 @@ from coterie.tasks.sharing.source import SampleSource
 from coterie.tasks.sharing.storage import ENTRY_BYTES
 from coterie.transport.control import messages
 from coterie.transport.control.channel import Inbox
+from coterie.transport.control.timed_messages import KeepChunks, QueuedLease
 from tests.support.coordinator_harness import CoordinatorHarness
 from tests.support.fetch_channel import FetchChannel
 from tests.support.shared_data import build, moved
@@ -113,14 +113,29 @@ def test_without_a_disk_the_prefetched_samples_take_half_of_the_memory(agent):
     assert agent.requests.empty()
 
 
-def test_samples_that_are_taken_over_in_a_timed_round_are_prefetched(agent):
-    order = agent.learner.sample_order
-    fields = {"term": 1, "first_round": 1, "data_epoch": 0, "every": 1, "strategy": ""}
-    block = messages.Block(spans=((24, 48),), shares={"a": 4, "pi": 4}, first_step=3, **fields)
-    agent.inbox.put(block)
-    assert agent.requests.get(timeout=60) == order.indices(0, [(36, 48)])
-    agent.execute(effects.ReviseLease(block, Lease(((44, 48), (32, 36)), 4)))
-    assert agent.requests.get(timeout=60) == order.indices(0, [(32, 36)])
+def queued_lease(number, span):
+    fields = {"queue": "1.1", "data_epoch": 0, "batch": 4, "first_step": 0, "last_step": 0}
+    return QueuedLease(number=number, spans=(span,), **fields)
+
+
+def test_each_queued_lease_is_prefetched(agent):
+    for number, span in enumerate([(36, 48), (32, 36)]):
+        agent.inbox.put(queued_lease(number, span))
+        assert agent.requests.get(timeout=60) == agent.learner.sample_order.indices(0, [span])
+
+
+def test_kept_chunks_are_fetched_after_the_queued_leases(agent):
+    order, sent = agent.learner.sample_order, queue.Queue()
+    agent.send = sent.put
+    with agent.gate:  # The second lease is still missing when the chunks are named.
+        agent.inbox.put(queued_lease(0, (36, 48)))
+        agent.requests.get(timeout=60)
+        agent.inbox.put(queued_lease(1, (32, 36)))
+        agent.inbox.put(KeepChunks(anchor_epoch=0, chunks=(9, 5)))
+    while sent.get(timeout=60).chunks[:2] != (5, 9):
+        continue
+    requested = [index for request in agent.requests.queue for index in request]
+    assert requested == order.indices(0, [(32, 36), (9, 10), (5, 6)])
 
 
 def test_waits_end_on_urgent_messages(agent):

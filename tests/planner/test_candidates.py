@@ -46,7 +46,9 @@ def test_local_steps_double_up_to_an_epoch() -> None:
     ]
     assert [s.steps_per_sync for s in plain if not s.momentum] == [1, 2, 4, 8, 16, 32, 40]
     assert [s.steps_per_sync for s in plain if s.momentum] == [2, 4, 8, 16, 32, 40]
-    assert {s.steps_per_sync for s in candidate_strategies(world(num_train=100))} == {1}
+    in_short_epochs = candidate_strategies(world(num_train=100))
+    assert {s.steps_per_sync for s in in_short_epochs if not s.is_timed} == {1}
+    assert max(s.steps_per_sync for s in in_short_epochs if s.is_timed) == 512
 
 
 @given(st.integers(1, 300), st.integers(1, 1000))

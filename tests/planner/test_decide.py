@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -41,6 +42,10 @@ def mesh(devices: Sequence[Device], bytes_per_s: float, latency_s: float = 1e-4)
     return World(tuple(devices), links, batch=128, num_train=100_000)
 
 
+def with_fixed_rounds(world: World) -> World:
+    return replace(world, allows_timed=False)
+
+
 def unequal(num: int = 3) -> list[Device]:
     return [Device(f"d{i}", 0.005, 0.0005 * 2**i, 512) for i in range(num)]
 
@@ -53,10 +58,18 @@ def steps_per_sync(decision: Decision) -> int:
     return parse(decision.chosen.strategy).steps_per_sync
 
 
+def assert_shares_make_the_batch(decision: Decision) -> None:
+    shares, batch = decision.chosen.shares.values(), decision.world.batch
+    if own_batch := parse(decision.chosen.strategy).own_batch:
+        assert max(shares) <= own_batch <= batch < sum(shares)
+    else:
+        assert sum(shares) == batch
+
+
 def test_members_may_synchronise_once_an_epoch():
     world = replace(mesh(unequal(), 1e8), num_train=128 * 12)
     assert recipes.local_sgd(8) in candidate_strategies(world)
-    assert steps_per_sync(choose(world)) == 12
+    assert steps_per_sync(choose(with_fixed_rounds(world))) == 12
 
 
 def test_a_fast_network_means_few_local_steps_on_all_devices():
@@ -113,6 +126,7 @@ def test_a_slow_link_and_a_slow_processor_can_both_be_left_out():
 def test_an_unreliable_device_is_left_out_if_rounds_are_long(which):
     devices = unequal()
     devices[which] = replace(devices[which], failures_per_s=1.0)
+    assert f"d{which}" not in choose(with_fixed_rounds(mesh(devices, 1e6))).chosen.shares
     assert f"d{which}" not in choose(mesh(devices, 1e6)).chosen.shares
 
 
@@ -139,7 +153,7 @@ worlds = st.builds(
 def test_no_rejected_option_and_no_candidate_on_all_devices_is_better(world):
     decision = choose(world)
     best = decision.chosen.goodput_per_s
-    assert sum(decision.chosen.shares.values()) == world.batch
+    assert_shares_make_the_batch(decision)
     assert all(o.goodput_per_s <= best for o in decision.rejected if not o.refused)
     for strategy in (
         s
@@ -174,26 +188,27 @@ def test_rejected_options_are_unique_and_sorted_by_goodput():
     assert decision.chosen not in decision.rejected
 
 
-def test_reasons_compare_shares_and_other_numbers_of_local_steps():
-    world = mesh(unequal(), 2e7)
+@pytest.mark.parametrize("allows_timed", [True, False])
+def test_reasons_compare_shares_and_other_numbers_of_local_steps(allows_timed):
+    world = replace(mesh(unequal(), 2e7), allows_timed=allows_timed)
     decision = choose(world)
     text = " ".join(decision.reasons)
     assert steps_per_sync(decision) > 1
     assert "All-reduce would be " in text
     assert f"d0 {decision.chosen.shares['d0']}" in text
-    assert f"{2 * steps_per_sync(decision)} local steps would save" in text
+    assert re.search(rf"{2 * steps_per_sync(decision)} local steps[^.]* would save", text)
     assert "Training on d0 alone would be " in text
 
 
 def test_reasons_mention_the_limit_of_an_epoch():
-    decision = choose(replace(mesh(unequal(), 2e7), num_train=128 * 16))
+    decision = choose(replace(mesh(unequal(), 2e7), num_train=128 * 16, allows_timed=False))
     assert steps_per_sync(decision) == 16
     assert any("32 local steps are too many" in reason for reason in decision.reasons)
 
 
 def test_reasons_are_unique_if_a_device_gets_no_share():
     devices = [Device(f"d{i}", 0.0, c, 64) for i, c in enumerate((0.0625, 0.09375, 0.03125))]
-    decision = choose(replace(mesh(devices, 2933282.0), batch=3))
+    decision = choose(replace(mesh(devices, 2933282.0), batch=3, allows_timed=False))
     assert "d1" not in decision.chosen.shares
     assert steps_per_sync(decision) > 1
     assert len(set(decision.reasons)) == len(decision.reasons) <= 5
@@ -418,7 +433,7 @@ def test_any_world_gives_a_decision_or_a_job_error(world):
         assert found.endswith(".")
         assert found[0].isupper() or found[0] == "`"
     else:
-        assert sum(decision.chosen.shares.values()) == world.batch
+        assert_shares_make_the_batch(decision)
         assert decision.chosen.goodput_per_s > 0
 
 
@@ -484,7 +499,7 @@ def far(num: int, latency_s: float) -> World:
 
 
 def test_many_members_with_high_latency_use_a_server():
-    decision = choose(far(8, latency_s=0.05), SMALL)
+    decision = choose(with_fixed_rounds(far(8, latency_s=0.05)), SMALL)
     strategy = parse(decision.chosen.strategy)
     assert strategy.exchange.transport == "server"
     (reason,) = [
@@ -516,13 +531,13 @@ def test_shares_are_computed_again_only_if_they_do_not_fit_beside_a_strategy(mon
 
     def counted(world, layout, strategy):
         if not (strategy.local_steps and strategy.local_steps.has_dynamic_steps):
-            cut.append(tuple(device.name for device in world.devices))
+            cut.append((strategy.own_batch, *(device.name for device in world.devices)))
         return shares_for(world, layout, strategy)
 
     monkeypatch.setattr(choices, "shares_for", counted)
     devices = [replace(each, max_batch=128, spare_bytes=10**9) for each in unequal()]
     choose(mesh(devices, 1e7))
-    assert ("d0", "d1", "d2") in cut
+    assert (0, "d0", "d1", "d2") in cut
     assert len(cut) == len(set(cut))
 
 

@@ -26,6 +26,24 @@ def test_the_estimate_for_the_fastest_agent_matches_its_own_run(strategy):
     assert TimeAccount(events_of("abc", strategy)).alone() == ("a", expected_s)
 
 
+def test_one_agent_would_need_fewer_samples_than_an_approximate_plan():
+    devices = [{"name": name, "overhead_s": 0.0, "per_sample_s": 0.01} for name in "ab"]
+    work = {"kind": "work", "last_round": 1, "num_steps": 100, "num_samples": 1000}
+    work |= {"compute_s": 10, "exchange_s": 0}
+
+    def alone_s(*efficiencies):
+        events = [{"kind": "run"}]
+        for efficiency in efficiencies:
+            chosen = {"strategy": "local-sgd(8)", "efficiency": efficiency}
+            planned = {"batch": 20, "devices": devices}
+            events.append({"kind": "decision", "world": planned, "chosen": chosen})
+            events += [work | {"member": name} for name in "ab"]
+        return TimeAccount([event | {"time_s": 0} for event in events]).alone()[1]
+
+    assert alone_s(1.0, 1.0) == pytest.approx(40)
+    assert alone_s(1.0, 0.5) == pytest.approx(30)
+
+
 def test_the_parts_of_each_agent_add_up_to_the_whole_command():
     work = {"kind": "work", "time_s": 30, "last_round": 1, "num_steps": 1}
     account = TimeAccount(

@@ -48,6 +48,9 @@ class CoordinatorHarness:
 
     Each agent handles its messages in order, as workers do. A group that is formed at once
     overtakes waiting messages, and of earlier blocks only a round in progress still counts.
+
+    These agents execute only fixed rounds, so their task asks for those. With `allows_timed`, a
+    test can follow a run until its queues are filled.
     """
 
     def __init__(
@@ -69,6 +72,7 @@ class CoordinatorHarness:
         self.latencies_s: dict[frozenset[str], float] = {}  # 1e-4 by default
         self.unreachable_pairs: set[frozenset[str]] = set()
         self.model_layers: tuple[tuple[str, float, int, float, float], ...] = ()
+        self.allows_timed = False
         self.sync_s = 0.0  # of each round, besides the computation
         self.evaluation_s = 0.001
         self.num_script_epochs = 0  # that users' loops run
@@ -136,6 +140,7 @@ class CoordinatorHarness:
             shapes=(shape,),
             num_train=self.num_train,
             needs_closure=needs_closure,
+            fixed_rounds="" if self.allows_timed else "hooks",
             batch=BATCH if self.run.job.script else None,
         )
 

@@ -43,7 +43,7 @@ def all_together(w, strategy):
 
 
 def test_a_small_gain_keeps_the_current_strategy():
-    decision = decide(world(1e9), LAYOUT, 2, "speeds have changed")
+    decision = decide(replace(world(1e9), allows_timed=False), LAYOUT, 2, "speeds have changed")
     now = recipes.all_reduce_fp16()
     kept = prefer_current(decision, LAYOUT, now)
     gain = decision.chosen.goodput_per_s / all_together(decision.world, now).goodput_per_s - 1
@@ -115,7 +115,7 @@ def test_a_gain_that_rests_on_an_unmeasured_long_synchronisation_does_not_start_
     devices = Device("d0", 0.12, 0.055), Device("d1", 0.45, 0.097), Device("d2", 0.65, 0.216)
     links = tuple(Link(a, b, 1e-3, 2.4e6) for a, b in (("d0", "d1"), ("d0", "d2"), ("d1", "d2")))
     layout = Layout(("w",), ((22_000_000,),))
-    decision = decide(World(devices, links, 48, 768), layout, 1, "first plan")
+    decision = decide(World(devices, links, 48, 768, allows_timed=False), layout, 1, "first plan")
     first = refine_first_decision(decision, layout)
     assert decision.chosen.goodput_per_s > (1 + MIN_CHANGE_GAIN) * first.chosen.goodput_per_s
     assert first.chosen.shares.keys() == {"d0"}

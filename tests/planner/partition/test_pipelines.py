@@ -55,7 +55,7 @@ def grouping(decision: Decision) -> object:
 
 
 def test_large_layers_with_small_activations_on_slow_links_are_split():
-    decision = choose(world())
+    decision = choose(replace(world(), allows_timed=False))
     cut = grouping(decision)
     assert isinstance(cut, Pipeline)
     assert (cut.cuts, set(cut.crew)) == (("5",), {"d0", "d1"})
@@ -65,7 +65,7 @@ def test_large_layers_with_small_activations_on_slow_links_are_split():
 
 
 def test_a_faster_device_gets_more_layers():
-    cut = grouping(choose(world(100 * MBIT, per_sample_s=(0.04, 0.01))))
+    cut = grouping(choose(replace(world(100 * MBIT, per_sample_s=(0.04, 0.01)), allows_timed=False)))
     assert isinstance(cut, Pipeline)
     assert cut.cuts == (("8",) if cut.crew[0] == "d1" else ("2",))
 

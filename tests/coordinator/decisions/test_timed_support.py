@@ -1,0 +1,55 @@
+"""Which jobs get timed rounds from `auto`, and when it announces a higher loss."""
+
+import pytest
+
+from coterie.coordinator.decisions.replanning import decide_plan
+from tests.support.coordinator_harness import BATCH, SCRIPT_JOB
+
+
+def first_plan(harness, needs_closure=False, **settings):
+    """Plan for agents whose steps hardly get shorter with a smaller batch."""
+    h = harness(**{"strategy": "auto", "until": {"epochs": 1e4}} | settings)
+    h.allows_timed, h.default_sample_s, h.num_script_epochs = True, 1e-5, 10_000
+    for name in h.names:
+        h.send_hello(name)
+        h.send(name, h.task_ready(needs_closure=needs_closure))
+    h.run_until(lambda: h.run.planning.plan)
+    return h
+
+
+def notices(h):
+    return [event["text"] for event in h.events_of("note") if "held-out loss" in event["text"]]
+
+
+def test_a_long_run_gets_full_batches_without_a_notice(harness):
+    h = first_plan(harness)
+    assert h.run.planning.is_timed
+    assert h.run.planning.plan.shares == dict.fromkeys("abc", BATCH)
+    assert not notices(h)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [SCRIPT_JOB | {"until": {"epochs": 1e4}}, {"exact": True}, {"needs_closure": True}],
+    ids=["script", "exact", "closure"],
+)
+def test_some_jobs_never_get_timed_rounds(harness, settings):
+    planning = first_plan(harness, **settings).run.planning
+    assert not planning.is_timed
+    assert sum(planning.plan.shares.values()) == BATCH
+
+
+def test_a_higher_loss_is_announced_once(harness):
+    h = first_plan(harness, until={"epochs": 150})
+    decide_plan(h.run, "measured speeds changed")
+    h.wait(0.25)
+    assert len(h.events_of("decision")) == 2
+    (notice,) = notices(h)
+    assert f"about {1 / h.run.planning.plan.efficiency:.1f} times as many epochs" in notice
+
+
+def test_a_requested_strategy_gets_no_notice(harness):
+    strategy = "chain(Timed(64, batch=32), Reduce(), Outer(1.0))"
+    h = first_plan(harness, until={"epochs": 150}, strategy=strategy)
+    assert h.run.planning.plan.efficiency < 0.7
+    assert not notices(h)

@@ -1,0 +1,99 @@
+"""When `auto` chooses timed rounds and larger batches, and what it says about their cost."""
+
+from dataclasses import replace
+from itertools import combinations
+
+import pytest
+
+from coterie.planner.candidates import is_replaced_by_timed
+from coterie.planner.cost.timed_rounds import MIN_ROUNDS, with_run_length
+from coterie.planner.decide import decide
+from coterie.planner.exact import decide_exactly, is_exact
+from coterie.sync.parser import parse
+from coterie.types import Layout
+from coterie.world import Device, Link, World
+
+LAYOUT = Layout(("w",), ((1_000, 1_000),))
+BATCH = 128
+# A step takes 8 ms for one sample, and only 10.6 ms for the whole batch.
+GPUS = tuple(Device(f"gpu{i}", 0.008, 2e-5, 4096) for i in range(4))
+
+
+def world(devices=GPUS, num_steps=40_000, **fields):
+    links = tuple(Link(a.name, b.name, 1e-4, 1.25e8) for a, b in combinations(devices, 2))
+    return World(devices, links, BATCH, 400 * BATCH, num_steps=num_steps, **fields)
+
+
+def choose(given, candidates=None):
+    return decide(given, LAYOUT, 1, "start", candidates)
+
+
+def strategies(decision):
+    return [parse(option.strategy) for option in (decision.chosen, *decision.rejected)]
+
+
+def test_a_long_run_on_gpus_gets_timed_rounds_and_full_batches():
+    decision = choose(world())
+    strategy = parse(decision.chosen.strategy)
+    assert strategy.is_timed
+    assert strategy.momentum
+    assert decision.chosen.shares == {each.name: BATCH for each in GPUS}
+    assert decision.chosen.goodput_per_s > 2 * GPUS[0].samples_per_s(BATCH)
+    assert "add up to more than the job's 128" in " ".join(decision.reasons)
+    groups = [option for option in decision.rejected if len(option.shares) > 1]
+    assert not any(is_replaced_by_timed(parse(option.strategy)) for option in groups)
+
+
+def test_a_short_run_gets_neither():
+    decision = choose(world(num_steps=60))
+    assert not any(each.is_timed for each in strategies(decision))
+    assert sum(decision.chosen.shares.values()) == BATCH
+
+
+def test_a_timed_plan_leaves_the_run_enough_rounds():
+    chosen = choose(world(num_steps=3_000)).chosen
+    assert parse(chosen.strategy).is_timed
+    assert MIN_ROUNDS * chosen.samples_per_round <= 3_000 * BATCH
+
+
+def test_requested_timed_rounds_are_used_in_a_short_run():
+    asked = parse("chain(Timed(64, batch=96), Reduce(), Outer(1.0))")
+    chosen = choose(world(num_steps=60, use_all=True), [asked]).chosen
+    assert (chosen.strategy, [*chosen.shares.values()]) == (repr(asked), [96] * 4)
+
+
+def test_an_exact_run_keeps_its_batch():
+    decision = decide_exactly(world(), LAYOUT, 1, "start")
+    assert all(map(is_exact, strategies(decision)))
+    assert sum(decision.chosen.shares.values()) == BATCH
+
+
+def test_a_job_that_needs_fixed_rounds_keeps_its_batch():
+    decision = choose(world(allows_timed=False))
+    assert not any(each.is_timed for each in strategies(decision))
+    assert sum(decision.chosen.shares.values()) == BATCH
+
+
+def test_a_useless_host_is_left_out():
+    decision = choose(world((*GPUS, Device("host", 1.0, 0.1, 512))))
+    assert decision.chosen.shares == {each.name: BATCH for each in GPUS}
+    assert "host is left out" in " ".join(decision.reasons)
+
+
+def test_a_larger_batch_fits_its_device():
+    shares = choose(world((*GPUS[:3], replace(GPUS[3], max_batch=100)))).chosen.shares
+    assert (shares["gpu0"], shares["gpu3"]) == (BATCH, 100)
+
+
+@pytest.mark.parametrize(
+    ("until", "has_patience", "num_steps"),
+    [
+        ({"epochs": 50}, False, 20_000),
+        ({"epochs": 50, "steps": 300}, False, 300),
+        ({"minutes": 1}, False, 4 * 60 / GPUS[0].step_s(BATCH)),
+        ({"epochs": 50, "accuracy": 0.9}, False, 4_000),
+        ({"epochs": 50}, True, 4_000),
+    ],
+)
+def test_the_nearest_limit_gives_the_length_of_a_run(until, has_patience, num_steps):
+    assert with_run_length(world(), until, has_patience).num_steps == pytest.approx(num_steps)
