@@ -13,6 +13,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.coordinator.decisions import replanning
 from coterie.engines.simulation.faults import Fault, slowed
 from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.cost.goodput import predict, shares_for
@@ -80,11 +81,17 @@ def still(monkeypatch: pytest.MonkeyPatch) -> None:
         emit(told_N.zero_())
         return 1.0
 
-    monkeypatch.setattr(ModelLearner, "step", lambda *_: 1.0)
+    monkeypatch.setattr(ModelLearner, "step", lambda *_, **__: 1.0)
     monkeypatch.setattr(ModelLearner, "gradient", lambda me, _: (1.0, me.vector().zero_()))
     monkeypatch.setattr(ModelLearner, "stream_gradient", stream)
     monkeypatch.setattr(ModelLearner, "apply_gradient", lambda *_: None)
     monkeypatch.setattr(ModelLearner, "score", lambda _: {})
+
+
+@pytest.fixture
+def fixed_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make `auto` plan as it does for a job that cannot use timed rounds."""
+    monkeypatch.setattr(replanning, "timed_refusal", lambda _: "It needs fixed rounds.")
 
 
 @dataclass(frozen=True)
@@ -130,7 +137,7 @@ def best_per_s(where: World, strategy: str, members: Iterable[str]) -> float:
     return max(per_s(each, strategy, shares_for(each, LAYOUT, parse(strategy))) for each in worlds)
 
 
-@pytest.mark.usefixtures("still")
+@pytest.mark.usefixtures("still", "fixed_rounds")
 @pytest.mark.parametrize(("factor", "phase"), [(3.0, 0.1), (1 / 3, 0.6)])
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(8)", "dylu(16)", "auto"])
 def test_a_plan_is_close_to_the_best_within_five_rounds_of_a_change(
@@ -192,6 +199,15 @@ def test_plans_of_unsteady_machines_hardly_ever_change(strategy: str) -> None:
 # -- links ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("still")
+def test_timed_rounds_keep_their_speed_if_a_link_gets_ten_times_slower() -> None:
+    fault = Fault("a", 10.0, kind="narrow", factor=10.0, peer="c")
+    steady, narrowed = play("auto", world(4e5)), play("auto", world(4e5), fault)
+    assert parse(of(narrowed, "decision")[-1]["chosen"]["strategy"]).is_timed
+    assert of(narrowed, "progress")[-1]["steps"] >= 0.98 * of(steady, "progress")[-1]["steps"] > 0
+
+
+@pytest.mark.usefixtures("fixed_rounds")
 def test_a_link_that_gets_ten_times_slower_is_probed_again_and_changes_the_plan() -> None:
     events = play("auto", world(4e5), Fault("a", CHANGE_AT_S, kind="narrow", factor=10.0, peer="c"))
     first, then = of(events, "decision")
@@ -217,13 +233,12 @@ def test_members_agree_after_local_steps_before_they_average_gradients(monkeypat
 
     wider = Fault("a", CHANGE_AT_S, kind="narrow", factor=0.01)
     wider_too = Fault("b", CHANGE_AT_S, kind="narrow", factor=0.01)
-    simulation = Simulation(
-        job("auto", 1e6, batch=BATCH), LearnerSetup(LIVELY, adam), world(1.2e5), [wider, wider_too]
-    )
+    short = job("auto", 0.5, batch=BATCH)  # In a long run, timed rounds cost hardly any progress.
+    simulation = Simulation(short, LearnerSetup(LIVELY, adam), world(4e4), [wider, wider_too])
     with torch.random.fork_rng(devices=[]):
         events = simulation.run(60.0).events
     first, *_, last = (parse(event["chosen"]["strategy"]) for event in of(events, "decision"))
-    assert first.has_local_steps
+    assert first.is_timed
     assert not last.has_local_steps
     assert of(events, "disagreement") == []
     states = [w.learner.optimizer.state_dict()["state"][0] for w in members(simulation)]

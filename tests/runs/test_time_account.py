@@ -22,8 +22,11 @@ def test_the_estimate_for_the_fastest_agent_matches_its_own_run(strategy):
     alone = TimeAccount(events_of("a"))
     assert alone.alone() is None
     parts = alone.by_agent()["a"]
-    expected_s = pytest.approx(parts["computing"] + parts["evaluation"], rel=0.03)
-    assert TimeAccount(events_of("abc", strategy)).alone() == ("a", expected_s)
+    events = events_of("abc", strategy)
+    efficiency = next(e["chosen"]["efficiency"] for e in events if e["kind"] == "decision")
+    assert (efficiency == 1) == (strategy == "all-reduce")
+    expected_s = pytest.approx(efficiency * parts["computing"] + parts["evaluation"], rel=0.03)
+    assert TimeAccount(events).alone() == ("a", expected_s)
 
 
 def test_one_agent_would_need_fewer_samples_than_an_approximate_plan():

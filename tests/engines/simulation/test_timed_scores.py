@@ -26,7 +26,9 @@ def model():
     return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 4))
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 8))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 8))]
+)
 def test_scores_belong_to_the_weights_that_are_saved_for_their_round(seed):
     rng = random.Random(seed)
     pairs = TensorDataset(INPUTS, TARGETS)

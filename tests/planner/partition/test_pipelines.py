@@ -65,7 +65,9 @@ def test_large_layers_with_small_activations_on_slow_links_are_split():
 
 
 def test_a_faster_device_gets_more_layers():
-    cut = grouping(choose(replace(world(100 * MBIT, per_sample_s=(0.04, 0.01)), allows_timed=False)))
+    cut = grouping(
+        choose(replace(world(100 * MBIT, per_sample_s=(0.04, 0.01)), allows_timed=False))
+    )
     assert isinstance(cut, Pipeline)
     assert cut.cuts == (("8",) if cut.crew[0] == "d1" else ("2",))
 
