@@ -9,10 +9,11 @@ AGENTS = {"local": 1, "remote": 1, "start_early": True, "join_timeout_s": 1e5}
 LARGE = (20_000_000,)
 
 
-def inviting(harness, shape=(10,), **settings):
+def inviting(harness, shape=(10,), allows_timed=False, **settings):
     usual = {"agents": AGENTS, "strategy": "auto", "until": {"steps": 300}}
     h = harness(2, own_agents=("a",), **usual | settings)
     h.sample_s = dict.fromkeys(h.names, 2.0 / h.run.job.batch)
+    h.allows_timed = allows_timed
     join(h, h.names[0], shape)
     return h
 
@@ -47,8 +48,9 @@ def test_other_runs_wait_for_the_invited_machine(harness, settings):
     assert len(h.messages_of(messages.ProbeSteps)) == 2
 
 
-def test_a_machine_that_loads_for_long_does_not_hold_up_the_run(harness):
-    h = inviting(harness)
+@pytest.mark.parametrize("allows_timed", [True, False])
+def test_a_machine_that_loads_for_long_does_not_hold_up_the_run(harness, allows_timed):
+    h = inviting(harness, allows_timed=allows_timed)
     h.send_hello(h.names[1])
     h.run_until(lambda: h.run.has_begun)
     assert h.now_s < 20
@@ -104,7 +106,7 @@ def test_a_large_state_is_not_sent_to_a_machine_that_joins_near_the_end(harness)
 
 @pytest.mark.parametrize(("strategy", "num_states"), [("auto", 1), ("local-sgd(16)", 2)])
 def test_auto_does_not_upload_the_large_optimizers_of_local_steps(harness, strategy, num_states):
-    h = inviting(harness, LARGE, strategy=strategy, until={"steps": 80})
+    h = inviting(harness, LARGE, allows_timed=True, strategy=strategy, until={"steps": 80})
     h.bytes_per_s[frozenset(h.names)] = 1e7
     join(h, h.names[1], LARGE)
     assert h.run_to_end().memberships[-1] == h.names

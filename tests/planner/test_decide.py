@@ -17,14 +17,17 @@ from hypothesis import strategies as st
 from coterie.config.cluster import Cluster, LinkSpec, MachineSpec
 from coterie.errors import JobError
 from coterie.planner import decide as choices
-from coterie.planner.candidates import candidate_strategies
+from coterie.planner.candidates import candidate_strategies, is_replaced_by_timed
+from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, shares_for
+from coterie.planner.cost.timed_rounds import suits_run
 from coterie.planner.decide import decide
 from coterie.planner.partition.batch_shares import exact_shares, step_s
 from coterie.planner.reasons import MAX_REFUSED, MAX_REJECTED
 from coterie.sync import recipes
 from coterie.sync.groups import Islands
 from coterie.sync.parser import parse
+from coterie.sync.strategy import Strategy
 from coterie.types import Layout
 from coterie.world import Decision, Device, Link, World
 
@@ -148,6 +151,18 @@ worlds = st.builds(
 )
 
 
+def considered(world: World) -> list[Strategy]:
+    """Timed rounds count only if they suit the run, and then they replace fixed local steps."""
+
+    def suits(strategy: Strategy) -> bool:
+        cohort = cohort_of(world, shares_for(world, MIDDLE, strategy))
+        return suits_run(profile_of(strategy, MIDDLE), cohort)
+
+    offered = candidate_strategies(world)
+    timed = [s for s in offered if s.is_timed and suits(s)]
+    return timed + [s for s in offered if not (s.is_timed or (timed and is_replaced_by_timed(s)))]
+
+
 @given(worlds)
 @settings(max_examples=40, deadline=None)
 def test_no_rejected_option_and_no_candidate_on_all_devices_is_better(world):
@@ -155,11 +170,7 @@ def test_no_rejected_option_and_no_candidate_on_all_devices_is_better(world):
     best = decision.chosen.goodput_per_s
     assert_shares_make_the_batch(decision)
     assert all(o.goodput_per_s <= best for o in decision.rejected if not o.refused)
-    for strategy in (
-        s
-        for s in candidate_strategies(world)
-        if not (s.local_steps and s.local_steps.has_dynamic_steps)
-    ):
+    for strategy in (s for s in considered(world) if not s.has_dynamic_steps):
         shares = shares_for(world, MIDDLE, strategy)
         assert predict(world, MIDDLE, strategy, shares).goodput_per_s <= best * (1 + 1e-12)
 
@@ -538,7 +549,8 @@ def test_shares_are_computed_again_only_if_they_do_not_fit_beside_a_strategy(mon
     devices = [replace(each, max_batch=128, spare_bytes=10**9) for each in unequal()]
     choose(mesh(devices, 1e7))
     assert (0, "d0", "d1", "d2") in cut
-    assert len(cut) == len(set(cut))
+    fitting = [each for each in cut if each[0] < 128]  # The whole batch fills a device.
+    assert len(fitting) == len(set(fitting))
 
 
 @pytest.mark.parametrize("text", ["parameter-server(2)", "median(4)"])
