@@ -105,7 +105,11 @@ def test_a_large_state_is_not_sent_to_a_machine_that_joins_near_the_end(harness)
 
 
 @pytest.mark.parametrize(("strategy", "num_states"), [("auto", 1), ("local-sgd(16)", 2)])
-def test_auto_does_not_upload_the_large_optimizers_of_local_steps(harness, strategy, num_states):
+def test_auto_does_not_upload_the_large_optimizers_of_local_steps(
+    harness, monkeypatch, strategy, num_states
+):
+    # The task must be a plain one, but the harness executes only fixed rounds.
+    monkeypatch.setattr("coterie.planner.decide.suits_run", lambda *_: False)
     h = inviting(harness, LARGE, allows_timed=True, strategy=strategy, until={"steps": 80})
     h.bytes_per_s[frozenset(h.names)] = 1e7
     join(h, h.names[1], LARGE)
