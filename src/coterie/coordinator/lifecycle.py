@@ -301,7 +301,12 @@ def train_next_block(run: Run) -> Steps:
         yield from train_timed_round(
             run,
             run.planning.plan.shares,
-            unless=lambda: run.membership.leaving_names or newcomers(run) or is_evaluation_due(run),
+            unless=lambda: (
+                run.membership.leaving_names
+                or newcomers(run)
+                or is_evaluation_due(run)
+                or should_probe_links(run)  # A checkpoint may prevent it at the end of each round.
+            ),
         )
         return
     first_round = issue_block(run, run.planning.plan.shares)

@@ -13,6 +13,7 @@ from coterie.planner.cost.timed_rounds import suits_run
 from coterie.planner.decide import find_refusal
 from coterie.planner.listing import format_names
 from coterie.sync.parser import parse
+from coterie.sync.recipes import all_reduce
 from coterie.sync.strategy import Strategy
 from coterie.types import Layout
 from coterie.world import Decision, Option, World
@@ -31,6 +32,8 @@ def refine_first_decision(
     that the user requested is always used.
     """
     with_all = prefer_current(decision, layout, None)
+    if requested is None and parse(with_all.chosen.strategy).is_timed:
+        with_all = prefer_current(with_all, layout, all_reduce())  # It is exact.
     options = (decision.chosen, *decision.rejected)
     solo_options = [option for option in options if len(option.shares) == 1 and not option.refused]
     if requested is not None or not solo_options:

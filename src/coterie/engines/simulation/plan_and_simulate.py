@@ -95,19 +95,21 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
     selects_parameters = strategy is not None and any(
         isinstance(transform, Only) for transform in strategy.transforms
     )
+    allows_timed = job.script is None
     if known.parameters is not None and known.samples is not None and not selects_parameters:
         layout = approximate_layout(int(known.parameters))
         num_train = known.samples
     else:
         learner = build_learner(job)
         layout, num_train = learner.layout, learner.task.num_train
+        allows_timed &= not (learner.needs_closure or learner.ready().fixed_rounds)
     check_batch(job.batch, num_train)
     chain = load.chain if load else measure_stages(job)
 
     def world_of(other: Cluster, on: Sequence[str] | None = None) -> World:
         world = other.for_job(job.name).world(job.batch, num_train, layout.size, load, on)
         world = with_run_length(world, job.until, job.has_patience)
-        return replace(world, chain=chain, use_all=job.agents.use_all)
+        return replace(world, chain=chain, use_all=job.agents.use_all, allows_timed=allows_timed)
 
     claim = cluster.tasks.get(job.name, PrioritizedJob())
     return JobRequest(

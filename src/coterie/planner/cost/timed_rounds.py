@@ -76,10 +76,16 @@ def predict_timed(profile: StrategyProfile, cohort: Cohort) -> Option:
         exchange_s=one.cpu_s + one.transfer_s,
         samples_per_round=one.num_samples,
         efficiency=_efficiency(profile, cohort, one),
-        # A lost agent costs only its own steps.
-        survival=math.exp(-cohort.failures_per_s / cohort.num_members * round_s),
+        survival=_survival(cohort, round_s),
         hidden_s=hidden_s,
     )
+
+
+def _survival(cohort: Cohort, round_s: float) -> float:
+    """Return the fraction of a round's samples that count. A lost agent costs only its own."""
+    pairs = zip(cohort.world.devices, cohort.own_speeds_per_s, strict=True)
+    kept_per_s = sum(speed * math.exp(-each.failures_per_s * round_s) for each, speed in pairs)
+    return kept_per_s / sum(cohort.own_speeds_per_s)
 
 
 def suits_run(profile: StrategyProfile, cohort: Cohort) -> bool:
@@ -113,7 +119,8 @@ def _predict_round(profile: StrategyProfile, cohort: Cohort) -> _Round:
     compute_s = max(profile.steps_per_sync * step_s, MIN_ROUND_DELAYS * delay_s, MIN_ROUND_S)
     num_samples = compute_s * samples_per_s
     run_steps = _run_steps(world)
-    num_members = max(1.0, num_effective_members(cohort.own_speeds_per_s))
+    fractions = (speed / samples_per_s for speed in cohort.own_speeds_per_s)
+    num_members = max(1.0, num_effective_members(fractions))
     num_batches = cohort.batch / world.batch
     return _Round(
         num_samples=num_samples,
