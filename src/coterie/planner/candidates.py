@@ -104,7 +104,7 @@ def _timed_strategies(own_batches: tuple[int, ...]) -> tuple[Strategy, ...]:
     packs: list[tuple[Transform, ...]] = [(), *((codec,) for codec in CODECS), (SPARSE_CODEC,)]
     strategies = []
     for num_steps, pack in product(TIMED_STEP_COUNTS, packs):
-        strategies.append(chain(Timed(num_steps), *pack, Reduce(), Outer(1.0)))
+        strategies.append(chain(Timed(num_steps), *pack, Reduce(), LOW_MOMENTUM))
         outer = outer_step(math.inf, num_steps)  # The coordinator uses at most this momentum.
         for own_batch in own_batches:
             strategies.append(chain(Timed(num_steps, batch=own_batch), *pack, Reduce(), outer))
@@ -113,10 +113,8 @@ def _timed_strategies(own_batches: tuple[int, ...]) -> tuple[Strategy, ...]:
 
 def is_replaced_by_timed(strategy: Strategy) -> bool:
     """Return whether `auto` uses a strategy only where timed rounds are not possible."""
-    is_direct = (
-        isinstance(strategy.exchange, Reduce) and strategy.exchange.transport == "peer-to-peer"
-    )
-    return is_direct and steps_on_own_gradients(strategy) and not strategy.is_timed
+    is_fixed = steps_on_own_gradients(strategy) and not strategy.is_timed
+    return is_fixed and isinstance(strategy.exchange, Reduce)
 
 
 @lru_cache(maxsize=64)  # estimates change all the time, these arguments rarely

@@ -6,7 +6,7 @@ import random
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 
 import pytest
 import torch
@@ -14,6 +14,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from coterie.agents.group import queued_steps, step, timed_exchange
+from coterie.agents.group.worker import Worker
 from coterie.agents.runtime import effects
 from coterie.coordinator.rounds import fill_queues, receive_files
 from coterie.engines.simulation.faults import Fault
@@ -462,3 +463,23 @@ def test_the_log_has_all_rounds_of_a_checkpoint_once_it_is_complete(monkeypatch,
     given = timed_job(strategy=strategy, until={"epochs": 1}, checkpoint_every_s=1.0)
     assert len(simulate(given, counting(), world("ab")).checkpoints) > 1
     assert not unlogged
+
+
+def test_a_newcomer_in_the_first_round_gets_the_frozen_weights(monkeypatch):
+    numbers = count()
+
+    def make_worker(name, learner, **options):
+        learner.model.frozen.data.fill_(next(numbers) >= 2)
+        return Worker(name, learner, **options)
+
+    def model():
+        counter = Counter()
+        counter.frozen = nn.Parameter(torch.zeros(300_000), requires_grad=False)
+        return counter
+
+    monkeypatch.setattr("coterie.engines.simulation.simulation.Worker", make_worker)
+    pairs = TensorDataset(torch.arange(NUM_TRAIN), torch.arange(NUM_TRAIN))
+    task = Supervised("count", model, pairs, pairs, counting().task.criterion)
+    given = timed_job(strategy="chain(Timed(500), Reduce(), Outer(1.0))")
+    result = simulate(given, replace(counting(), task=task), world("ab"), [Fault("b", 4.0, 0.5)])
+    assert [bool(each.learner.model.frozen.any()) for each in final_workers(result)] == [False] * 2

@@ -29,6 +29,7 @@ from coterie.agents.group.queued_steps import beside_steps, next_order
 from coterie.agents.group.server_client import pull_params
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
+from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.sync.exchange import SyncResult
 from coterie.training.serialization import Concatenation, pack_state, unpack_state
 from coterie.training.snapshot import Snapshot
@@ -68,10 +69,13 @@ class MemberProgress(NamedTuple):
     result_round: int  # of the last result that it knows
     digest: int
     frozen_digest: int  # 0 once it trains, since a model may modify its frozen weights
+    has_queue: bool = False  # whether it is training, even if it has not committed a round yet
 
     def agrees_with(self, other: MemberProgress) -> bool:
         """Return whether both agents have the same parameters, judging by their digests."""
         frozen_digests = {self.frozen_digest, other.frozen_digest} - {0}
+        if frozen_digests and (self.has_queue or other.has_queue):
+            return False  # Only a copy of the state can compare their frozen weights.
         return self.digest == other.digest and len(frozen_digests) <= 1
 
 
@@ -255,12 +259,15 @@ def _progress_of(member: GroupMember) -> MemberProgress:
         member.last_result.round,
         member.full_digest() if member.membership.needs_equal_optimizers else member.digest(),
         int(frozen_digest[:14] or "0", 16),
+        member.queue is not None,
     )
 
 
 def _choose_donor(progress: list[MemberProgress], newest_round: int) -> int:
     """Return the index of the first up-to-date agent with the most common digest."""
     current = [each for each in progress if each.committed_round == newest_round]
+    if any(each.has_queue for each in current):
+        current = [each for each in current if not each.frozen_digest]
     digests = Counter((each.digest, each.frozen_digest) for each in current)
     return progress.index(max(current, key=lambda each: digests[each.digest, each.frozen_digest]))
 
@@ -391,9 +398,13 @@ def _snapshot_for_peer(member: GroupMember) -> Snapshot:
         if member.queue is not None:  # Further steps must not change it while it is sent.
             buffers = {id(buffer) for buffer in member.learner.model.buffers()}
             copies = {
-                k: v.detach().clone() for k, v in snapshot.weights.items() if id(v) in buffers
+                k: v.detach().to("cpu", copy=True)
+                for k, v in snapshot.weights.items()
+                if id(v) in buffers
             }
-            private = deepcopy(snapshot.private)
+            tensors = filter(is_plain, tree_leaves(snapshot.private))  # A GPU may lack the memory.
+            on_host = {id(each): each.detach().to("cpu", copy=True) for each in tensors}
+            private = deepcopy(snapshot.private, memo=on_host)
             snapshot = replace(snapshot, weights=snapshot.weights | copies, private=private)
     if member.strategy is None:
         return snapshot

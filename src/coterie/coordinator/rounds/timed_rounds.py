@@ -124,10 +124,10 @@ def _round_length_s(run: Run) -> float:
 
 
 def _round_strategy(run: Run, is_last: bool) -> str:
-    """Return the strategy of the round that ends now. `auto` sets its outer momentum."""
+    """Return the strategy of the round that ends now. `auto` ramps the momentum of own batches."""
     queues = run.progress.queues
     strategy = parse(queues.strategy)
-    if run.planning.requested_strategy or not strategy.momentum:
+    if run.planning.requested_strategy or not strategy.own_batch:
         return queues.strategy
     batch = sum(queues.shares.values())
     fresh_steps = queues.num_trained / batch - queues.exchange_s / queues.step_s
