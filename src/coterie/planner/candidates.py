@@ -112,7 +112,7 @@ def _timed_strategies(own_batches: tuple[int, ...]) -> tuple[Strategy, ...]:
 
 
 def is_replaced_by_timed(strategy: Strategy) -> bool:
-    """Return whether `auto` uses a strategy only where timed rounds are not possible."""
+    """Return whether a long run uses a strategy only if timed rounds are not possible."""
     is_fixed = steps_on_own_gradients(strategy) and not strategy.is_timed
     return is_fixed and isinstance(strategy.exchange, Reduce)
 

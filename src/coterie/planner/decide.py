@@ -20,7 +20,7 @@ from coterie.planner.candidates import (
 from coterie.planner.cost.communication import Cohort, StrategyProfile, cohort_of, profile_of
 from coterie.planner.cost.goodput import are_shares_even, predict_for_cohort, shares_for, world_for
 from coterie.planner.cost.memory import displaced_bytes, with_strategy_memory
-from coterie.planner.cost.timed_rounds import suits_run
+from coterie.planner.cost.timed_rounds import is_long_run, suits_run
 from coterie.planner.listing import format_names
 from coterie.planner.partition.batch_shares import batch_capacity, check_capacity, check_devices
 from coterie.planner.partition.pipelines import fits_in_memory, pipeline_candidates
@@ -219,7 +219,7 @@ def _price_all(
         cohort, refusal = cohort_for(each)
         if len(profiles) == 1 or suits_run(each, cohort):
             timed.append(_price_cohort(each, cohort, refusal))
-    has_timed = any(not each.option.refused for each in timed)
+    has_timed = is_long_run(world) and any(not each.option.refused for each in timed)
     for each in profiles:
         if not (each.strategy.is_timed or (has_timed and is_replaced_by_timed(each.strategy))):
             yield _price_cohort(each, *cohort_for(each))

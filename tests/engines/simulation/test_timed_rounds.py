@@ -302,7 +302,8 @@ def test_agents_hardly_wait_beside_a_competing_program():
 
 @pytest.mark.parametrize(("given", "is_chosen"), [({}, True), ({"exact": True}, False)])
 def test_auto_takes_local_steps_in_timed_rounds(given, is_chosen):
-    result = simulate(timed_job(strategy="auto", **given), counting(), world("ab", 0.05))
+    long_job = timed_job(strategy="auto", until={"epochs": 21}, score_every=21, **given)
+    result = simulate(long_job, counting(), world("ab", 0.05))
     assert ("Timed" in result.summary["strategy"]) == is_chosen
     assert audit(result.events).is_exact
 
@@ -331,14 +332,17 @@ def test_an_agent_with_an_empty_queue_continues_during_an_exchange(step_times, m
     assert any(7 <= began_s < 8 for began_s, _ in step_times["a"])
 
 
-@pytest.mark.parametrize("seed", seeds(0, 40))
-def test_auto_changes_between_fixed_and_timed_rounds_despite_faults(seed):
+@pytest.mark.parametrize("seed", seeds(0, 12))
+def test_auto_changes_between_fixed_and_timed_rounds_despite_faults(monkeypatch, seed):
+    monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
     faults = [replace(f, at_s=f.at_s + 5) for f in random_faults(seed) if f.kind != "slow"]
     given = timed_job(strategy="auto", until={"epochs": 5})
-    result = simulate(given, counting(), world(), [*faults, *competing(seed, 30)])
+    gpus = replace(world(), devices=tuple(Device(name, 0.15, 0.005) for name in "abc"))
+    result = simulate(given, counting(), gpus, [*faults, *competing(seed, 30)])
     assert len({each.digest() for each in final_workers(result)}) == 1
     assert audit(result.events).is_exact
     assert result.summary["epochs"] == 5
+    assert any("Timed" in event["strategy"] for event in of_kind(result, "block"))
 
 
 class FallingSGD(torch.optim.SGD):

@@ -40,6 +40,7 @@ MIN_ROUND_S = 0.1  # The coordinator takes part in every round.
 MIN_ROUND_DELAYS = 3.0  # A result that is late by most of a round costs much progress.
 NUM_TALLIES = 2  # which precede the updates
 MIN_ROUNDS = 10  # of a run for which `auto` considers timed rounds
+MIN_LONG_RUN_STEPS = 800
 MIN_LOCAL_STEPS = 400  # Batches that leave an agent fewer steps end with a much higher loss.
 
 
@@ -96,6 +97,11 @@ def suits_run(profile: StrategyProfile, cohort: Cohort) -> bool:
     if not profile.strategy.own_batch:
         return True
     return cohort.world.batch < cohort.batch <= max_total_batch(cohort.world)
+
+
+def is_long_run(world: World) -> bool:
+    """Return whether timed rounds replace fixed ones. In a short run, late results cost more."""
+    return _run_steps(world) >= MIN_LONG_RUN_STEPS
 
 
 def max_total_batch(world: World) -> float:
