@@ -6,6 +6,7 @@ from itertools import combinations
 import pytest
 
 from coterie.planner.candidates import is_replaced_by_timed
+from coterie.planner.cost.goodput import shares_for
 from coterie.planner.cost.timed_rounds import MIN_ROUNDS, with_run_length
 from coterie.planner.decide import decide
 from coterie.planner.exact import decide_exactly, is_exact
@@ -97,3 +98,13 @@ def test_a_larger_batch_fits_its_device():
 )
 def test_the_nearest_limit_gives_the_length_of_a_run(until, has_patience, num_steps):
     assert with_run_length(world(), until, has_patience).num_steps == pytest.approx(num_steps)
+
+
+@pytest.mark.parametrize("timed", ["Timed(16)", "Timed(16, batch=64)"])
+def test_equal_agents_return_to_similar_batches_after_a_bad_estimate(timed):
+    strategy = parse(f"chain({timed}, Reduce(), Outer(1.0))")
+    shares = {"a": 58, "b": 6}
+    for _ in range(12):  # Every step takes 10 ms, which the estimates attribute to its samples.
+        devices = tuple(Device(name, 0.0, 0.01 / share) for name, share in shares.items())
+        shares = shares_for(World(devices, (), 64, 6400), Layout(("w",), ((10,),)), strategy)
+    assert shares["b"] > 0.75 * shares["a"]

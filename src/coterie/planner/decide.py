@@ -192,7 +192,7 @@ def _price_all(
 
     Strategies with the same rule for shares and the same memory reuse one cohort.
     """
-    cohorts: dict[tuple[bool, bool, bool, int, int, int], tuple[Cohort, Refusal | None]] = {}
+    cohorts: dict[tuple[object, ...], tuple[Cohort, Refusal | None]] = {}
 
     def cohort_for(each: StrategyProfile) -> tuple[Cohort, Refusal | None]:
         seen = world_for(world, each.strategy)
@@ -202,7 +202,7 @@ def _price_all(
             each.has_dynamic_steps,
             is_even,
             each.min_members,
-            each.strategy.own_batch,
+            (each.strategy.is_timed, each.strategy.own_batch),
         )
         key = (*rule, displaced_bytes(world, each))
         if (*rule, 0) not in cohorts:

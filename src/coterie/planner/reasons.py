@@ -129,6 +129,8 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
             f"The batch sizes ({listed}) add up to more than the job's {world.batch}, because "
             "larger batches keep the devices busier. Outer momentum makes up for the fewer steps."
         )
+    if chosen.profile.strategy.is_timed:
+        return f"With these batch sizes ({listed}), each agent takes steps at its own pace."
     if chosen.profile.has_dynamic_steps:
         return (
             f"All agents use batch size {uniform_batch(world.batch, devices)}, and faster agents "
@@ -282,6 +284,8 @@ def rejected_options(
     others = _best_of_each_kind(
         each for each in feasible if each.profile.kind != chosen.profile.kind
     )
+    if chosen.profile.strategy.is_timed:  # The replaced kinds remain only on a single device.
+        others = [each for each in others if len(each.members) > 1]
     refused = _best_of_each_kind(each for each in priced if each.option.refused)[:MAX_REFUSED]
     relevant = (each.option for each in (*_neighbours(feasible, chosen), *others))
     unique = {(option.strategy, tuple(option.shares)): option for option in relevant}

@@ -50,6 +50,7 @@ from coterie.planner.partition.batch_shares import (
     equal_shares,
     own_batches,
     shares_with_all,
+    timed_shares,
     uniform_batch,
     whole_shares,
 )
@@ -185,7 +186,9 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
         return pipeline_shares(world.batch, tuple(device.name for device in world.devices))
     if strategy.own_batch:
         return own_batches(strategy.own_batch, world.devices)
-    if strategy.has_dynamic_steps:
+    if strategy.is_timed:
+        shares = timed_shares(world.batch, world.devices)
+    elif strategy.has_dynamic_steps:
         shares = dynamic_step_shares(world.batch, world.devices)
     else:
         shares = balanced_shares(world.batch, world.devices, world.share_slack)

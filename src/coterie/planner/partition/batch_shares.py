@@ -18,6 +18,8 @@ NUM_SAMPLED_COSTS = 512
 STRIDE = 1_000_003  # A large prime also samples sorted or alternating data evenly.
 
 SIMILAR_SPEED_RATIO = 0.8
+# A small batch makes a device look slow. If sizes followed speeds fully, it would keep shrinking.
+TIMED_SPEED_EXPONENT = 0.75
 
 
 def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
@@ -285,20 +287,35 @@ def batch_s(latency_s: float, longest_s: float, num_stages: int, num_micro_batch
 
 
 def own_batches(largest: int, devices: Sequence[Device]) -> dict[str, int]:
-    """Give the fastest device a batch of this size, and the others batches that match their speed.
+    """Give the fastest device a batch of this size, and slower devices smaller ones.
 
     A device with nearly the same speed gets the same batch, so that noise changes no batch size.
 
     >>> own_batches(32, (Device("a", 0.0, 1.0), Device("b", 0.0, 1.1), Device("c", 0.0, 4.0)))
-    {'a': 32, 'b': 32, 'c': 8}
+    {'a': 32, 'b': 32, 'c': 11}
     """
     speeds = {each.name: each.samples_per_s(largest) for each in devices}
     top_per_s = max(speeds.values())
     batches = {}
     for device in devices:
         ratio = speeds[device.name] / top_per_s
-        batch = largest if ratio > SIMILAR_SPEED_RATIO else round(ratio * largest)
+        batch = (
+            largest if ratio > SIMILAR_SPEED_RATIO else round(ratio**TIMED_SPEED_EXPONENT * largest)
+        )
         batches[device.name] = min(
             max(MIN_MEMBER_SAMPLES, batch), largest, max(0, device.max_batch)
         )
     return batches
+
+
+def timed_shares(batch: int, devices: Sequence[Device]) -> dict[str, int]:
+    """Divide a batch among devices whose steps need not end together.
+
+    >>> timed_shares(64, (Device("a", 0.0, 1.0), Device("b", 48.0, 0.25)))
+    {'a': 32, 'b': 32}
+    """
+    damped = [
+        replace(each, overhead_s=0.0, per_sample_s=each.step_s(batch) ** TIMED_SPEED_EXPONENT)
+        for each in devices
+    ]
+    return balanced_shares(batch, damped, 0.0)
