@@ -542,7 +542,9 @@ def test_shares_are_computed_again_only_if_they_do_not_fit_beside_a_strategy(mon
 
     def counted(world, layout, strategy):
         if not (strategy.local_steps and strategy.local_steps.has_dynamic_steps):
-            cut.append((strategy.own_batch, *(device.name for device in world.devices)))
+            cut.append(
+                (strategy.is_timed, strategy.own_batch, *(device.name for device in world.devices))
+            )
         return shares_for(world, layout, strategy)
 
     monkeypatch.setattr(choices, "shares_for", counted)

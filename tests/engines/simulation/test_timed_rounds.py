@@ -487,3 +487,11 @@ def test_a_newcomer_in_the_first_round_gets_the_frozen_weights(monkeypatch):
     given = timed_job(strategy="chain(Timed(500), Reduce(), Outer(1.0))")
     result = simulate(given, replace(counting(), task=task), world("ab"), [Fault("b", 4.0, 0.5)])
     assert [bool(each.learner.model.frozen.any()) for each in final_workers(result)] == [False] * 2
+
+
+def test_batch_sizes_recover_from_a_slow_start():
+    faults = [Fault("b", 0.0, kind="slow", factor=4.0), Fault("b", 4.0, kind="slow", factor=0.25)]
+    result = simulate(timed_job(), counting(), world("ab"), faults)
+    first, *_, last = (event["chosen"]["shares"] for event in of_kind(result, "decision"))
+    assert first["b"] <= 3
+    assert last["b"] >= 5

@@ -47,6 +47,7 @@ from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 
 REPLAN_INTERVAL_S = 2.0
+MAX_BATCH_ERROR = 1.6  # of one agent against another, under timed rounds
 RENEWED_NOTICE_RATIO = 0.85  # of the progress per sample
 MIN_SHARES_GAIN = 0.02  # lower than for other changes, since new shares cost nothing
 NOISE_FRACTION = 2 / 3  # two standard errors, each a third of a report's noise
@@ -390,6 +391,10 @@ def would_gain(run: Run, plan: Option) -> bool:
     group = world if run.planning.is_asynchronous else world.subset(run.membership.group.members)
     current = predict(group, layout, strategy, plan.shares)
     is_same_group = (best.strategy, best.shares.keys()) == (current.strategy, plan.shares.keys())
+    if is_same_group and strategy.is_timed:  # Wrong batch sizes hardly show in its speed.
+        ratios = [best.shares[name] / share for name, share in plan.shares.items()]
+        if max(ratios) > MAX_BATCH_ERROR * min(ratios):
+            return True
     noise = max_step_time_noise(run.membership)
     min_gain = max(MIN_CHANGE_GAIN, noise)
     if is_same_group:

@@ -78,11 +78,12 @@ def assign_kept_chunks(run: Run) -> list[str]:
     ledger = run.progress.ledger
     assert plan is not None
     assert strategy is not None
-    shares = {name: share for name, share in plan.shares.items() if run.keeps_samples(name)}
+    all_shares = _timed_sample_shares(run, plan.shares) if strategy.is_timed else plan.shares
+    shares = {name: share for name, share in all_shares.items() if run.keeps_samples(name)}
     if not any(shares.values()) or not steps_on_own_gradients(strategy):
         return []
     num_chunks = math.ceil(ledger.num_train / chunk_size(ledger.num_train))
-    kept = assign_chunks(ledger.kept_chunks, shares, sum(plan.shares.values()), num_chunks)
+    kept = assign_chunks(ledger.kept_chunks, shares, sum(all_shares.values()), num_chunks)
     if ledger.anchor_epoch is None or kept != ledger.kept_chunks:
         ledger.keep_chunks(kept)
         log_ledger(run)
@@ -176,6 +177,16 @@ def deal_block(run: Run, block: LeasedBlock, plan: KeptPlan) -> LeasedBlock:
 
 
 # -- timed rounds ---------------------------------------------------------------------------------
+
+
+def _timed_sample_shares(run: Run, batches: Mapping[str, int]) -> dict[str, int]:
+    """Return the agents' parts of the samples, which follow their speeds and not their batches."""
+    speeds = {}
+    for name in sorted(batches.keys() & run.membership.members.keys()):
+        if (device := run.membership.members[name].device) is not None:
+            speeds[name] = device.samples_per_s(batches[name])
+    total_per_s = sum(speeds.values())
+    return {name: math.ceil(1000 * speed / total_per_s) for name, speed in speeds.items()}
 
 
 def send_chunks(run: Run, name: str) -> None:
