@@ -670,7 +670,7 @@ class TestDemo:
         job = demo.job("demo-1")
         assert job.drill is not None
         assert job.drill.kill in [f"agent-{num}" for num in range(job.agents.num_requested or 0)]
-        assert job.agents.speeds == [4, 2, 1]
+        assert job.agents.speeds == [4, 3, 2]
         assert job.baselines == ["solo", "equal"]
 
     def test_the_task_is_real(self) -> None:

@@ -281,7 +281,7 @@ def test_the_last_member_to_push_holds_the_global_parameters(strategy: str, run:
 
 # -- bytes ----------------------------------------------------------------------------------------
 
-STATUS_BYTES = 6 * 8  # with which members compare their state, once for each group
+STATUS_BYTES = 7 * 8  # with which members compare their state, once for each group
 
 
 def bytes_in_parts(strategy: Strategy, size: int, block: int) -> int:

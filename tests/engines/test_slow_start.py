@@ -10,13 +10,14 @@ from coterie.engines.simulation.simulation import Simulation
 from tests.engines.conftest import BATCH, job, setup, world
 
 
-def test_the_first_plan_waits_for_one_small_step_of_a_slow_device() -> None:
+def test_the_first_plan_waits_for_two_small_steps_of_a_slow_device() -> None:
     fast = world().device("a")
     slow = replace(fast, name="b", overhead_s=500 * fast.overhead_s)
     slow = replace(slow, per_sample_s=500 * fast.per_sample_s)
     events = Simulation(job("auto", 1.0), setup(), world("ab").with_device(slow)).run(600.0).events
     decision = next(event for event in events if event["kind"] == "decision")
     measured = {event["member"]: event for event in events if event["kind"] == "measured"}
-    assert decision["time_s"] < 1.2 * slow.step_s(max(2, BATCH // 8))
+    # The first step is cold. A real agent cuts the second one short, which a simulation cannot.
+    assert decision["time_s"] < 2.2 * slow.step_s(max(2, BATCH // 8))
     assert measured["b"]["overhead_s"] == pytest.approx(slow.overhead_s)
     assert measured["b"]["per_sample_s"] == pytest.approx(slow.per_sample_s)

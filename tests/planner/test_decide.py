@@ -550,8 +550,8 @@ def test_shares_are_computed_again_only_if_they_do_not_fit_beside_a_strategy(mon
     monkeypatch.setattr(choices, "shares_for", counted)
     devices = [replace(each, max_batch=128, spare_bytes=10**9) for each in unequal()]
     choose(mesh(devices, 1e7))
-    assert (0, "d0", "d1", "d2") in cut
-    fitting = [each for each in cut if each[0] < 128]  # The whole batch fills a device.
+    assert (False, 0, "d0", "d1", "d2") in cut
+    fitting = [each for each in cut if each[1] < 128]  # The whole batch fills a device.
     assert len(fitting) == len(set(fitting))
 
 
