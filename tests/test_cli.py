@@ -671,7 +671,7 @@ class TestDemo:
         assert job.drill is not None
         assert job.drill.kill in [f"agent-{num}" for num in range(job.agents.num_requested or 0)]
         assert job.agents.speeds == [4, 3, 2]
-        assert job.baselines == ["solo", "equal"]
+        assert job.baselines == []
 
     def test_the_task_is_real(self) -> None:
         from coterie.tasks.building.kinds import from_spec
