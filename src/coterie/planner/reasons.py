@@ -124,10 +124,10 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
         return f"{next(iter(shares))} trains alone, and communicates only with the server."
     if len(devices) == 1:
         return f"{next(iter(shares))} trains alone, so there is no communication."
-    if chosen.profile.strategy.own_batch:
+    if chosen.profile.strategy.own_batch and sum(shares.values()) > world.batch:
         return (
             f"The batch sizes ({listed}) add up to more than the job's {world.batch}, because "
-            "larger batches keep the devices busier. Outer momentum makes up for the fewer steps."
+            "larger batches keep the devices busier."
         )
     if chosen.profile.strategy.is_timed:
         return f"With these batch sizes ({listed}), each agent takes steps at its own pace."

@@ -11,6 +11,13 @@ from torch import Tensor, nn
 from coterie.machine.compute.host_copies import all_to_host, copy_from_host
 from coterie.training.learned_buffers import norms_of
 
+MAX_COUNTER_VALUES = 1 << 18  # Comparing quantised weights or masks in every round would be slow.
+
+
+def _is_counter(buffer: Tensor) -> bool:
+    is_plain = buffer.layout == torch.strided and not (buffer.is_complex() or buffer.is_quantized)
+    return is_plain and buffer.numel() <= MAX_COUNTER_VALUES
+
 
 class GlobalBuffers:
     """Copies of a model's floating-point buffers and counters, in main memory and by index.
@@ -23,7 +30,7 @@ class GlobalBuffers:
             (module, name)
             for module in model.modules()
             for name, buffer in module.named_buffers(recurse=False)
-            if buffer.is_floating_point() or (buffer.numel() == 1 and not buffer.is_complex())
+            if buffer.is_floating_point() or _is_counter(buffer)
         ]
         self.values = self._copy(list(range(len(self._places))))
         self._constant_norms = self._norms(list(self.values))  # of those that never changed

@@ -56,6 +56,10 @@ def random_faults(seed):
     return [*faults, Fault("", rng.choice([near_s, rng.uniform(3, 14)]), 0.4, "coordinator")]
 
 
+def accuracy(outputs, labels):
+    return (outputs.argmax(1) == labels).float().mean()
+
+
 def final_workers(result):
     assert not of_kind(result, "error")
     return [result.workers[name] for name in result.checkpoints[-1].meta["members"]]
@@ -440,13 +444,20 @@ def test_a_run_that_resumes_at_its_last_step_is_evaluated(strategy):
 def test_the_delivered_weights_have_the_printed_score(until):
     inputs = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(0))
     pairs = TensorDataset(inputs, inputs.argmax(1))
-    task = Supervised("bn", nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 4)), pairs, pairs)
+    task = Supervised(
+        "bn",
+        nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 4)),
+        pairs,
+        pairs,
+        metrics={"accuracy": accuracy},
+    )
     setup = LearnerSetup(task, partial(torch.optim.SGD, lr=0.05))
     given = timed_job(until=until, checkpoint_every_s=0.01)
     result = simulate(given, setup, world(), [Fault("c", 4.2)])
     saved = {each.meta["round"]: each.files for each in result.checkpoints}
     scores = of_kind(result, "scores")
     assert scores[-1]["round"] == max(saved)
+    assert result.summary["epochs"] < 30
     for event in scores:
         model = task.build().eval()
         model.load_state_dict(Snapshot.from_files(saved[event["round"]], "a").weights)
@@ -495,3 +506,29 @@ def test_batch_sizes_recover_from_a_slow_start():
     first, *_, last = (event["chosen"]["shares"] for event in of_kind(result, "decision"))
     assert first["b"] <= 3
     assert last["b"] >= 5
+
+
+class WithClassCounts(nn.Linear):
+    """Scales its outputs by the classes that it has counted in training."""
+
+    def __init__(self):
+        super().__init__(4, 4)
+        self.register_buffer("seen", torch.ones(4, dtype=torch.int64))
+
+    def forward(self, inputs):
+        if self.training:
+            self.seen += inputs.argmax(1).bincount(minlength=4)
+        return super().forward(inputs) * self.seen.log()
+
+
+def test_discarded_steps_leave_no_trace_in_integer_buffers():
+    inputs = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(0))
+    pairs = TensorDataset(inputs, inputs.argmax(1))
+    task = Supervised("counts", WithClassCounts, pairs, pairs, metrics={"accuracy": accuracy})
+    given = timed_job(until={"accuracy": 0.5, "epochs": 30})
+    result = simulate(given, LearnerSetup(task, partial(torch.optim.SGD, lr=0.2)), world())
+    assert result.summary["epochs"] < 5
+    model = WithClassCounts().eval()
+    model.load_state_dict(Snapshot.from_files(result.checkpoints[-1].files, "a").weights)
+    loss = nn.functional.cross_entropy(model(inputs), inputs.argmax(1))
+    assert result.summary["metrics"]["test_loss"] == pytest.approx(loss.item(), rel=1e-5)

@@ -18,7 +18,7 @@ TAKE_LEASES = effects.TakeMessages(QueuedLease, before=EndRound)
 
 
 def next_order(member: GroupMember) -> EffectGenerator[Any]:
-    """Return the coordinator's next order, and train until it arrives."""
+    """Train on queued batches until the coordinator sends an order, and return that order."""
     while True:
         queue = member.queue
         if queue is None or not queue.can_step:

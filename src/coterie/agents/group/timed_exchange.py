@@ -120,7 +120,7 @@ class TimedExchange:
         self.result = result
 
     def _exchange_tallies(self) -> EffectGenerator[_Tally]:
-        """Tell each other the trained samples, so that any one agent can report the round."""
+        """Gather which samples each agent has trained, so that any agent can report the round."""
         epochs = list(self.order.num_untrained)
         spans: dict[int, list[Span]] = {epoch: [] for epoch in epochs}
         losses = dict.fromkeys(epochs, 0.0)
@@ -165,9 +165,11 @@ class TimedExchange:
         parts = []
         for index in indices:
             like = self._global_buffers[index]
-            fraction = fractions_B[index] if like.is_floating_point() else leaders_B[index] == rank
+            fraction = fractions_B[index]
+            if not like.is_floating_point():
+                fraction = 1.0 if leaders_B[index] == rank else 0.0
             if fraction > 0:
-                parts.append(self.sent_buffers[index].double().flatten() * float(fraction))
+                parts.append(self.sent_buffers[index].double().flatten() * fraction)
             else:
                 parts.append(torch.zeros(like.numel(), dtype=torch.float64))
         total = yield effects.AllReduce(torch.cat(parts))
@@ -202,7 +204,7 @@ class TimedExchange:
     def _take_outer_step(
         self, agreed_N: Tensor, payload: Tensor, memory: Memories
     ) -> tuple[Tensor, Memories]:
-        """Return the new global parameters, which take the place of the update, and the memory."""
+        """Return the new global parameters and the strategy's state. This overwrites the update."""
         if large_vectors.applies_in_place(self.strategy, self._layout):
             if isinstance(momentum_N := memory[-1], Tensor):
                 memory = (*memory[:-1], momentum_N.clone())

@@ -1,4 +1,4 @@
-"""Ends a timed round on one agent, as the transform `Timed` describes.
+"""Averages an agent's local steps with those of the others, while it keeps training.
 
 The agent trains from its queue all the time. When the coordinator ends a round, the agent copies
 its parameters, and `timed_exchange` computes the new global ones during the next steps. The agent
@@ -35,7 +35,10 @@ def end_round(member: GroupMember, order: EndRound) -> EffectGenerator[None]:
     began_s = yield effects.Now()
     exchange = TimedExchange(member, queue, order)
     try:
-        yield from exchange.run() if order.is_last else beside_steps(member, exchange.run())
+        if order.is_last:
+            yield from exchange.run()
+        else:
+            yield from beside_steps(member, exchange.run())
     except Aborted:
         if exchange.result is not None:  # It was complete before the end of the current step.
             yield from _commit(member, queue, exchange, began_s)

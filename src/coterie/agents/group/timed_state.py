@@ -1,4 +1,4 @@
-"""An agent's state under timed rounds: its queue, and the steps that no round has committed.
+"""Holds an agent's upcoming batches, and the local steps that it has not exchanged yet.
 
 The shape suffix N stands for the trainable parameters.
 """
@@ -86,7 +86,7 @@ class StepQueue:
         self._learner.inputs.expect([batch.indices for batch in self.batches])
 
     def progress(self) -> QueueProgress:
-        """Describe how far the queue has come."""
+        """Return the message that tells the coordinator how many leases are trained."""
         return QueueProgress(
             queue=self.id, num_finished=self.num_finished, has_failed=bool(self.failure)
         )

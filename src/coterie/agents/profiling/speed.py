@@ -388,7 +388,9 @@ def _time_long_steps(
     saved: dict[int, int],
     is_awaited: Callable[[], bool],
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Time one step of each batch after the first, which took `small_s`, and fill `saved`.
+    """Return the size and the step time of each batch, and record its memory in `saved`.
+
+    The caller has timed the first batch already, and passes that time as `small_s`.
 
     A larger step also maps fresh memory, which can take longer than the work itself. It is
     therefore repeated if it was slower per sample than the small step, unless that would take too

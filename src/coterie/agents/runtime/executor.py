@@ -422,7 +422,7 @@ class BackgroundCollective:
         self._is_abandoned = True
 
     def wait(self, unless: effects.TakeMessages) -> None:
-        """Wait for the end of the collective, an urgent message or one of these messages."""
+        """Block until the collective ends or is aborted, or a message matches `unless`."""
 
         def can_continue() -> bool:
             found = messages_before(self._inbox.waiting(), unless.kind, unless.before)

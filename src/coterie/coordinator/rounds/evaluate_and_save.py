@@ -127,10 +127,8 @@ def is_evaluation_due(run: Run) -> bool:
         return True
     if run.job.has_patience:  # Timed evaluations would make a slower machine stop sooner.
         return False
-    if run.planning.is_timed and run.progress.ledger.num_samples in (
-        0,
-        run.results.num_scored_samples,
-    ):
+    num_scored = run.results.num_scored_samples or 0
+    if run.planning.is_timed and run.progress.ledger.num_samples == num_scored:
         return False  # The global model has not changed.
     since_s = run.now_s - run.results.last_scored_s
     if since_s < EVALUATION_INTERVAL_S:

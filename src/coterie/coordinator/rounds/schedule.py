@@ -173,7 +173,10 @@ def _round_steps(run: Run) -> int:
 
 
 def log_ledger_if_due(run: Run) -> None:
-    """Call this before issuing a round, because the log must first show its samples as free."""
+    """Log the sample ledger if its last entry is old, or if samples have become free again.
+
+    Call this before issuing a round, so that a restarted coordinator can replay the log.
+    """
     is_old = run.now_s >= run.progress.ledger_logged_s + LEDGER_INTERVAL_S
     if is_old or run.progress.ledger.has_unlogged_release:
         log_ledger(run)

@@ -271,7 +271,9 @@ class SampleLedger:
     def commit_timed(
         self, first_round: int, trained: Sequence[Mapping[str, Sequence[Sequence[int]]]]
     ) -> None:
-        """Commit the numbers of a timed round, each with the positions that each agent trained on.
+        """Mark the samples of a timed round as trained.
+
+        `trained` has one entry for each epoch of the round, with each agent's sample positions.
 
         Raises ValueError, and changes nothing, if positions are repeated or are not free.
 

@@ -42,13 +42,16 @@ def planned_steps(
 def dilution(
     num_members: float, num_batches: float, round_steps: float, delay_steps: float, run_steps: float
 ) -> float:
-    """Return x. `num_batches` is the sum of the agents' batch sizes, divided by the job's."""
+    """Return the dilution, which grows as local steps make less progress for each sample.
+
+    `num_batches` is the sum of the agents' batch sizes, divided by the job's.
+    """
     lateness = (round_steps + DELAY_WEIGHT * delay_steps) / run_steps
     return DILUTION_FACTOR * (1 - 1 / num_members) * num_batches * math.pow(lateness, EXPONENT)
 
 
 def epochs_factor(x: float) -> float:
-    """Return k for a dilution.
+    """Return how many times the epochs of one machine a group with dilution `x` needs.
 
     >>> epochs_factor(0.0), round(epochs_factor(1.0), 2)
     (1.0, 1.68)
@@ -60,7 +63,9 @@ def epochs_factor(x: float) -> float:
 
 
 def loss_gap(efficiency: float) -> tuple[float, float]:
-    """Return the range of the relative excess over one machine's held-out loss, at equal epochs.
+    """Estimate how much higher the held-out loss is than on one machine after the same epochs.
+
+    The result is a low and a high estimate, where 0.03 means 3% higher.
 
     >>> [round(gap, 3) for gap in loss_gap(0.6)]
     [0.027, 0.075]

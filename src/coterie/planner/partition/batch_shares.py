@@ -299,12 +299,10 @@ def own_batches(largest: int, devices: Sequence[Device]) -> dict[str, int]:
     batches = {}
     for device in devices:
         ratio = speeds[device.name] / top_per_s
-        batch = (
-            largest if ratio > SIMILAR_SPEED_RATIO else round(ratio**TIMED_SPEED_EXPONENT * largest)
-        )
-        batches[device.name] = min(
-            max(MIN_MEMBER_SAMPLES, batch), largest, max(0, device.max_batch)
-        )
+        batch = largest
+        if ratio <= SIMILAR_SPEED_RATIO:
+            batch = max(MIN_MEMBER_SAMPLES, round(ratio**TIMED_SPEED_EXPONENT * largest))
+        batches[device.name] = min(batch, largest, max(0, device.max_batch))
     return batches
 
 

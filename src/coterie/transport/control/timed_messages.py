@@ -51,7 +51,10 @@ class CloseQueue(WireMessage):
 
 
 class EndRound(WireMessage):
-    """Asks an agent to exchange its steps so far. The round takes one number for each epoch."""
+    """Asks an agent to average its parameters with those of the others now.
+
+    The log records each epoch separately, so the round has one round number for each open epoch.
+    """
 
     kind: Literal["end-round"] = "end-round"
     group_version: int
