@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator
 
-from coterie.coordinator.decisions.timed_support import timed_refusal
+from coterie.coordinator.decisions.timed_support import allows_timed
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import trained_bytes
 from coterie.coordinator.waits import Wait
@@ -52,7 +52,7 @@ def start_early(run: Run) -> Generator[Wait, None, bool]:
     # is only timing its steps, it would also have saved about half of the first step.
     handover_s = min(MAX_GRACE_S, trained_bytes(run) / SLOW_LINK_BYTES_PER_S)
     began_s = run.now_s
-    would_pause = job.exact or bool(timed_refusal(run))
+    would_pause = job.exact or not allows_timed(run)
 
     def is_over() -> bool:
         is_near = any(members[name].ready for name in loading())

@@ -19,6 +19,7 @@ from coterie.coordinator.decisions.replanning import (
     log_decision_outcome,
     replan_if_better,
 )
+from coterie.coordinator.decisions.script_steps import is_at_barrier
 from coterie.coordinator.early_start import start_early
 from coterie.coordinator.main_process import complete_output
 from coterie.coordinator.rounds.evaluate_and_save import (
@@ -51,6 +52,11 @@ from coterie.coordinator.rounds.schedule import (
     keep_members_busy,
     max_epochs,
     wait_for_block,
+)
+from coterie.coordinator.rounds.script_barriers import (
+    blocking_scripts,
+    dismiss_blocking_scripts,
+    pass_barrier,
 )
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
 from coterie.coordinator.rounds.survey_links import survey_all
@@ -275,7 +281,12 @@ def train_next_block(run: Run) -> Steps:
     """Improve the plan if possible, issue the next block, and wait until another one is due."""
     ledger = run.progress.ledger
     is_asynchronous = run.planning.is_asynchronous
-    if run.job.script and not is_asynchronous and ledger.next_epoch >= max_epochs(run):
+    if run.job.script and run.planning.is_timed:
+        yield from dismiss_blocking_scripts(run)
+        if is_at_barrier(run):
+            yield from pass_barrier(run)
+            return
+    elif run.job.script and not is_asynchronous and ledger.next_epoch >= max_epochs(run):
         yield from drain_rounds(run)
         yield from offer_next_epoch(run)  # agents finish their epoch before any of them is replaced
         return
@@ -305,6 +316,8 @@ def train_next_block(run: Run) -> Steps:
                 run.membership.leaving_names
                 or newcomers(run)
                 or is_evaluation_due(run)
+                or is_at_barrier(run)
+                or blocking_scripts(run)
                 or should_probe_links(run)  # A checkpoint may prevent it at the end of each round.
             ),
         )
@@ -392,7 +405,7 @@ def call_sigterm_handlers(run: Run) -> Steps:
     progress = run.progress
     if plan is None or progress.script_end_reason or not run.send_sigterm():
         return
-    if not run.planning.is_asynchronous:
+    if not (run.planning.is_asynchronous or run.planning.is_timed):
         issue_block(run, plan.shares)
         yield from drain_rounds(run)
 

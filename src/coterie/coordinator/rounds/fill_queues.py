@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from coterie.coordinator.decisions.script_steps import max_leased_steps
 from coterie.coordinator.rounds.kept_samples import positions_for, send_chunks
 from coterie.coordinator.state.queues import AgentQueue
 from coterie.coordinator.state.run_state import Run
@@ -80,14 +81,14 @@ def _num_within_epochs(run: Run, max_epochs: float = math.inf) -> float:
 
 
 def _num_steps_left(run: Run) -> float:
-    if "steps" not in run.job.until:
+    if math.isinf(max_steps := max_leased_steps(run)):
         return math.inf
     ledger = run.progress.ledger
     num_steps = ledger.num_steps
     for epoch, spans in _unleased(run).items():
         num_steps += count_steps(count_positions(ledger.free[epoch]), run.job.batch)
         num_steps -= count_steps(count_positions(spans), run.job.batch)
-    return max(0.0, run.job.until["steps"] - num_steps)
+    return max(0.0, max_steps - num_steps)
 
 
 def _max_open_epochs(run: Run) -> float:

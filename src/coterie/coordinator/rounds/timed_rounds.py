@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from coterie.coordinator.decisions.measurements import record_exchange
 from coterie.coordinator.decisions.replanning import announce_approximation
+from coterie.coordinator.decisions.script_steps import known_script_steps
 from coterie.coordinator.rounds.compare_weights import (
     is_check_due,
     may_round_differently,
@@ -134,6 +135,9 @@ def _round_strategy(run: Run, is_last: bool) -> str:
     num_steps = run.progress.ledger.num_steps + queues.num_trained / run.job.batch
     run_steps = run.planning.decisions[-1].world.num_steps
     left_fraction = min(1 - run.fraction(), num_unleased(run) / run.job.batch / run_steps)
+    if script_steps := known_script_steps(run):  # Its leases end at the next barrier.
+        run_steps = script_steps
+        left_fraction = min(1 - run.fraction(), 1 - num_steps / run_steps)
     ramp = momentum_ramp(num_steps / run_steps, 0.0 if is_last else left_fraction)
     outer = outer_step(batch / run.job.batch, min(fresh_steps, strategy.steps_per_sync), ramp)
     return repr(chain(*strategy.transforms[:-1], outer))

@@ -39,6 +39,7 @@ from coterie.transport.control.message_base import (
     PositiveCount,
 )
 from coterie.transport.control.message_base import WireMessage as WireMessage
+from coterie.transport.control.script_barriers import ScriptBarriers
 from coterie.transport.control.timed_messages import TrainedEpoch
 
 CHUNK_BYTES = 1 << 16  # small enough for a slow link to send between two heartbeats
@@ -154,6 +155,7 @@ class TaskReady(WireMessage):
     counts_steps: bool = False  # whether a framework passes through every step on every agent
     needs_common_steps: bool = False  # whether the agents exchange values within each step
     division: BatchDivision | None = None  # of a script, before its first step
+    barriers: ScriptBarriers | None = None  # of a script that can follow timed rounds
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
     fixed_rounds: Literal["", "hooks", "stream", "falling-rate"] = ""  # why it cannot use `Timed`
     has_gradient_hooks: bool = False  # of the user, on any parameter
@@ -686,7 +688,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | IndexMiscounted | StepLoss | MovePrepared
+    | IndexMiscounted | StepLoss | MovePrepared | ScriptBarriers
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,
     _BY_KIND,
