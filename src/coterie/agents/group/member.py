@@ -251,9 +251,11 @@ class GroupMember:
             self.learner.load_vector(self.global_params())
             self.learner.release_gradients()
             self.learner.inputs.expect(())
+            if queue.taken or queue.failure or queue.batches:  # The first batch may have raised.
+                queue.local.discard_steps()
 
     def rewound(self) -> AbstractContextManager[None]:
-        """Hide what uncommitted steps have done to the buffers and the schedule, for a while."""
+        """Hide the uncommitted steps temporarily, except in the trained parameters."""
         return self.queue.rewound() if self.queue else nullcontext()
 
     def _extend_vectors(self, old_layout: Layout) -> None:

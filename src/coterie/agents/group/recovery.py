@@ -21,7 +21,7 @@ from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from coterie.agents.frozen_weights import describe_frozen
 from coterie.agents.group.member import GroupMember
@@ -31,7 +31,8 @@ from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
 from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.sync.exchange import SyncResult
-from coterie.training.serialization import Concatenation, pack_state, unpack_state
+from coterie.training.serialization import Concatenation, copy_to_cpu, pack_state, unpack_state
+from coterie.training.serialization import is_plain as is_plain
 from coterie.training.snapshot import Snapshot
 from coterie.transport.control.messages import (
     GroupFormed,
@@ -396,11 +397,12 @@ def _snapshot_for_peer(member: GroupMember) -> Snapshot:
     with member.rewound():
         snapshot = replace(member.snapshot(), here_N=None)
         if member.queue is not None:  # Further steps must not change it while it is sent.
-            buffers = {id(buffer) for buffer in member.learner.model.buffers()}
+            parameters = dict(member.learner.model.named_parameters(remove_duplicate=False))
+            changing = {id(parameters.get(name)) for name in member.queue.local.committed.tensors}
             copies = {
-                k: v.detach().to("cpu", copy=True)
-                for k, v in snapshot.weights.items()
-                if id(v) in buffers
+                name: copy_to_cpu(values)
+                for name, values in snapshot.weights.items()
+                if name not in parameters or id(values) in changing
             }
             tensors = filter(is_plain, tree_leaves(snapshot.private))  # A GPU may lack the memory.
             on_host = {id(each): each.detach().to("cpu", copy=True) for each in tensors}
@@ -436,14 +438,6 @@ def _put_parts(outline: Any, parts: list[Tensor]) -> Any:
     if type(outline) in (list, tuple):
         return type(outline)(_put_parts(value, parts) for value in outline)
     return outline
-
-
-def is_plain(value: object) -> bool:
-    """Return whether a value is a dense tensor whose memory holds exactly its values."""
-    if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter):
-        return False
-    is_special = value.is_nested or value.is_quantized or value.is_meta or value.is_complex()
-    return value.layout == torch.strided and not is_special
 
 
 def _as_tensor(data: bytes) -> Tensor:

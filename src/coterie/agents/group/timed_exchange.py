@@ -68,6 +68,7 @@ class TimedExchange:
         self.failure = queue.failure
         self.steps = list(queue.taken)
         self.sent_buffers = queue.buffers.changed()
+        self.local_values = queue.local.copy_for_round()
         self.result: TimedResult | None = None
         self._name = member.name
         self._members = member.membership.members

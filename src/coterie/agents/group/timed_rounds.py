@@ -62,7 +62,9 @@ def _commit(
         else:
             member.learner.load_vector(result.global_params_N)
     queue.buffers.commit(result.buffers, exchange.sent_buffers)
-    queue.schedule.commit(_steps_after(order, result))
+    if not exchange.failure:
+        queue.local.committed = exchange.local_values
+    queue.schedule.commit(*_progress_after(order, result))
     member.strategy = exchange.strategy
     member.memory = result.memory
     member.committed_round = order.last_round
@@ -95,13 +97,16 @@ def _commit(
     yield from member.send_report()
 
 
-def _steps_after(order: EndRound, result: TimedResult) -> int:
-    """Count the run's steps after a round, as the coordinator's ledger does."""
+def _progress_after(order: EndRound, result: TimedResult) -> tuple[int, int]:
+    """Return the run's steps and its first incomplete epoch, as the coordinator's ledger does."""
     num_steps = order.num_steps
-    for num_before, epoch in zip(order.num_untrained.values(), result.trained, strict=True):
-        num_after = num_before - sum(map(count_positions, epoch.spans.values()))
+    next_epoch = max(order.num_untrained, default=-1) + 1
+    for (epoch, num_before), done in zip(order.num_untrained.items(), result.trained, strict=True):
+        num_after = num_before - sum(map(count_positions, done.spans.values()))
         num_steps += count_steps(num_before, order.batch) - count_steps(num_after, order.batch)
-    return num_steps
+        if num_after:
+            next_epoch = min(next_epoch, epoch)
+    return num_steps, next_epoch
 
 
 def _report_failure(

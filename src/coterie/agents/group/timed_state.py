@@ -16,6 +16,7 @@ from coterie.leases import Span, count_positions, split_spans
 from coterie.sync.sample_queues import next_batch_size
 from coterie.training.global_buffers import GlobalBuffers
 from coterie.training.learner import ModelLearner
+from coterie.training.local_state import LocalState
 from coterie.training.step_schedule import StepSchedule
 from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
 
@@ -57,7 +58,9 @@ class StepQueue:
         self.unreported: list[TakenStep] = []  # of the current lease
         self.num_finished = 0  # leases
         self.failure = ""  # why its values are not finite
-        self.buffers = GlobalBuffers(learner.model)
+        self.buffers = buffers = GlobalBuffers(learner.model)
+        trained = learner.trained.parameters
+        self.local = LocalState(learner.model, lambda: [*trained, *buffers.tensors()])
         self.schedule = StepSchedule(learner)
         self.spare_vectors: tuple[Tensor, Tensor] | None = None  # which every exchange reuses
         self.stepped_at_s: float | None = None
@@ -106,11 +109,6 @@ class StepQueue:
 
     @contextmanager
     def rewound(self) -> Iterator[None]:
-        """Give the learner the buffers and the schedule of the last committed round temporarily."""
-        num_steps = self._learner.num_steps
-        self.schedule.rewind()
-        try:
-            with self.buffers.loaded():
-                yield
-        finally:
-            self.schedule.advance_to(num_steps)
+        """Hide the uncommitted steps temporarily, except in the trained parameters."""
+        with self.schedule.rewound(), self.buffers.loaded(), self.local.loaded():
+            yield
