@@ -16,7 +16,7 @@ from coterie.coordinator.rounds.compare_weights import (
     send_realignment,
 )
 from coterie.coordinator.rounds.fill_queues import fill_queues, num_unleased
-from coterie.coordinator.rounds.kept_samples import assign_kept_chunks
+from coterie.coordinator.rounds.kept_samples import assign_kept_chunks, forget_transfers
 from coterie.coordinator.rounds.schedule import drain_rounds, expected_round_s, log_ledger_if_due
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_final
@@ -57,6 +57,7 @@ def open_queues(run: Run, shares: Mapping[str, int]) -> Steps:
         queue = queues.open(name, version, device.samples_per_s(shares[name]))
         order = OpenQueue(group_version=version, queue=queue.id, strategy=queues.strategy)
         run.outbox.send(name, order)
+    forget_transfers(run, membership.members)
     assign_kept_chunks(run)
     fill_queues(run)
 
@@ -221,7 +222,7 @@ def commit_and_close(run: Run) -> Steps:
     queues = run.progress.queues
     if run.membership.is_aborted:
         return
-    if any(queue.num_held for queue in queues.by_agent.values()):
+    if queues.num_held:
         yield from end_round(run, is_last=True)
     else:
         close_queues(run, queues.by_agent)
