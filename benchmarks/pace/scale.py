@@ -28,8 +28,8 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control import messages
 
-BATCH = 32
-STEPS_PER_HOST = 1000
+BATCH = 8
+STEPS_PER_HOST = 40  # in an epoch, whose whole order each simulated host stores
 TIMED = f"chain(Timed(8, batch={BATCH}), Reduce(), Outer(1.0))"
 COUNTS = ("calls", "messages", "message_bytes", "group_bytes", "log_bytes")
 LEGEND = """
@@ -47,7 +47,7 @@ class MeteredRun(ClusterSimulation):
         train = TensorDataset(torch.ones(1, 1).expand(num_train, 1), torch.zeros(num_train).long())
         task = Supervised("scale", partial(nn.Linear, 1, 2), train, TensorDataset(*train[:BATCH]))
         keys = {"name": "scale", "task": dict.fromkeys(("model", "train", "test"), "unused:part")}
-        keys |= {"optimizer": "torch.optim:SGD", "batch": BATCH, "until": {"epochs": 1}}
+        keys |= {"optimizer": "torch.optim:SGD", "batch": BATCH, "until": {"epochs": 25}}
         job = Job.model_validate(keys | {"strategy": strategy})
         host = MachineSpec(name="host", count=num_hosts, overhead_ms=150, per_sample_ms=850 / BATCH)
         links = ClusterLinks(default=LinkSpec(mbit_per_s=1000, latency_ms=0.1))

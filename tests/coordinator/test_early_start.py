@@ -115,3 +115,30 @@ def test_auto_does_not_upload_the_large_optimizers_of_local_steps(
     join(h, h.names[1], LARGE)
     assert h.run_to_end().memberships[-1] == h.names
     assert sum(name.startswith("state/") for name in h.checkpoints[-1].files) == num_states
+
+
+@pytest.mark.parametrize(
+    ("start_early", "has_joined", "begins"),
+    [(None, True, True), (None, False, False), (False, True, False)],
+)
+def test_timed_rounds_do_not_wait_for_a_required_machine_to_load(
+    harness, start_early, has_joined, begins
+):
+    agents = AGENTS | {"start_early": start_early}
+    h = inviting(harness, allows_timed=True, agents=agents, until={"steps": 900})
+    if has_joined:
+        h.send_hello("b")
+    h.run_until(lambda: h.run.has_begun or h.now_s > 20)
+    assert h.run.has_begun == begins
+    texts = [event["text"] for event in h.events_of("waiting")]
+    assert any("1 more must join from another machine" in each for each in texts) != has_joined
+
+
+def test_a_short_run_waits_for_a_required_machine_that_failed_to_load(harness):
+    agents = AGENTS | {"start_early": None}
+    h = inviting(harness, allows_timed=True, agents=agents, until={"steps": 900})
+    h.sample_s["a"] = 1e-4
+    h.send_hello("b")
+    h.kill("b")
+    h.run_until(lambda: h.run.has_begun or h.now_s > 20)
+    assert not h.run.has_begun

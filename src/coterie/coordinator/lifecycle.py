@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator
+from dataclasses import replace
 
 from coterie.coordinator.decisions.measurements import should_probe_links
 from coterie.coordinator.decisions.replanning import (
@@ -143,16 +144,11 @@ def probe_devices(run: Run) -> Steps:
     def missing() -> list[str]:
         return [name for name, member in members.items() if member.device is None]
 
-    def describe_building() -> str:
-        names = [name for name, member in members.items() if member.ready is None]
-        return f"the task is still being built on {format_names(names)}" if names else ""
-
     def wait_for_all(unless: Callable[[], bool]) -> Wait:
         return Wait(
             lambda: bool(run.stop_reason) or not missing() or unless(),
             "agents to time their steps",
             missing,
-            get_note=describe_building,
         )
 
     def can_others_join_later() -> bool:
@@ -461,7 +457,7 @@ def wait_for_agents(run: Run) -> Steps:
             return False
         num_ready = sum(member.ready is not None for member in membership.members.values())
         if not (run.is_auto_resumed and num_ready):
-            return num_ready >= run.num_agents or may_skip_stragglers(run)
+            return num_ready >= run.num_agents or (may_skip_stragglers(run) and is_long_alone(run))
         # After a loss, some agents may never return.
         silent_since_s = max(began_s, membership.last_sign_s(*_late_agents(membership)))
         return num_ready >= run.num_agents or run.now_s > silent_since_s + AUTO_RESUME_WAIT_S
@@ -474,7 +470,11 @@ def wait_for_agents(run: Run) -> Steps:
         num_absent = min(run.num_agents - len(known), run.job.agents.remote)
         return f"{num_absent} more must join from another machine" if num_absent > 0 else ""
 
-    yield Wait(
+    def can_probe() -> bool:
+        """Return whether all have joined, which decides how they share a machine's memory."""
+        return len(membership.members) >= run.num_agents and may_skip_stragglers(run)
+
+    wait = Wait(
         lambda: has_ended() or (has_enough() and not membership.server.is_missing),
         f"{run.num_agents} agents to build the task",
         lambda: _late_agents(membership),
@@ -482,6 +482,10 @@ def wait_for_agents(run: Run) -> Steps:
         timeout_s=run.job.agents.patience_s,
         get_note=describe_absent,
     )
+    yield replace(wait, condition=lambda: wait.condition() or can_probe())
+    if can_probe() and not wait.condition():
+        run.begin_probing()
+        yield wait
     if not has_ended() and (membership.server.is_missing or not has_enough()):
         raise JoinError(_missing_text(run))
 
