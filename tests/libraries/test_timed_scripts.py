@@ -44,7 +44,8 @@ def train(runs: Runs, options: dict[str, Any], *flags: str, **group: int) -> Non
     (saved,), (plain,) = rows(runs.shared, "saved")[-1:], rows(runs.plain, "saved")
     assert saved["loss"] == pytest.approx(evaluated[-1]["loss"], rel=1e-5)
     assert saved["loss"] == pytest.approx(plain["loss"], rel=0.25)
-    delivered = load_file(max(runs.desk.runs.glob("*/checkpoints/*/model.safetensors")))
+    checkpoints = runs.desk.runs.glob("*/checkpoints/*/model.safetensors")
+    delivered = load_file(max(checkpoints, key=lambda path: path.stat().st_mtime))
     torch.testing.assert_close(load_file(runs.shared / "model.safetensors"), delivered)
 
 
@@ -106,10 +107,12 @@ def test_a_loop_that_breaks_within_an_epoch_saves_the_delivered_weights(runs: Ru
     assert "left its loop" not in str(runs.events())
 
 
-def test_a_run_resumes_in_timed_rounds(runs: Runs):
+def test_a_run_enters_timed_rounds_within_an_epoch_and_resumes_in_them(runs: Runs):
     options = {"loop": "trainer"}
-    stopped = runs.together(SCRIPT, options, WHOLE, "--set", "until.steps=50", num_agents=2)
-    assert stopped.code == 0, stopped.err
+    for num_steps, flags in ((10, ["--strategy=local-sgd(2)"]), (50, [WHOLE, "--resume"])):
+        limit = f"--set=until.steps={num_steps}"
+        stopped = runs.together(SCRIPT, options, *flags, limit, num_agents=2)
+        assert stopped.code == 0, stopped.err
     train(runs, options, "--strategy=auto", "--resume", num_agents=2)
     assert counts(rows(runs.shared, "trained")) == counts(rows(runs.plain, "trained"))
 

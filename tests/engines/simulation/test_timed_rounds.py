@@ -20,7 +20,7 @@ from coterie.coordinator.rounds import fill_queues, receive_files
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
 from coterie.leases import count_positions
-from coterie.planner.deterministic import check_deterministic, check_script_strategy
+from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log.audit import audit
@@ -389,10 +389,9 @@ def test_auto_keeps_fixed_rounds_for_a_task_that_needs_them():
     [
         (check_deterministic, refusal("deterministic/dynamic")),
         (check_exact, "Remove `exact`"),
-        (check_script_strategy, refusal("timed/script")),
     ],
 )
-def test_repeatable_runs_exact_runs_and_scripts_refuse_timed_rounds(check, message):
+def test_repeatable_runs_and_exact_runs_refuse_timed_rounds(check, message):
     with pytest.raises((JobError, StrategyError), match=message):
         check(parse(TIMED))
 
