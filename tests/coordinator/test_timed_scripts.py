@@ -5,14 +5,15 @@ import pytest
 from coterie.coordinator.decisions.script_steps import max_leased_steps
 from coterie.coordinator.decisions.timed_support import allows_timed
 from coterie.transport.control.script_barriers import ScriptBarriers
+from tests.support.coordinator_harness import SCRIPT_JOB
 from tests.support.refusals import refusal
 
-TIMED = "chain(Timed(8), Reduce())"
+TIMED = "chain(Timed(8), Reduce(), Outer(1.0))"
 LONG = {"epoch_steps": 1000, "last_step": 3000}
 
 
 def start(harness, barriers, strategy="auto"):
-    h = harness(2, script={"path": "train.py"}, task=None, strategy=strategy, until={})
+    h = harness(2, **SCRIPT_JOB | {"strategy": strategy})
     h.allows_timed = True
     h.num_script_epochs = 3
     h.num_train = 1000 * h.task_ready().batch
@@ -50,3 +51,9 @@ def test_queues_end_at_the_next_barrier(harness):
     h.run_until(lambda: h.run.progress.queues.num_waiting)
     assert max_leased_steps(h.run) == 3
     assert h.run.progress.queues.num_waiting <= 3 * h.run.job.batch
+
+
+def test_timed_rounds_are_considered_once_the_main_process_has_observed_an_epoch(harness):
+    h = start(harness, {"epoch_steps": 1000, "is_complete": False})
+    h.send(h.run.progress.main_agent, ScriptBarriers(epoch_steps=1000))
+    assert allows_timed(h.run)

@@ -115,10 +115,3 @@ def test_a_run_enters_timed_rounds_within_an_epoch_and_resumes_in_them(runs: Run
         assert stopped.code == 0, stopped.err
     train(runs, options, "--strategy=auto", "--resume", num_agents=2)
     assert counts(rows(runs.shared, "trained")) == counts(rows(runs.plain, "trained"))
-
-
-def test_auto_uses_timed_rounds_once_it_has_observed_an_epoch_of_an_accelerate_loop(runs: Runs):
-    options = {"loop": "accelerate", "samples": 3523, "step_s": 0.005}
-    train(runs, options, "--strategy=auto", num_agents=2)
-    assert "Timed rounds are not used, because the first epoch" in str(runs.events())
-    assert counts(rows(runs.shared, "trained")) == counts(rows(runs.plain, "trained"))
