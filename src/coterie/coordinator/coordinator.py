@@ -13,6 +13,7 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.coordinator.decisions.outlier_members import reprobe_left_out
+from coterie.coordinator.early_start import probe_early
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
@@ -163,6 +164,7 @@ class Coordinator(BaseCoordinator[Run]):
         if since_last_tick_s < MIN_MISSED_HEARTBEATS * HEARTBEAT_S:
             self._check_server()
         self._watch.check_group(self._waits.group_work_s(now_s))
+        probe_early(run)
         if run.planning.is_timed and not (run.stop_reason or run.reached_limit()):
             reprobe_left_out(run)  # The plan is checked only between rounds, which may be long.
         advance_survey(run)

@@ -72,6 +72,13 @@ def may_skip_stragglers(run: Run) -> bool:
     return are_own_ready and expects_timed_rounds(run)
 
 
+def probe_early(run: Run) -> None:
+    """Measure agents while others load. All must have joined, since some may share their memory."""
+    have_joined = len(run.membership.members) >= run.num_agents
+    if have_joined and not run.measurements.is_probing and may_skip_stragglers(run):
+        run.begin_probing()
+
+
 def is_long_alone(run: Run) -> bool:
     """Return whether the run's own agents would train for long enough that others can join."""
     return "minutes" not in run.job.until and _num_steps_left(run) * _own_step_s(run) >= MIN_ALONE_S

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator
-from dataclasses import replace
 
 from coterie.coordinator.decisions.measurements import should_probe_links
 from coterie.coordinator.decisions.replanning import (
@@ -470,11 +469,7 @@ def wait_for_agents(run: Run) -> Steps:
         num_absent = min(run.num_agents - len(known), run.job.agents.remote)
         return f"{num_absent} more must join from another machine" if num_absent > 0 else ""
 
-    def can_probe() -> bool:
-        """Return whether all have joined, which decides how they share a machine's memory."""
-        return len(membership.members) >= run.num_agents and may_skip_stragglers(run)
-
-    wait = Wait(
+    yield Wait(
         lambda: has_ended() or (has_enough() and not membership.server.is_missing),
         f"{run.num_agents} agents to build the task",
         lambda: _late_agents(membership),
@@ -482,10 +477,6 @@ def wait_for_agents(run: Run) -> Steps:
         timeout_s=run.job.agents.patience_s,
         get_note=describe_absent,
     )
-    yield replace(wait, condition=lambda: wait.condition() or can_probe())
-    if can_probe() and not wait.condition():
-        run.begin_probing()
-        yield wait
     if not has_ended() and (membership.server.is_missing or not has_enough()):
         raise JoinError(_missing_text(run))
 
