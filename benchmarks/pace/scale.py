@@ -1,6 +1,6 @@
 """Measure how the coordinator's work grows with the hosts, in each phase of a simulated run.
 
-Equal hosts take steps of one second, and one of them is killed and returns. Each size runs twice,
+Equal hosts need a second for a full batch, and one is killed and returns. Each size runs twice,
 because counting calls distorts the CPU time. If a count for each host stays the same at four times
 the hosts, the phase is linear.
 """
@@ -22,6 +22,7 @@ from torch.utils.data import TensorDataset
 from benchmarks.common.report import Row, make_parser, print_table
 from coterie.config.cluster import Cluster, ClusterLinks, LinkSpec, MachineSpec
 from coterie.config.job import Job
+from coterie.coordinator.coordinator import BATCH_S
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import ClusterSimulation, MeasuredLinks
 from coterie.tasks.supervised import Supervised
@@ -30,7 +31,6 @@ from coterie.transport.control import messages
 
 BATCH = 8
 STEPS_PER_HOST = 40  # in an epoch, whose whole order each simulated host stores
-TIMED = f"chain(Timed(8, batch={BATCH}), Reduce(), Outer(1.0))"
 COUNTS = ("calls", "messages", "message_bytes", "group_bytes", "log_bytes")
 LEGEND = """
 `group_bytes` are those of the announcements of a group, which give each host the addresses of all
@@ -42,7 +42,7 @@ class MeteredRun(ClusterSimulation):
 
     heartbeat_s = messages.HEARTBEAT_S
 
-    def __init__(self, num_hosts: int, strategy: str = TIMED, counts_calls: bool = True) -> None:
+    def __init__(self, num_hosts: int, strategy: str = "auto", counts_calls: bool = True) -> None:
         num_train = num_hosts * STEPS_PER_HOST * BATCH
         train = TensorDataset(torch.ones(1, 1).expand(num_train, 1), torch.zeros(num_train).long())
         task = Supervised("scale", partial(nn.Linear, 1, 2), train, TensorDataset(*train[:BATCH]))
@@ -68,6 +68,7 @@ class MeteredRun(ClusterSimulation):
         phases = run.membership.survey.phases
         self.coordinator.start(0.0)
         self._schedule(0.0, self._send_heartbeats)
+        self._schedule(BATCH_S, self._tick)
         self._run_phase("joining", lambda: phases)
         self._run_phase("links", lambda: run.membership.group.members)
         self._run_phase("planning", lambda: decisions)
@@ -81,6 +82,12 @@ class MeteredRun(ClusterSimulation):
         self._schedule(0.0, partial(self._meter, self.coordinator.stop, "the benchmark is over"))
         self._run_phase("saving", lambda: run.is_done)
         return self.totals
+
+    def _tick(self) -> None:
+        """Wake the coordinator as often as the scattered messages of real hosts would."""
+        self.coordinator.batch_due_s = self._now_s
+        self._driver.tick(self._now_s)
+        self._schedule(BATCH_S, self._tick)
 
     def _run_phase(self, phase: str, is_over: Callable[[], object]) -> None:
         run = self.coordinator.run
@@ -126,7 +133,7 @@ def main() -> None:
     parser = make_parser(__doc__)
     parser.add_argument("--hosts", type=int, nargs="+", default=[64, 256])
     parser.add_argument("--rounds", type=int, default=2, help="in the phase `training`")
-    parser.add_argument("--strategy", default=TIMED)
+    parser.add_argument("--strategy", default="auto")
     args = parser.parse_args()
     times: list[Row] = []
     counts: list[Row] = []

@@ -53,6 +53,7 @@ REMINDER_INTERVAL_S = 60.0
 # Work that looks at every agent is done at a fixed rate, and not for each message of each agent.
 BATCH_S = 0.02  # for which a large run collects messages before it acts on them
 MIN_TICK_S = 0.04
+MIN_LARGE_TICK_S = 0.25
 
 
 class Coordinator(BaseCoordinator[Run]):
@@ -149,7 +150,8 @@ class Coordinator(BaseCoordinator[Run]):
         run = self.run
         membership = self.run.membership
         run.now_s, since_last_tick_s = now_s, now_s - membership.last_tick_s
-        is_early = 0 < since_last_tick_s < MIN_TICK_S
+        min_tick_s = MIN_LARGE_TICK_S if membership.is_large else MIN_TICK_S
+        is_early = 0 < since_last_tick_s < min_tick_s
         if not is_early or now_s >= (self.batch_due_s or 0.0):
             self.end_batch(now_s)
         if is_early:
