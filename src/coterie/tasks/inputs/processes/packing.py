@@ -209,5 +209,5 @@ def _storage_bytes(storage: Any) -> Tensor:
 
 
 def _bits(tensor: Tensor) -> Tensor:
-    flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device=tensor.device)
-    return flat.copy_(tensor.detach().reshape(-1)).view(torch.uint8)
+    # A single value counts as contiguous with any stride, which `view` would refuse.
+    return tensor.detach().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
