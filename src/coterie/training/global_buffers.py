@@ -14,9 +14,9 @@ from coterie.training.checksums import Checksums
 MAX_COUNTER_VALUES = 1 << 18  # Sending quantised weights or masks in every round would be slow.
 
 
-def _is_counter(buffer: Tensor) -> bool:
+def _is_exchanged(buffer: Tensor) -> bool:
     is_plain = buffer.layout == torch.strided and not (buffer.is_complex() or buffer.is_quantized)
-    return is_plain and buffer.numel() <= MAX_COUNTER_VALUES
+    return is_plain and (buffer.is_floating_point() or buffer.numel() <= MAX_COUNTER_VALUES)
 
 
 class GlobalBuffers:
@@ -30,7 +30,7 @@ class GlobalBuffers:
             (module, name)
             for module in model.modules()
             for name, buffer in module.named_buffers(recurse=False)
-            if buffer.is_floating_point() or _is_counter(buffer)
+            if _is_exchanged(buffer)
         ]
         self.values = self._copy(list(range(len(self._places))))
         self._constant = self._checksums(list(self.values))  # of those that never changed

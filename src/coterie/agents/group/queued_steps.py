@@ -78,6 +78,7 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
     global_params_N = member.global_params().to(learner.trained.device) if mu else None
     run = partial(learner.step, indices, mu, global_params_N, is_counted=False)
     computing_since_s = yield effects.Now(awaits_device=False)
+    queue.has_unfinished_step = True
     try:
         loss = yield effects.Compute(run, (size,))
     except LoopEnded:  # The script has told the coordinator, which closes this queue.
@@ -102,6 +103,7 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
         excess_cost=learner.excess_cost([indices]),
         padding_s=compute_s * learner.padding_fraction([indices]),
     )
+    queue.has_unfinished_step = False
     queue.batches.popleft()
     queue.taken.append(step)
     queue.unreported.append(step)

@@ -29,7 +29,7 @@ from coterie.agents.group.queued_steps import beside_steps, next_order
 from coterie.agents.group.server_client import pull_params
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
-from coterie.machine.dependencies.torch_internals import tree_leaves
+from coterie.machine.dependencies.torch_internals import tree_leaves, tree_map
 from coterie.sync.exchange import SyncResult
 from coterie.training.serialization import Concatenation, copy_to_cpu, pack_state, unpack_state
 from coterie.training.serialization import is_plain as is_plain
@@ -410,8 +410,11 @@ def _snapshot_for_peer(member: GroupMember) -> Snapshot:
             snapshot = replace(snapshot, weights=snapshot.weights | copies, private=private)
     if member.strategy is None:
         return snapshot
-    memory = member.strategy.inherit_memory(member.memory, member.layout, member.global_params())
-    return replace(snapshot, memory=memory)
+    like = torch.empty(0, dtype=member.learner.trained.dtype)
+    memory = member.strategy.inherit_memory(member.memory, member.layout, like)
+    # The originals may move to another device while these views are sent.
+    views = tree_map(lambda each: each.detach() if isinstance(each, Tensor) else each, memory)
+    return replace(snapshot, memory=views)
 
 
 def _take_parts(tree: Any, parts: list[Tensor]) -> Any:

@@ -54,19 +54,11 @@ def _commit(
     result = exchange.result
     assert result is not None
     del queue.taken[: len(exchange.steps)]
-    if result.global_params_N is not None and result.correction_N is not None:
-        queue.spare_vectors = result.correction_N, member.global_params()
-        member.global_params_N = result.global_params_N
-        if queue.taken:
-            member.learner.trained.add(result.correction_N)
-        else:
-            member.learner.load_vector(result.global_params_N)
+    exchange.update.commit(member, keeps_steps=bool(queue.taken))
     queue.buffers.commit(result.buffers, exchange.sent_buffers)
     if not exchange.failure:
         queue.local.committed = exchange.local_values
     queue.schedule.commit(*_progress_after(order, result))
-    member.strategy = exchange.strategy
-    member.memory = result.memory
     member.committed_round = order.last_round
     member.last_result = NO_RESULT
     if order.is_last or exchange.failure or not queue.id:
@@ -116,7 +108,7 @@ def _report_failure(
     member.learner.reset_optimizer()
     member.num_skipped_rounds += 1
     num = member.num_skipped_rounds
-    if result.have_all_failed or (result.global_params_N is None and num > 1):
+    if result.have_all_failed or (not exchange.update.is_averaged and num > 1):
         raise TrainingError(exchange.failure)
     yield effects.SendMessage(
         RoundSkipped(round=member.committed_round, reason=exchange.failure, num_in_a_row=num)

@@ -1,7 +1,4 @@
-"""Holds an agent's upcoming batches, and the local steps that it has not exchanged yet.
-
-The shape suffix N stands for the trainable parameters.
-"""
+"""Holds an agent's upcoming batches, and the local steps that it has not exchanged yet."""
 
 from __future__ import annotations
 
@@ -9,8 +6,6 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
-
-from torch import Tensor
 
 from coterie.leases import Span, count_positions, split_spans
 from coterie.sync.sample_queues import next_batch_size
@@ -56,13 +51,13 @@ class StepQueue:
         self.batches: deque[QueuedBatch] = deque()
         self.taken: list[TakenStep] = []
         self.unreported: list[TakenStep] = []  # of the current lease
+        self.has_unfinished_step = False  # It stays set if a step raises an error.
         self.num_finished = 0  # leases
         self.failure = ""  # why its values are not finite
         self.buffers = buffers = GlobalBuffers(learner.model)
         trained = learner.trained.parameters
         self.local = LocalState(learner.model, lambda: [*trained, *buffers.tensors()])
         self.schedule = StepSchedule(learner)
-        self.spare_vectors: tuple[Tensor, Tensor] | None = None  # which every exchange reuses
         self.stepped_at_s: float | None = None
         self.longest_gap_s = 0.0  # between two steps, since the group was aborted
         self._learner = learner
