@@ -425,7 +425,7 @@ class GroupMember:
             input_s = self.learner.inputs.take_waited_s() if self.times_input else 0.0
             message = message.model_copy(update={"learning_rate": rate, "input_s": input_s})
             self.sent_reports.append(message)
-            yield effects.SendMessage(message)
+            yield effects.SendMessage(message.as_sent_by(self.name))
         yield from self.send_remarks()
 
     def send_remarks(self) -> effects.EffectGenerator[None]:

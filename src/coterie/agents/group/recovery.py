@@ -130,6 +130,9 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
     if member.name not in membership.members:
         member.committed_at_s = None  # its time outside the group is no pause of the run
         return
+    for report in list(member.sent_reports) if membership.needs_report else ():
+        if report.trained is not None and report.last_round == membership.last_issued_round:
+            yield effects.SendMessage(report.without_work())  # Its first one may have been brief.
     began_s = yield effects.Now()
     if membership.at_once:  # an agent that was between two rounds has paused as well
         member.aborted_at_s = began_s
@@ -379,7 +382,8 @@ def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[Non
     for text in reports:
         report = RoundReport.model_validate(json.loads(text) | _NO_WORK)
         member.sent_reports.append(report)
-        yield effects.SendMessage(report)
+        if member.membership.needs_report:
+            yield effects.SendMessage(report)
 
 
 def receive_bytes(

@@ -29,7 +29,7 @@ from coterie.sync.strategy import LocalContribution, Memories, Strategy
 from coterie.training.round_vectors import CPU
 from coterie.types import Message, StepContext
 
-CPU_SLAB, GPU_SLAB = 1 << 18, 1 << 23  # values at a time; a CPU's slab fits its cache
+CPU_SLAB, GPU_SLAB = 1 << 19, 1 << 23  # values at a time; a CPU's slab fits its cache
 ROW_VALUES = 256
 MAX_GATHERING_AGENTS = 2  # They send no more than with parts, and need no second encoding.
 
