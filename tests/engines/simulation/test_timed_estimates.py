@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 
 import pytest
 
+from coterie.coordinator.state.membership import GroupMembership
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.log.audit import audit
 from coterie.transport.control import messages
-from tests.engines.simulation.test_timed_rounds import assert_weights_match_the_log, final_workers
-from tests.support.timed_rounds import counting, of_kind, timed_job, world
+from tests.support.timed_rounds import (
+    assert_weights_match_the_log,
+    counting,
+    final_workers,
+    of_kind,
+    timed_job,
+    world,
+)
 
 pytestmark = pytest.mark.long
 
@@ -112,4 +120,17 @@ def test_a_round_counts_if_all_agents_that_list_its_samples_are_lost():
     made._send_to_coordinator = lose_first_agents
     result = made.run(limit_s=60)
     assert "a" in of_kind(result, "committed")[0]["leases"]
+    assert_weights_match_the_log(result.events, final_workers(result))
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_brief_reports_and_batched_messages_lose_no_sample(monkeypatch, seed):
+    monkeypatch.setattr(messages, "NUM_FULL_REPORTS", 1)
+    monkeypatch.setattr(GroupMembership, "is_large", bool(seed % 2))
+    rng = random.Random(seed)
+    faults = [Fault("", rng.uniform(3, 10), 0.4, "coordinator")]
+    for name in "ab":
+        kind = rng.choice(["kill", "outage", "stop"])
+        faults.append(Fault(name, rng.uniform(2.5, 10), rng.choice([0.3, 1.0, 6.0]), kind))
+    result = simulation(faults).run(limit_s=200)
     assert_weights_match_the_log(result.events, final_workers(result))
