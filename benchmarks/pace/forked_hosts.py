@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import functools
 import gc
 import importlib
 import multiprocessing
@@ -18,8 +17,12 @@ from coterie.machine.processes import fork_safety
 from tests.support import warm_start
 
 
-@functools.cache
-def import_libraries() -> None:
+def prepare_forks() -> None:
+    """Import the libraries, after a restart that makes room for the copies' command lines."""
+    padding = "-Xpadding=" + " " * warm_start.COMMAND_LINE_BYTES
+    if padding not in sys.orig_argv:
+        os.execv(sys.executable, [sys.executable, padding, *sys.orig_argv[1:]])
+    os.environ["OMP_WAIT_POLICY"] = "PASSIVE"  # as the command chooses on a busy machine
     os.environ["OMP_NUM_THREADS"] = "1"
     for name in (*warm_start.PRELOADED, WORKLOADS):
         if name.startswith(("coterie", "torch", WORKLOADS)):
@@ -38,7 +41,6 @@ class ForkedCluster(Cluster):
     """Its programs are outside the testbed's control groups, so end them with `signal_programs`."""
 
     def start(self, name: str, *words: str, **variables: str) -> Any:
-        import_libraries()
         command = _Command(target=self._run, args=(name, words, variables))
         command.start()
         return command

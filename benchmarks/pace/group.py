@@ -25,9 +25,10 @@ import psutil
 from benchmarks import ROOT
 from benchmarks.common.report import Row, make_parser, print_table, progress, select
 from benchmarks.pace import analysis, device, runs
-from benchmarks.pace.forked_hosts import ForkedCluster, import_libraries
+from benchmarks.pace.forked_hosts import ForkedCluster, prepare_forks
 from benchmarks.pace.shapes import SHAPES, Cell
 
+COORDINATOR_MODULE = "coterie.launch.processes.coordinator_process"
 POLL_S = 0.25
 USELESS_SPEED = 0.02
 WORK_PER_HOST_S = 225  # Eight hosts share 30 minutes of steps.
@@ -185,11 +186,7 @@ def measure_coordinator(args: argparse.Namespace, seed: int) -> Iterator[Row]:
         run.add(cell.names[1:])
         run.await_training(cell.names)
         children = psutil.Process(run.commands["host0"].pid).children(recursive=True)
-        process = next(
-            child
-            for child in children
-            if any(each.laddr.port == runs.PORT for each in child.net_connections())
-        )
+        process = next(each for each in children if COORDINATOR_MODULE in each.cmdline())
         since_s = run.began_s
         before_s = 0.0
         for case, seconds in (("the start", 0.0), ("training", args.seconds)):
@@ -217,7 +214,7 @@ def main() -> None:
     add("--keep", type=Path, help="copy each run's logs to this folder")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # This also removes the hosts.
-    import_libraries()
+    prepare_forks()
     rows = []
     num_failed = 0
     for seed in range(args.runs or (20 if args.row == "starts" else 1)):

@@ -226,7 +226,6 @@ def start_leader(hosts: Cluster, cell: Cell) -> subprocess.Popen[str]:
 def start_joiner(hosts: Cluster, name: str) -> subprocess.Popen[str]:
     address = f"{hosts.bed.address_of(next(iter(hosts.bed.hosts)))}:{PORT}"
     words = ["join", address, "--key", "join.key", "--wait", "--allow", WORKLOADS, "--name", name]
-    words += ["--threads", "1"]  # More would spin on the cores that all hosts share.
     return hosts.start(name, "-m", "coterie.cli", *words)
 
 
