@@ -13,6 +13,7 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.coordinator.decisions.outlier_members import reprobe_left_out
+from coterie.coordinator.early_start import probe_early
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
@@ -52,6 +53,7 @@ REMINDER_INTERVAL_S = 60.0
 # Work that looks at every agent is done at a fixed rate, and not for each message of each agent.
 BATCH_S = 0.02  # for which a large run collects messages before it acts on them
 MIN_TICK_S = 0.04
+MIN_LARGE_TICK_S = 0.25
 
 
 class Coordinator(BaseCoordinator[Run]):
@@ -148,7 +150,8 @@ class Coordinator(BaseCoordinator[Run]):
         run = self.run
         membership = self.run.membership
         run.now_s, since_last_tick_s = now_s, now_s - membership.last_tick_s
-        is_early = 0 < since_last_tick_s < MIN_TICK_S
+        min_tick_s = MIN_LARGE_TICK_S if membership.is_large else MIN_TICK_S
+        is_early = 0 < since_last_tick_s < min_tick_s
         if not is_early or now_s >= (self.batch_due_s or 0.0):
             self.end_batch(now_s)
         if is_early:
@@ -163,6 +166,7 @@ class Coordinator(BaseCoordinator[Run]):
         if since_last_tick_s < MIN_MISSED_HEARTBEATS * HEARTBEAT_S:
             self._check_server()
         self._watch.check_group(self._waits.group_work_s(now_s))
+        probe_early(run)
         if run.planning.is_timed and not (run.stop_reason or run.reached_limit()):
             reprobe_left_out(run)  # The plan is checked only between rounds, which may be long.
         advance_survey(run)
