@@ -50,7 +50,6 @@ SLOW_BATCH_S = 0.001
 SLOW_FRACTION = 0.05  # of the time since its first batch
 # The first batches are slow to stack only because their memory is new, so later ones are timed.
 NUM_TIMED_STACKS = 16
-SAVED_STACK_FRACTION = 0.5  # Receiving and checking a worker's batch takes time too.
 
 
 class InputPipeline:
@@ -271,7 +270,7 @@ class _Reader:
         allowed_s = max(SLOW_TOTAL_S, SLOW_BATCH_S * self._num_reads, SLOW_FRACTION * elapsed_s)
         saved_s = self.waited_s - self._stacked_s
         if len(self._stack_times_s) == NUM_TIMED_STACKS:
-            saved_s += SAVED_STACK_FRACTION * self._num_reads * median(self._stack_times_s)
+            saved_s += self._num_reads * median(self._stack_times_s)
         return saved_s > allowed_s
 
     def _advance(self, workers: Workers, indices: Indices, following: Iterable[Indices]) -> Pending:
