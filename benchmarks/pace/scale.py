@@ -132,7 +132,7 @@ class MeteredRun(ClusterSimulation):
 def main() -> None:
     parser = make_parser(__doc__)
     parser.add_argument("--hosts", type=int, nargs="+", default=[64, 256])
-    parser.add_argument("--rounds", type=int, default=2, help="in the phase `training`")
+    parser.add_argument("--rounds", type=int, default=1, help="in the phase `training`")
     parser.add_argument("--strategy", default="auto")
     args = parser.parse_args()
     times: list[Row] = []
