@@ -42,7 +42,7 @@ def planned_steps(
 def dilution(
     num_members: float, num_batches: float, round_steps: float, delay_steps: float, run_steps: float
 ) -> float:
-    """Return the dilution, which grows as local steps make less progress for each sample.
+    """Estimate how much local steps slow convergence. This dilution is 0 for one agent.
 
     `num_batches` is the sum of the agents' batch sizes, divided by the job's.
     """
@@ -51,7 +51,7 @@ def dilution(
 
 
 def epochs_factor(x: float) -> float:
-    """Return how many times the epochs of one machine a group with dilution `x` needs.
+    """Return the epochs that a group with dilution `x` needs, as a multiple of one machine's.
 
     >>> epochs_factor(0.0), round(epochs_factor(1.0), 2)
     (1.0, 1.68)
