@@ -532,3 +532,24 @@ def test_discarded_steps_leave_no_trace_in_integer_buffers():
     model.load_state_dict(Snapshot.from_files(result.checkpoints[-1].files, "a").weights)
     loss = nn.functional.cross_entropy(model(inputs), inputs.argmax(1))
     assert result.summary["metrics"]["test_loss"] == pytest.approx(loss.item(), rel=1e-5)
+
+
+def test_large_integers_in_buffers_stay_exact():
+    hashes = [2**60 + 1, -(2**60) - 1, 2**63 - 1, -1]
+
+    class WithHashes(nn.Linear):
+        def __init__(self):
+            super().__init__(4, 4)
+            self.register_buffer("hashes", torch.zeros(4, dtype=torch.int64))
+
+        def forward(self, inputs):
+            if self.training:
+                self.hashes.copy_(torch.tensor(hashes))
+            return super().forward(inputs)
+
+    pairs = TensorDataset(torch.ones(NUM_TRAIN, 4), torch.arange(NUM_TRAIN) % 4)
+    task = Supervised("hashes", WithHashes, pairs, pairs)
+    setup = LearnerSetup(task, partial(torch.optim.SGD, lr=0.1))
+    result = simulate(timed_job(until={"epochs": 1}), setup, world())
+    saved = Snapshot.from_files(result.checkpoints[-1].files, "a").weights
+    assert saved["hashes"].tolist() == hashes

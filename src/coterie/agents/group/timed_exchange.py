@@ -59,6 +59,21 @@ class TimedResult:
     seconds: float = 0.0
 
 
+def _to_doubles(buffer: Tensor) -> Tensor:
+    """Flatten a buffer. An int64 becomes two halves, because a float64 would round it."""
+    flat = buffer.flatten()
+    if flat.dtype == torch.int64:
+        flat = torch.cat([flat >> 32, flat & 0xFFFFFFFF])
+    return flat.double()
+
+
+def _from_doubles(flat: Tensor, like: Tensor) -> Tensor:
+    if like.dtype == torch.int64:
+        high, low = flat.long().chunk(2)
+        flat = (high << 32) | low
+    return flat.view(like.shape).to(like.dtype)
+
+
 class TimedExchange:
     """One agent's exchange. Create it between two steps, because it copies the model."""
 
@@ -169,14 +184,14 @@ class TimedExchange:
             if not like.is_floating_point():
                 fraction = 1.0 if leaders_B[index] == rank else 0.0
             if fraction > 0:
-                parts.append(self.sent_buffers[index].double().flatten() * fraction)
+                parts.append(_to_doubles(self.sent_buffers[index]) * fraction)
             else:
-                parts.append(torch.zeros(like.numel(), dtype=torch.float64))
+                parts.append(torch.zeros_like(_to_doubles(like)))
         total = yield effects.AllReduce(torch.cat(parts))
         means = {}
         for index, part in zip(indices, total.split([len(each) for each in parts]), strict=True):
             like = self._global_buffers[index]
-            means[index] = part.view(like.shape).to(like.dtype)
+            means[index] = _from_doubles(part, like)
         return means
 
     def _average_updates(
