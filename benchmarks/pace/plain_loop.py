@@ -148,9 +148,9 @@ def train_epoch(
         input_s += time.time() - asked_s
         optimizer.zero_grad()
         loss = F.cross_entropy(model(inputs), labels)
-        before_s = time.time() - paced.training_s
+        before_s = time.time() - paced.emulation.training_s
         loss.backward()
-        exchange_s += time.time() - paced.training_s - before_s
+        exchange_s += time.time() - paced.emulation.training_s - before_s
         optimizer.step()
         asked_s = time.time()
     log("work", input_s=input_s, exchange_s=exchange_s if dist.is_initialized() else 0.0)

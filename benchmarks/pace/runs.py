@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -60,6 +61,7 @@ def job(cell: Cell, address: str) -> dict[str, Any]:
     if cell.hosts > 1:
         keys |= {"listen": address, "keys_folder": "keys", "share_data": True}
         keys |= {"agents.remote": cell.hosts - 1, "agents.join_timeout_s": 600}
+        keys["agents.share_evaluation"] = True  # as with --invite
     return keys
 
 
@@ -127,6 +129,9 @@ class Cluster:
             words = (*prefix, self._python, *words)
             return self.bed.run(name, words, env, stdout=log, stderr=log)
 
+    def signal_programs(self, name: str, number: signal.Signals) -> None:
+        self._machines[name].signal_programs(number)
+
     def _environment(self, name: str) -> dict[str, str]:
         cell = self._cell
         env = {"PYTHONPATH": ""}
@@ -149,7 +154,9 @@ class Cluster:
 
 
 @contextmanager
-def cluster(cell: Cell, setup: Setup, folder: Path) -> Iterator[Cluster]:
+def cluster(
+    cell: Cell, setup: Setup, folder: Path, kind: type[Cluster] = Cluster
+) -> Iterator[Cluster]:
     """Use the isolated testbed only for latency, because its switch costs much CPU time."""
     if why := why_not_isolated():
         raise SystemExit(f"This machine cannot emulate hosts ({why}). Run as root on Linux.")
@@ -163,7 +170,7 @@ def cluster(cell: Cell, setup: Setup, folder: Path) -> Iterator[Cluster]:
         for name in () if delay_s else cell.names:
             machines[name] = Machine(bed.name, name)
             after.callback(machines[name].await_end)
-        yield Cluster(bed, machines, cell, setup, folder)
+        yield kind(bed, machines, cell, setup, folder)
 
 
 def install(hosts: Cluster, cell: Cell, source: Path) -> None:
@@ -197,7 +204,11 @@ def start_plain(hosts: Cluster, cell: Cell) -> list[subprocess.Popen[str]]:
 
 
 def start_coterie(hosts: Cluster, cell: Cell) -> list[subprocess.Popen[str]]:
-    first, *others = cell.names
+    return [start_leader(hosts, cell), *(start_joiner(hosts, name) for name in cell.names[1:])]
+
+
+def start_leader(hosts: Cluster, cell: Cell) -> subprocess.Popen[str]:
+    first = cell.names[0]
     address = f"{hosts.bed.address_of(first)}:{PORT}"
     settings = [f"{key}={json.dumps(value)}" for key, value in job(cell, address).items()]
     options = [f"--set={each}" for each in (*settings, *cell.settings)]
@@ -209,10 +220,13 @@ def start_coterie(hosts: Cluster, cell: Cell) -> list[subprocess.Popen[str]]:
         keys["best"] = "test_loss"  # It falls in every epoch, as that of a real model would.
         (hosts.work(first) / "job.yaml").write_text(json.dumps(keys))
         words = ["train", "job.yaml", *options]
-    join = ["-m", "coterie.cli", "join", address, "--key", "join.key", "--wait"]
-    join += ["--allow", WORKLOADS, "--name"]
-    leader = hosts.start(first, "-m", "coterie.cli", *words)
-    return [leader, *(hosts.start(name, *join, name) for name in others)]
+    return hosts.start(first, "-m", "coterie.cli", *words)
+
+
+def start_joiner(hosts: Cluster, name: str) -> subprocess.Popen[str]:
+    address = f"{hosts.bed.address_of(next(iter(hosts.bed.hosts)))}:{PORT}"
+    words = ["join", address, "--key", "join.key", "--wait", "--allow", WORKLOADS, "--name", name]
+    return hosts.start(name, "-m", "coterie.cli", *words)
 
 
 def private_bytes(pid: int) -> int:
@@ -250,7 +264,7 @@ def _last_output(hosts: Cluster, name: str) -> str:
     return f"{name} failed:\n{(hosts.folder / f'{name}.log').read_text()[-3000:]}"
 
 
-def _read_lines(*paths: Path) -> list[Row]:
+def read_lines(*paths: Path) -> list[Row]:
     """Read JSON lines. A host that was stopped may have left an incomplete one."""
     texts = (path.read_text() for path in paths if path.exists())
     return [json.loads(line) for text in texts for line in text.split("\n")[:-1]]
@@ -267,8 +281,8 @@ def _run(cell: Cell, setup: Setup, folder: Path) -> Row:
         ended_s = time.time()
         sent_bytes = sum(each.sent_bytes for each in hosts.bed.bytes().values())
         cpu_s = sum(map(hosts.bed.cpu_seconds, cell.names))
-    devices = {name: _read_lines(folder / f"{name}.device.jsonl") for name in cell.names}
-    events = _read_lines(
+    devices = {name: read_lines(folder / f"{name}.device.jsonl") for name in cell.names}
+    events = read_lines(
         *folder.glob("*/work/events.jsonl"), *folder.glob("*/work/runs/*/events.jsonl")
     )
     return {
@@ -282,9 +296,16 @@ def _run(cell: Cell, setup: Setup, folder: Path) -> Row:
 
 def measure(cell: Cell, setup: Setup) -> Row:
     """Run a cell with empty caches. Its files were just read, so they are in the page cache."""
+    with run_folder(cell, setup) as folder:
+        return _run(cell, setup, folder)
+
+
+@contextmanager
+def run_folder(cell: Cell, setup: Setup) -> Iterator[Path]:
+    """Yield a temporary folder for the hosts, and keep its logs if the setup asks for that."""
     with tempfile.TemporaryDirectory(prefix="pace-") as name:
         try:
-            return _run(cell, setup, Path(name))
+            yield Path(name)
         finally:
             if setup.keep:
                 label = f"{cell.shape}-{cell.side}-{cell.hosts}-{cell.num_train}-{cell.seed}-"

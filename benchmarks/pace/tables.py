@@ -26,7 +26,8 @@ CACHED_FRACTION = 1 / 8  # of the pixels, which is less than one host's part of 
 NUM_TEXTS = 640
 LEGEND = """
 `accelerators` is the speed in units of one accelerator of speed 1 that trains full batches without
-waiting. `cores` is the mean CPU use of all hosts, and `private_mb` is the first host's memory.
+waiting. It counts from the first step, and `whole_accelerators` counts the whole command.
+`cores` is the mean CPU use of all hosts, and `private_mb` is the first host's memory.
 The time `training` runs from a host's first step to the last step of the run."""
 
 
@@ -131,12 +132,14 @@ def run_row(row: Row) -> Row:
         return names | {"whole_s": None}
     shape = SHAPES[row["shape"]]
     per_s = row["epochs"] * row["num_train"] / sum(row["epochs_s"])
+    accelerators = per_s * row["slowdown"] * shape.step_s / shape.batch
     return names | {
         **{key: row[key] for key in ("whole_s", "start_s")},
         "first_epoch_s": row["epochs_s"][0],
         "later_epoch_s": fmean(row["epochs_s"][1:]) if row["epochs"] > 1 else None,
         "samples_per_s": per_s,
-        "accelerators": per_s * row["slowdown"] * shape.step_s / shape.batch,
+        "accelerators": accelerators,
+        "whole_accelerators": accelerators * sum(row["epochs_s"]) / row["whole_s"],
         "longest_pause_s": row.get("longest_pause_s"),
         "sent_mb": row["sent_bytes"] / 1e6,
         "private_mb": row["private_bytes"] / 1e6,

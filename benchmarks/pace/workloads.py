@@ -11,6 +11,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -27,10 +28,19 @@ _model_numbers = itertools.count()
 _encoded = Counter[str]()  # what the encoder has computed since the last pass of its head
 
 
+@dataclass(slots=True)
+class _Emulation:
+    """What a real model lacks. Slots keep it out of the digest by which hosts compare models."""
+
+    number: int  # Probes train other models.
+    gradients: list[Tensor]
+    training_s: float = 0.0
+
+
 class _Backward:
     """The backward pass of one batch, which the device starts when its first layer is due."""
 
-    def __init__(self, model: Paced, work_s: float, samples: int) -> None:
+    def __init__(self, model: _Emulation, work_s: float, samples: int) -> None:
         self.model = model
         self._work_s = work_s
         self._counts = {"model": model.number, "samples": samples}
@@ -73,17 +83,18 @@ class Paced(nn.Module):
     def __init__(self, copies_inputs: bool = True) -> None:
         super().__init__()
         self.shape = SHAPES[this_cell().shape]
-        self.number = os.getpid() * 1000 + next(_model_numbers)  # Probes train other models.
+        if this_cell().hosts > 1:  # More threads would spin on the cores that all hosts share.
+            torch.set_num_threads(1)
         self.copies_inputs = copies_inputs
-        self.training_s = 0.0
         sizes = self.shape.tensors[:: this_cell().shrink]
         scale = sum(self.shape.tensors) / this_cell().shrink / max(1, sum(sizes))
         self.weights = nn.ParameterList(2 + torch.rand(math.ceil(scale * size)) for size in sizes)
-        self.gradients = [each.detach() - 2 for each in self.weights]
+        gradients = [each.detach() - 2 for each in self.weights]
+        self.emulation = _Emulation(os.getpid() * 1000 + next(_model_numbers), gradients)
         self.network = _small_network() if self.shape.is_real else None
 
     def forward(self, inputs: Tensor) -> Tensor:
-        counts = {"model": self.number, **_encoded}
+        counts = {"model": self.emulation.number, **_encoded}
         size = _encoded["positions"] / TEXT_POSITIONS or len(inputs)
         _encoded.clear()
         step_s = device.step_s(self.shape.step_s, size / self.shape.batch)
@@ -94,8 +105,8 @@ class Paced(nn.Module):
         start_s, stop_s = this_device().enqueue(kind, step_s / 3, **counts)
         logits_BK = self.network(inputs) if self.network else self._fake_logits(inputs, is_training)
         if is_training:
-            self.training_s += stop_s - start_s
-            backward = _Backward(self, 2 * step_s / 3, len(inputs))
+            self.emulation.training_s += stop_s - start_s
+            backward = _Backward(self.emulation, 2 * step_s / 3, len(inputs))
             weights = list(self.weights.parameters())
             for layer in range(NUM_LAYERS):
                 logits_BK = _Layer.apply(logits_BK, backward, layer, *_part(weights, layer))
@@ -108,7 +119,7 @@ class Paced(nn.Module):
             logits_BK[:, 0] = self.weights[-1].detach()[0]
             return logits_BK
         first = inputs[(0,) * inputs.ndim]
-        self.gradients[-1][0] = 1 + float(first.detach()) % 0.7  # Batches must differ.
+        self.emulation.gradients[-1][0] = 1 + float(first.detach()) % 0.7  # Batches must differ.
         return logits_BK + 0 * first  # An encoder before this model needs a gradient too.
 
 

@@ -157,7 +157,11 @@ def intersect_spans(spans: Sequence[Span], others: Sequence[Span]) -> tuple[Span
     >>> intersect_spans([(8, 12), (0, 4)], [(2, 9)])
     ((8, 9), (2, 4))
     """
-    ordered = sorted(span for span in others if span[0] < span[1])
+    return intersect_sorted(spans, sorted(span for span in others if span[0] < span[1]))
+
+
+def intersect_sorted(spans: Sequence[Span], ordered: Sequence[Span]) -> tuple[Span, ...]:
+    """Return the positions of `spans` that are also in the sorted, disjoint spans `ordered`."""
     common: list[Span] = []
     for start, stop in spans:
         first = bisect_right(ordered, start, key=lambda span: span[1])

@@ -63,6 +63,18 @@ def test_the_wait_for_a_loading_machine_does_not_grow_with_the_model(harness):
     assert h.now_s < 60
 
 
+@pytest.mark.parametrize("needs_closure", [False, True])
+def test_a_loading_machine_is_awaited_if_a_closure_rules_out_timed_rounds(harness, needs_closure):
+    h = harness(2, own_agents=("a",), agents=AGENTS, strategy="auto", until={"steps": 300})
+    h.sample_s = dict.fromkeys(h.names, 2.0 / h.run.job.batch)
+    h.allows_timed = True
+    h.send_hello("a")
+    h.send("a", h.task_ready(LARGE, needs_closure))
+    h.send_hello("b")
+    h.run_until(lambda: h.run.has_begun)
+    assert (h.now_s > 5) == needs_closure
+
+
 def test_a_link_is_measured_again_after_another_machine_has_downloaded_the_model(harness):
     h = inviting(harness, (2_500_000,))
     h.send_hello("late")
@@ -115,3 +127,30 @@ def test_auto_does_not_upload_the_large_optimizers_of_local_steps(
     join(h, h.names[1], LARGE)
     assert h.run_to_end().memberships[-1] == h.names
     assert sum(name.startswith("state/") for name in h.checkpoints[-1].files) == num_states
+
+
+@pytest.mark.parametrize(
+    ("start_early", "has_joined", "begins"),
+    [(None, True, True), (None, False, False), (False, True, False)],
+)
+def test_timed_rounds_do_not_wait_for_a_required_machine_to_load(
+    harness, start_early, has_joined, begins
+):
+    agents = AGENTS | {"start_early": start_early}
+    h = inviting(harness, allows_timed=True, agents=agents, until={"steps": 900})
+    if has_joined:
+        h.send_hello("b")
+    h.run_until(lambda: h.run.has_begun or h.now_s > 20)
+    assert h.run.has_begun == begins
+    texts = [event["text"] for event in h.events_of("waiting")]
+    assert any("1 more must join from another machine" in each for each in texts) != has_joined
+
+
+def test_a_short_run_waits_for_a_required_machine_that_failed_to_load(harness):
+    agents = AGENTS | {"start_early": None}
+    h = inviting(harness, allows_timed=True, agents=agents, until={"steps": 900})
+    h.sample_s["a"] = 1e-4
+    h.send_hello("b")
+    h.kill("b")
+    h.run_until(lambda: h.run.has_begun or h.now_s > 20)
+    assert not h.run.has_begun

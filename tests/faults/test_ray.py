@@ -17,6 +17,7 @@ from coterie.runs.log.audit import audit
 from tests.support.desk import COTERIE
 from tests.support.ray_bed import SHORT, RayBed, ray_bed
 from tests.support.ray_guard import starts_ray, why_no_ray
+from tests.support.timed_runs import check_timed_run, delivered_loss, write_long_job
 
 WHY = why_no_ray() or why_unshaped()
 pytestmark = [
@@ -99,3 +100,14 @@ def test_lost_nodes_return_by_themselves(desk: Any, cluster: RayBed, tmp_path: P
     out, _ = run.communicate(timeout=60.0)
     assert run.returncode == 130, out
     assert audit(desk.events()).is_exact
+
+
+@pytest.mark.long
+def test_a_long_job_uses_timed_rounds(desk: Any, cluster: RayBed) -> None:
+    engine = {"kind": "ray", "address": cluster.address}
+    job = write_long_job(desk.folder, agents={"join_timeout_s": 120.0}, engine=engine)
+    command = [sys.executable, COTERIE, "train", str(job), "--runs", str(desk.runs)]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    finished = desk.finish(cluster.bed.run(HEAD, command, cluster.env, **pipes))
+    assert finished.code == 0, finished.out + finished.err
+    check_timed_run(desk.runs / "small", delivered_loss(desk.folder))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from coterie.agents.files import models
 from coterie.config.images_spec import ImagesSpec
@@ -25,6 +25,7 @@ from tests.support.llm.chats import byte_tokenizer, transformers, write
 from tests.support.llm.hub_cache import COMMIT, SIZES, joined, save_in_hub_cache, save_model
 from tests.support.llm.hub_cache import empty_machine as empty_machine
 from tests.support.private_network import private_network
+from tests.support.timed_runs import check_timed_run
 
 CODE = r"coterie join ([0-9]+-[a-z-]+)"
 SCRIPT = """
@@ -177,3 +178,34 @@ def test_a_replica_gets_its_model_from_the_server(hosts, source):
     server.await_output("laptop ready", timeout_s=200)
     cached = {model["name"] for model in json.loads(laptop.run("cache", "--json"))["models"]}
     assert ("base" if source == "base" else "org/base") in cached
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_long_fine_tuning_passes_its_base_model_on_and_uses_timed_rounds(tmp_path):
+    with private_network(tmp_path, "desk", "ann", "bob", mbit_per_s=50) as (desk, *others):
+        save_model(desk.folder / "base")
+        shard = next((desk.folder / "base").glob("*.safetensors"))
+        tensors = {name: each.clone() for name, each in load_file(shard).items()}
+        save_file(tensors | {"unused": torch.rand(5 << 20)}, shard, {"format": "pt"})
+        records = [{"question": f"{n}?", "answer": "Yup"} for n in range(2200)]
+        write(desk.folder, *records[:40])
+        (desk.folder / "chats.jsonl").rename(desk.folder / "test.jsonl")
+        write(desk.folder, *records[40:])
+        for host in (desk, *others):
+            host.env["OMP_NUM_THREADS"] = "1"
+        # The hosts share their cores, so the planner might otherwise leave some of them out.
+        agents = ("--invite", "--set=agents.remote=2", "--set=agents.use_all=true")
+        options = ("--validation=test.jsonl", "--epochs=3", "--batch=8", "--lr=1e-4")
+        run = desk.start("finetune", "base", "chats.jsonl", *options, *agents)
+        joins = [
+            host.start("join", run.await_output(CODE, count)[1], "--threads=1")
+            for count, host in enumerate(others, 1)
+        ]
+        for join in joins:
+            join.await_output("received the weights")
+        (link,) = json.loads(desk.shell("ip -json -stats link show eth0"))
+        assert [each.wait() for each in (run, *joins)] == [0, 0, 0], run.output
+        evaluation = desk.run("evaluate", "chats", "test.jsonl", "--json").splitlines()[-1]
+    assert link["stats64"]["tx"]["bytes"] < 1.5 * shard.stat().st_size
+    check_timed_run(desk.folder / "runs/chats", json.loads(evaluation)["test_loss"], num_epochs=3)

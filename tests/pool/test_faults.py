@@ -14,6 +14,7 @@ from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
 from tests.support.desk import JOB, TASK
 from tests.support.private_network import CODE, private_network
+from tests.support.timed_runs import check_timed_run, delivered_loss, write_long_job
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 
@@ -112,3 +113,12 @@ def test_a_script_that_raises_at_once_fails_on_the_machine_of_the_pool(tmp_path)
         first.run("submit", "run", "broken.py")
         pool.await_output("broken has failed on first: the script raised KeyError", timeout_s=180)
         assert "KeyError: 'income'" in first.run("wait", "broken", exit_code=1)
+
+
+def test_a_long_job_gets_an_empty_machine_and_uses_timed_rounds(tmp_path):
+    with private_network(tmp_path, "first", "second") as (first, second):
+        write_long_job(first.folder)
+        Site(first, second)
+        first.run("submit", "train", "job.yaml")
+        first.run("wait")
+    check_timed_run(first.folder / "runs/small", delivered_loss(first.folder))

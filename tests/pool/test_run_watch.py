@@ -73,6 +73,19 @@ def test_the_remaining_time_and_the_gain_follow_the_present_agents(run):
     assert rebuilt(run) == run.measured
 
 
+@pytest.mark.parametrize(
+    ("num_steps", "allows_timed", "gains"),
+    [(5000, True, True), (50, True, False), (5000, False, False)],
+)
+def test_timed_rounds_gain_even_if_smaller_batches_save_no_time(
+    run, num_steps, allows_timed, gains
+):
+    world = {"batch": 10, "devices": [{"name": "a", "overhead_s": 1.0, "per_sample_s": 1e-6}]}
+    world |= {"num_steps": num_steps, "allows_timed": allows_timed}
+    run.log("decision", chosen={"shares": {"a": 10}, "efficiency": 1.0}, world=world)
+    assert (run.measured.parallel_fraction > 0.5) == gains
+
+
 def test_an_idle_agent_is_declined_for_a_while(run):
     run.train(2)
     assert not run.measured.declined

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from coterie.runs.log.event_log import read
+from coterie.runs.log.events import Summary
 from coterie.runs.time_account import TimeAccount
 from tests.support.simulate import simulate
 from tests.support.simulated_jobs import job, setup, world
@@ -45,6 +46,22 @@ def test_one_agent_would_need_fewer_samples_than_an_approximate_plan():
 
     assert alone_s(1.0, 1.0) == pytest.approx(40)
     assert alone_s(1.0, 0.5) == pytest.approx(30)
+
+
+@pytest.mark.parametrize(
+    ("used", "total_s", "expected"),
+    [("xxy", 15, None), ("xxy", 60, 0.5), ("xyy", 15, 2.0), ("", 15, 2.0)],
+)
+def test_no_gain_is_claimed_over_an_agent_that_shared_its_device(used, total_s, expected):
+    devices = [{"name": name, "overhead_s": 0.0, "per_sample_s": 0.01} for name in "abc"]
+    plan = {"world": {"batch": 20, "devices": devices}, "chosen": {"strategy": "all-reduce"}}
+    work = {"kind": "work", "time_s": total_s, "last_round": 1, "num_steps": 100}
+    work |= {"num_samples": 1000, "compute_s": 10, "exchange_s": 0}
+    events = [{"kind": "decision", "time_s": 0, **plan}, *(work | {"member": n} for n in "abc")]
+    summary = Summary(metrics={}, seconds=total_s)
+    TimeAccount(events).add_gain(summary, dict(zip("abc", used, strict=False)))
+    assert summary.fields().get("speed_up") == pytest.approx(expected)
+    assert ("notes" in summary.fields()) == (expected is None)
 
 
 def test_the_parts_of_each_agent_add_up_to_the_whole_command():

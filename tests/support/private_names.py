@@ -28,7 +28,7 @@ class Uses(NamedTuple):
 TORCH = functools.partial(Uses, "machine.dependencies.torch_internals", "torch")
 CORE = [
     TORCH("batch_norm", "_BatchNorm"),
-    TORCH("foreach", "_foreach_copy_ _foreach_lerp_ _foreach_mul_ _foreach_norm"),
+    TORCH("foreach", "_foreach_add_ _foreach_copy_ _foreach_lerp_ _foreach_mul_ _foreach_norm"),
     TORCH("trees", errors="_pytree"),
     TORCH("scaler", errors="_step_supports_amp_scaling"),
     TORCH("compiled_module", "_orig_mod"),

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from functools import partial
+from itertools import pairwise
 
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
 from coterie.engines.simulation.faults import Fault
+from coterie.runs.log.audit import audit
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World
@@ -59,3 +62,42 @@ def competing(seed, until_s=15.0, name="a"):
 
 def of_kind(result, kind):
     return [event for event in result.events if event["kind"] == kind]
+
+
+def final_workers(result):
+    assert not of_kind(result, "error")
+    return [result.workers[name] for name in result.checkpoints[-1].meta["members"]]
+
+
+def exchanges(events):
+    """Return the `committed` events of each exchange, whose `block` events are adjacent."""
+    firsts, grouped = {}, defaultdict(list)
+    for before, event in pairwise([{"kind": ""}, *events]):
+        if event["kind"] == "block":
+            number = event["first_round"]
+            firsts[number] = firsts[number - 1] if before["kind"] == "block" else number
+        elif event["kind"] == "committed":
+            grouped[firsts[event["last_round"]]].append(event)
+    return list(grouped.values())
+
+
+def logged_weights(rounds, order):
+    """Return weights that hold each logged sample once, weighted by its agent's work."""
+    expected = torch.zeros(NUM_TRAIN)
+    for events in rounds:
+        by_agent = defaultdict(list)
+        for event in events:
+            for name, spans in event["leases"].items():
+                by_agent[name] += order.indices(event["data_epoch"], spans)
+        for indices in by_agent.values():
+            counts = torch.tensor(indices).bincount(minlength=NUM_TRAIN)
+            expected += counts * len(indices) / sum(map(len, by_agent.values()))
+    return expected
+
+
+def assert_weights_match_the_log(events, workers):
+    expected = logged_weights(exchanges(events), workers[0].sample_order)
+    for worker in workers:
+        torch.testing.assert_close(worker.learner.vector(), expected, atol=1e-4, rtol=0)
+    assert audit(events).is_exact
+    assert sorted(audit(events).epochs) == [0, 1, 2]

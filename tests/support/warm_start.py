@@ -60,6 +60,22 @@ def install():
             _hook(lambda: _first_server()[1])
 
 
+def serve_from_copy():
+    """Make `Popen` use copies of this process, which has imported the libraries already."""
+    global is_enabled
+    is_enabled = True
+    _variables.update(os.environ)
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    if not os.fork():
+        ours.close()
+        sys.path[:0] = OWN_FOLDERS
+        _serve(theirs, ())
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        sys.exit()
+    theirs.close()
+    _hook(lambda: ours)
+
+
 def _hook(connect):
     subprocess._fork_exec = functools.partial(
         _start, subprocess._fork_exec, _inherited_state(), connect

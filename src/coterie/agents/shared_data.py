@@ -20,6 +20,7 @@ from coterie.leases import Lease, count_positions
 from coterie.machine.compute.memory_limit import own_limit_bytes
 from coterie.machine.limits.resources import memory_available_bytes
 from coterie.tasks.sharing.cache import REQUEST_BYTES, RemoteBatch, SampleCache
+from coterie.tasks.sharing.datasets import RemoteSamples
 from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
 from coterie.tasks.sharing.receiver import Receiver, locate_batch, locate_test
 from coterie.tasks.sharing.storage import StorageLimits
@@ -168,6 +169,9 @@ class DataFeed:
                 fields = {"data_s": cost_s, "keeps_samples": self._can_keep()}
                 if isinstance(message, RoundReport):
                     fields |= self._split_waits(message.input_s)
+                elif self._learner is not None:
+                    test = getattr(self._learner.task, "test", None)
+                    fields["receives_test"] = isinstance(test, RemoteSamples)
                 effect = effects.SendMessage(message.model_copy(update=fields))
         return self._execute(effect)
 

@@ -166,11 +166,12 @@ class Agents(JobSection):
     starts."""
     start_early: Flag | None = None
     """Whether a run that would take its local agents over two minutes begins before the remote ones
-    are ready. `--invite` turns this on unless `remote` is set."""
+    are ready. `--invite` turns this on unless `remote` is set. By default, such a run waits until
+    all have joined, and with timed rounds it does not wait for those that load slowly."""
     share_evaluation: Flag | None = None
     """Whether agents that have joined evaluate a part of the test set, which lets them influence
-    the metrics. `--invite` and pools turn this on. It needs `share_data`, and a built-in task
-    with a pretrained model."""
+    the metrics. `--invite` and pools turn this on. It needs `share_data`, and either a built-in
+    task with a pretrained model, or agents that receive the test set."""
     spares: NonNegativeInt = 0
     """The number of extra processes on this machine that stand by to replace failed agents."""
     memory: Size | None = None

@@ -784,7 +784,7 @@ _OPTIMIZERS = (
         lambda job: False,
         Restriction(
             "script",
-            "scripts",
+            "scripts that use neither transformers' Trainer nor Accelerate",
             "A script's own schedules and counters need the same steps on every agent.",
             _FIXED_ROUNDS,
         ),

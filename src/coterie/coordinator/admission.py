@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from itertools import islice
 
 from coterie.coordinator.owners import check_sources
 from coterie.coordinator.rounds.frozen_weights import files_for_welcome
-from coterie.coordinator.state.agents import AgentRecord, FailureDetector, torch_mismatch
+from coterie.coordinator.state.agents import AgentRecord, FailureDetector, device_of, torch_mismatch
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import report_output
@@ -48,6 +49,7 @@ CHANGED_DATA_WARNING = (
     "data at random, samples that were held out may now be trained. Give that split a fixed seed."
 )
 QUERY_INTERVAL_S = 1.0
+MAX_COMPARED_AGENTS = 8  # Later agents have been compared with these first ones too.
 
 
 def handle_hello(run: Run, hello: messages.Hello) -> None:
@@ -57,6 +59,7 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
     if hello.name == SERVER:
         _admit_server(run, hello)
         return
+    membership.device_users[device_of(hello)].add(hello.name)
     known = membership.members.get(hello.name)
     is_same = known is not None and known.hello.pid == hello.pid
     if known and is_same and known.hello.endpoint != hello.endpoint:
@@ -71,7 +74,8 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
         reason = "the run is ending" if run.is_ending else duplicate
         outbox.send(hello.name, messages.Stop(reason=reason, at_once=True))
         return
-    if warning := torch_mismatch(hello, (m.hello for m in membership.members.values())):
+    others = islice(membership.members.values(), MAX_COMPARED_AGENTS)
+    if warning := torch_mismatch(hello, (other.hello for other in others)):
         outbox.log(events.RunWarning(text=warning))
     state = "returned" if hello.name in membership.last_pids else "joined"
     membership.last_pids[hello.name] = hello.pid
@@ -118,8 +122,8 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
             run.outbox.log(events.RunWarning(text=GRADIENT_HOOK_WARNING))
     member = membership.members[name]
     member.ready = ready
-    libraries = {n: each.ready.libraries for n, each in membership.members.items() if each.ready}
-    if warning := library_warning(name, libraries):
+    libraries = {other: each.libraries for other, each in _first_ready(run).items()}
+    if warning := library_warning(name, libraries | {name: ready.libraries}):
         run.outbox.log(events.RunWarning(text=warning))
     run.outbox.log(events.Agent(member=name, state="ready", cores=member.hello.cores))
     run.announce_back_off(name)
@@ -131,6 +135,13 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
         member.granted_cores = membership.known_grants.get(name)
     elif run.measurements.is_probing:
         run.outbox.send(name, run.make_step_probe())
+        if run.planning.is_timed:  # One small step will do, since its queue follows its real speed.
+            run.outbox.send(name, messages.EndProbe())
+
+
+def _first_ready(run: Run) -> dict[str, messages.TaskReady]:
+    ready = ((name, each.ready) for name, each in run.membership.members.items() if each.ready)
+    return dict(islice(ready, MAX_COMPARED_AGENTS))
 
 
 def handle_refused(run: Run, name: str, message: messages.JobRefused) -> None:
@@ -184,7 +195,7 @@ def _find_mismatch(run: Run, ready: messages.TaskReady) -> str:
         return TASK_MISMATCH
     if difference := _data_difference(ready.data, run.data_fingerprint):
         return DATA_MISMATCH.format(difference=difference.replace("{", "{{").replace("}", "}}"))
-    others = (member.ready for member in run.membership.members.values() if member.ready)
+    others = _first_ready(run).values()
     is_same_order = all(other.order_digest == ready.order_digest for other in others)
     return "" if is_same_order else ORDER_MISMATCH
 
@@ -245,6 +256,7 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
         return
     member = AgentRecord(message.hello, FailureDetector(run.now_s), num_connections=0)
     membership.members[name] = member
+    membership.device_users[device_of(message.hello)].add(name)
     membership.absent.discard(name)
     if not _has_same_task(run, message.ready):
         _reject_mismatch(run, name, message.ready, TASK_MISMATCH)

@@ -12,6 +12,8 @@ from itertools import islice
 from typing import Any
 
 from coterie.config.job import Job
+from coterie.coordinator.decisions.outlier_members import reprobe_left_out
+from coterie.coordinator.early_start import probe_early
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
@@ -46,7 +48,12 @@ from coterie.types import Layout
 from coterie.world import Device, Link
 
 ONCE_PER_AGENT = (messages.TaskReady, messages.JobRefused)
+ADVANCE_SURVEY = (messages.StepProfile, messages.HostReachability, messages.LinkMeasurements)
 REMINDER_INTERVAL_S = 60.0
+# Work that looks at every agent is done at a fixed rate, and not for each message of each agent.
+BATCH_S = 0.02  # for which a large run collects messages before it acts on them
+MIN_TICK_S = 0.04
+MIN_LARGE_TICK_S = 0.25
 
 
 class Coordinator(BaseCoordinator[Run]):
@@ -79,6 +86,7 @@ class Coordinator(BaseCoordinator[Run]):
         self._waits = WaitMonitor(self.run.membership, self.run.outbox)
         self.stalled = StalledAgents(self.run, self.handle_loss)
         self._num_samples = 0  # at the last tick
+        self.batch_due_s: float | None = None  # when to call `end_batch` or `tick`
 
     def start(self, now_s: float) -> None:
         """Start the clock."""
@@ -113,11 +121,25 @@ class Coordinator(BaseCoordinator[Run]):
             else:
                 membership.server.detector.record(now_s)
             self._handle_message(name, message)
+        if membership.is_large:
+            self.batch_due_s = self.batch_due_s or now_s + BATCH_S
+            return
+        if isinstance(message, ADVANCE_SURVEY):
+            advance_survey(run)
         self._advance()
+
+    def end_batch(self, now_s: float) -> None:
+        """Act on the messages that a large run has collected, if there are any."""
+        self.run.now_s = now_s
+        if self.batch_due_s is not None:
+            self.batch_due_s = None
+            advance_survey(self.run)
+            advance_uploads(self.run)
+            self._advance()
 
     def handle_loss(self, name: str, reason: str, now_s: float) -> None:
         run = self.run
-        run.now_s = now_s
+        self.end_batch(now_s)
         if name == SERVER and not run.is_ending:
             self._handle_server_loss(reason)
         run.lose_agent(name, reason)
@@ -128,6 +150,12 @@ class Coordinator(BaseCoordinator[Run]):
         run = self.run
         membership = self.run.membership
         run.now_s, since_last_tick_s = now_s, now_s - membership.last_tick_s
+        min_tick_s = MIN_LARGE_TICK_S if membership.is_large else MIN_TICK_S
+        is_early = 0 < since_last_tick_s < min_tick_s
+        if not is_early or now_s >= (self.batch_due_s or 0.0):
+            self.end_batch(now_s)
+        if is_early:
+            return
         if run.has_begun:
             membership.count_work_time(now_s)
         if run.has_begun and run.job.agents.in_pool:
@@ -138,6 +166,9 @@ class Coordinator(BaseCoordinator[Run]):
         if since_last_tick_s < MIN_MISSED_HEARTBEATS * HEARTBEAT_S:
             self._check_server()
         self._watch.check_group(self._waits.group_work_s(now_s))
+        probe_early(run)
+        if run.planning.is_timed and not (run.stop_reason or run.reached_limit()):
+            reprobe_left_out(run)  # The plan is checked only between rounds, which may be long.
         advance_survey(run)
         if run.has_begun and now_s > self._last_progress_s + PROGRESS_INTERVAL_S:
             self._last_progress_s = now_s

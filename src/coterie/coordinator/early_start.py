@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Generator
 
-from coterie.coordinator.decisions.timed_support import timed_refusal
+from coterie.coordinator.decisions.short_probes import expects_timed_rounds
+from coterie.coordinator.decisions.timed_support import allows_timed
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import trained_bytes
 from coterie.coordinator.waits import Wait
@@ -21,9 +22,7 @@ def start_early(run: Run) -> Generator[Wait, None, bool]:
     job = run.job
     members = run.membership.members
     own = run.own_agents or ()
-    needs_others = job.deterministic or job.backup_on or job.baselines or job.agents.use_all
-    is_free = job.script is None and job.strategy == "auto" and not needs_others
-    if not (job.agents.start_early and own and is_free and job.until.keys() & {"epochs", "steps"}):
+    if not (job.agents.start_early and _may_begin_alone(run)):
         return False
 
     def lacking(field: str) -> list[str]:
@@ -40,9 +39,8 @@ def start_early(run: Run) -> Generator[Wait, None, bool]:
     yield wait_for("ready", "agents to build the task")
     run.begin_probing()
     yield wait_for("device", "agents to time their steps")
-    able = [each for each in run.world.devices if each.name in own and each.max_batch >= job.batch]
-    step_s = min((each.step_s(job.batch) for each in able), default=0.0)
-    if "minutes" in job.until or _num_steps_left(run) * step_s < MIN_ALONE_S:
+    step_s = _own_step_s(run)
+    if not is_long_alone(run):
         return False
 
     def loading() -> list[str]:
@@ -52,7 +50,7 @@ def start_early(run: Run) -> Generator[Wait, None, bool]:
     # is only timing its steps, it would also have saved about half of the first step.
     handover_s = min(MAX_GRACE_S, trained_bytes(run) / SLOW_LINK_BYTES_PER_S)
     began_s = run.now_s
-    would_pause = job.exact or bool(timed_refusal(run))
+    would_pause = job.exact or not allows_timed(run)
 
     def is_over() -> bool:
         is_near = any(members[name].ready for name in loading())
@@ -63,6 +61,42 @@ def start_early(run: Run) -> Generator[Wait, None, bool]:
     if len(run.world.devices) < run.num_agents and not run.stop_reason:
         run.outbox.log(events.Note(text="Training begins now, and other machines can still join."))
     return not lacking("device")
+
+
+def may_skip_stragglers(run: Run) -> bool:
+    """Return whether agents that have joined, but still build the task, may catch up later."""
+    members = run.membership.members
+    if run.job.agents.start_early is False or not _may_begin_alone(run):
+        return False
+    are_own_ready = all(name in members and members[name].ready for name in run.own_agents or ())
+    return are_own_ready and expects_timed_rounds(run)
+
+
+def probe_early(run: Run) -> None:
+    """Measure agents while others load. All must have joined, since some may share their memory."""
+    have_joined = len(run.membership.members) >= run.num_agents
+    if have_joined and not run.measurements.is_probing and may_skip_stragglers(run):
+        run.begin_probing()
+
+
+def is_long_alone(run: Run) -> bool:
+    """Return whether the run's own agents would train for long enough that others can join."""
+    return "minutes" not in run.job.until and _num_steps_left(run) * _own_step_s(run) >= MIN_ALONE_S
+
+
+def _may_begin_alone(run: Run) -> bool:
+    job = run.job
+    needs_others = job.deterministic or job.backup_on or job.baselines or job.agents.use_all
+    is_free = job.script is None and job.strategy == "auto" and not needs_others
+    return bool(run.own_agents and is_free and job.until.keys() & {"epochs", "steps"})
+
+
+def _own_step_s(run: Run) -> float:
+    """Return the step time of the fastest own agent that can hold the batch, or else 0."""
+    batch = run.job.batch
+    own = (each.device for name, each in run.membership.members.items() if run.is_local(name))
+    able = (device for device in own if device and device.max_batch >= batch)
+    return min((device.step_s(batch) for device in able), default=0.0)
 
 
 def _num_steps_left(run: Run) -> float:

@@ -19,7 +19,8 @@ from coterie.coordinator.decisions.replanning import (
     log_decision_outcome,
     replan_if_better,
 )
-from coterie.coordinator.early_start import start_early
+from coterie.coordinator.decisions.script_steps import is_at_barrier
+from coterie.coordinator.early_start import is_long_alone, may_skip_stragglers, start_early
 from coterie.coordinator.main_process import complete_output
 from coterie.coordinator.rounds.evaluate_and_save import (
     end_epoch,
@@ -52,12 +53,17 @@ from coterie.coordinator.rounds.schedule import (
     max_epochs,
     wait_for_block,
 )
+from coterie.coordinator.rounds.script_barriers import (
+    blocking_scripts,
+    dismiss_blocking_scripts,
+    pass_barrier,
+)
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
 from coterie.coordinator.rounds.survey_links import survey_all
 from coterie.coordinator.rounds.timed_rounds import (
     close_queues,
     commit_and_close,
-    open_queues,
+    end_round,
     train_timed_round,
 )
 from coterie.coordinator.state.agents import ABSENCE_LIMIT_S, EVICT_AFTER_S, Liveness
@@ -77,6 +83,7 @@ from coterie.transport.control.messages import SERVER
 COMPARISON_FRACTIONS = (0.0, 0.2, 0.6, 0.8)  # the points of the run at which baselines are measured
 RECONNECT_TIMEOUT_S = 5.0  # and some round trips, until a restarted coordinator gives up on agents
 PROBE_GRACE_S = 0.5  # extra probing time for agents that are almost as fast as the first
+STRAGGLER_GRACE_S = 2.0  # An agent that misses the first group has to receive the state.
 GOODBYE_TIMEOUT_S = 3.0
 
 
@@ -161,7 +168,15 @@ def probe_devices(run: Run) -> Steps:
     yield wait_for_all(unless=lambda: run.now_s >= until_s)
     for name in () if can_others_join_later() else missing():
         run.outbox.send(name, messages.EndProbe())
-    yield wait_for_all(unless=can_others_join_later)
+    until_s = run.now_s + STRAGGLER_GRACE_S
+
+    def can_begin() -> bool:
+        is_overdue = run.now_s >= until_s and all(map(run.is_remote, missing()))
+        if is_overdue and may_skip_stragglers(run) and is_long_alone(run):
+            return True
+        return can_others_join_later()
+
+    yield wait_for_all(unless=can_begin)
     if not members:
         run.is_model_lost = run.job.agents.in_pool  # It starts again, and waits for other agents.
         raise TrainingError(
@@ -275,7 +290,12 @@ def train_next_block(run: Run) -> Steps:
     """Improve the plan if possible, issue the next block, and wait until another one is due."""
     ledger = run.progress.ledger
     is_asynchronous = run.planning.is_asynchronous
-    if run.job.script and not is_asynchronous and ledger.next_epoch >= max_epochs(run):
+    if run.job.script and run.planning.is_timed:
+        yield from dismiss_blocking_scripts(run)
+        if is_at_barrier(run):
+            yield from pass_barrier(run)
+            return
+    elif run.job.script and not is_asynchronous and ledger.next_epoch >= max_epochs(run):
         yield from drain_rounds(run)
         yield from offer_next_epoch(run)  # agents finish their epoch before any of them is replaced
         return
@@ -305,6 +325,8 @@ def train_next_block(run: Run) -> Steps:
                 run.membership.leaving_names
                 or newcomers(run)
                 or is_evaluation_due(run)
+                or is_at_barrier(run)
+                or blocking_scripts(run)
                 or should_probe_links(run)  # A checkpoint may prevent it at the end of each round.
             ),
         )
@@ -392,7 +414,7 @@ def call_sigterm_handlers(run: Run) -> Steps:
     progress = run.progress
     if plan is None or progress.script_end_reason or not run.send_sigterm():
         return
-    if not run.planning.is_asynchronous:
+    if not (run.planning.is_asynchronous or run.planning.is_timed):
         issue_block(run, plan.shares)
         yield from drain_rounds(run)
 
@@ -438,7 +460,7 @@ AUTO_RESUME_WAIT_S = 20.0  # an automatic resume stops waiting for agents after 
 
 
 def wait_for_agents(run: Run) -> Steps:
-    """Wait until all agents have built the task, and the server is connected if one is needed."""
+    """Wait until enough agents have built the task, and a needed server is connected."""
     membership = run.membership
     began_s = run.now_s
 
@@ -447,7 +469,7 @@ def wait_for_agents(run: Run) -> Steps:
             return False
         num_ready = sum(member.ready is not None for member in membership.members.values())
         if not (run.is_auto_resumed and num_ready):
-            return num_ready >= run.num_agents
+            return num_ready >= run.num_agents or (may_skip_stragglers(run) and is_long_alone(run))
         # After a loss, some agents may never return.
         silent_since_s = max(began_s, membership.last_sign_s(*_late_agents(membership)))
         return num_ready >= run.num_agents or run.now_s > silent_since_s + AUTO_RESUME_WAIT_S
@@ -455,12 +477,18 @@ def wait_for_agents(run: Run) -> Steps:
     def has_ended() -> bool:
         return bool(run.stop_reason or run.progress.script_end_reason)
 
+    def describe_absent() -> str:
+        known = {*membership.members, *membership.loading_names, *(run.own_agents or ())}
+        num_absent = min(run.num_agents - len(known), run.job.agents.remote)
+        return f"{num_absent} more must join from another machine" if num_absent > 0 else ""
+
     yield Wait(
         lambda: has_ended() or (has_enough() and not membership.server.is_missing),
         f"{run.num_agents} agents to build the task",
         lambda: _late_agents(membership),
         expected_s=math.inf if run.job.is_queued_script else 0.0,  # It may train by itself.
         timeout_s=run.job.agents.patience_s,
+        get_note=describe_absent,
     )
     if not has_ended() and (membership.server.is_missing or not has_enough()):
         raise JoinError(_missing_text(run))
@@ -547,12 +575,15 @@ def save_for_leaving_agents(run: Run) -> Steps:
             lambda: results.missing_members,
         )
 
-    yield from commit_and_close(run)
+    queues = run.progress.queues
+    staying = queues.by_agent.keys() - run.membership.leaving_names
+    if staying and queues.num_held:  # They keep training, and repeat the others' later steps.
+        yield from end_round(run)
+        if not run.membership.is_aborted:
+            close_queues(run, sorted(queues.by_agent.keys() - staying))
+    else:
+        yield from commit_and_close(run)
     yield from drain_rounds(run)
-    if run.planning.is_timed and not run.planning.waiting_reason:  # The others train meanwhile.
-        leaving = run.membership.leaving_names
-        shares = run.progress.queues.shares
-        yield from open_queues(run, {name: shares[name] for name in shares if name not in leaving})
     yield wait_until_saved()
     if not run.is_interrupted and run.progress.ledger.next_round - 1 > results.last_saved_round:
         request_checkpoint(run)

@@ -32,11 +32,10 @@ from coterie.coordinator.rounds.frozen_weights import (
 )
 from coterie.coordinator.rounds.receive_files import handle_chunk, handle_offer
 from coterie.coordinator.rounds.survey_links import (
-    advance_survey,
     handle_links,
     handle_reachability,
 )
-from coterie.coordinator.state.agents import PROBED_FIELDS, address_of
+from coterie.coordinator.state.agents import PROBED_FIELDS, device_of
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_report import log_final
@@ -53,6 +52,7 @@ from coterie.transport.control.timed_messages import QueueProgress
 from coterie.world import Device, Layer
 
 MAX_SKIPPED_ROUNDS = 3  # in a row
+MIN_RETRY_GAIN = 2.0  # in the speed of an idle agent
 
 
 def handle_message(run: Run, name: str, message: Any) -> None:
@@ -91,13 +91,10 @@ def _handle_reply(run: Run, name: str, message: Any) -> None:
     match message:
         case messages.StepProfile():
             _handle_step_profile(run, name, message)
-            advance_survey(run)
         case messages.HostReachability():
             handle_reachability(run, name, message)
-            advance_survey(run)
         case messages.LinkMeasurements():
             handle_links(run, name, message)
-            advance_survey(run)
         case messages.GroupFormed():
             _handle_group_formed(run, name, message)
         case messages.RoundAborted():
@@ -124,6 +121,7 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     member.frozen_bytes = profile.frozen_bytes
     member.data_s = profile.data_s
     member.keeps_samples = profile.keeps_samples
+    member.receives_test = profile.receives_test
     if member.device is None:
         send_withheld_checkpoint(run, name)
     # Agents that are training are estimated from their reports instead.
@@ -131,6 +129,9 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
         memory = _memory_share_bytes(run.membership, name)
         has_one_size = len({batch for batch, _ in profile.timings}) == 1
         device = fit_device(name, profile.timings, _fastest_device(run) if has_one_size else None)
+        before_s = member.device.step_s(run.job.batch) if member.device else 0.0
+        if run.planning.is_timed and before_s > MIN_RETRY_GAIN * device.step_s(run.job.batch):
+            run.planning.left_out.discard(name)  # As a newcomer, it is considered at once.
         member.device = device.with_memory(memory, profile.fixed_bytes, profile.bytes_per_sample)
         member.step_time_model, member.granted_cores = None, profile.cores
         measurements.solo_throughput.pop(name, None)
@@ -160,12 +161,9 @@ def _fastest_device(run: Run) -> Device | None:
 
 def _memory_share_bytes(membership: GroupMembership, name: str) -> int:
     """Return an agent's share of the memory of its machine or GPU."""
-
-    def device_of(hello: messages.Hello) -> tuple[str, str]:
-        return hello.machine_id or address_of(hello.endpoint), hello.device
-
     own_hello = membership.members[name].hello
-    hellos = [member.hello for member in membership.members.values()]
+    users = {name, *membership.device_users[device_of(own_hello)]}
+    hellos = [membership.members[each].hello for each in users if each in membership.members]
     num_sharing = sum(device_of(hello) == device_of(own_hello) for hello in hellos)
     return share_bytes(own_hello.allowed_bytes, own_hello.memory_bytes, num_sharing)
 
@@ -229,8 +227,9 @@ def _handle_round_skipped(run: Run, name: str, message: messages.RoundSkipped) -
     if strategy is not None and not strategy.exchange.has_consensus:
         # Members that did not need this contribution count the round as complete.
         run.progress.skip_member(message.round, name)
-    if (queue := run.progress.queues.by_agent.get(name)) is not None:
-        queue.has_failed = queue.is_closed = True
+    if name in run.progress.queues.by_agent:
+        with run.progress.queues.changing(name) as queue:
+            queue.has_failed = queue.is_closed = True
     if message.num_in_a_row >= MAX_SKIPPED_ROUNDS:
         reason = f"{message.num_in_a_row} rounds in a row: {message.reason}"
         run.outbox.send(name, messages.Stop(reason=reason, at_once=True))
@@ -239,19 +238,28 @@ def _handle_round_skipped(run: Run, name: str, message: messages.RoundSkipped) -
 # -- rounds --------------------------------------------------------------------------------------
 
 
+def _is_brief(group: messages.Membership, name: str, report: messages.RoundReport) -> bool:
+    """Return whether a report rightly leaves it to other agents to list the round's samples."""
+    is_first = name in group.members[: messages.NUM_FULL_REPORTS]
+    return report.trained == () and not (is_first and report.group_version == group.version)
+
+
 def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
     membership = run.membership
     progress = run.progress
     if not run.has_begun:
         raise BadMessage(f"{name} sent a report before the first round: {report!r:.80}")
+    if is_brief := _is_brief(membership.group, name, report):
+        report = report.model_copy(update={"cohort": membership.group.members})
     if name != SERVER and report.last_round < progress.ledger.next_round:
-        if report.last_round > max(progress.reported_rounds.values(), default=0):
+        if all(report.last_round > number for number in progress.reported_rounds.values()):
             progress.last_cohort = report.cohort
         progress.reported_rounds[name] = report.last_round
     if name in membership.members and membership.members[name].is_outdated:
         return  # its samples were given to others
     progress.edits_gradients |= report.edits_gradients
-    progress.commit_reports([report])
+    if not is_brief:
+        progress.commit_reports([report])
     is_newest = report.last_round == progress.ledger.next_round - 1
     if report.trained is not None and is_newest and name in membership.group.members:
         progress.queues.reports[name] = report

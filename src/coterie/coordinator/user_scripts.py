@@ -15,13 +15,14 @@ from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.main_process import release_output, resting_agents
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
-from coterie.coordinator.rounds.script_shares import note_division
+from coterie.coordinator.rounds.script_shares import note_barriers, note_division
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
 from coterie.runs.log import events
 from coterie.tracebacks import split_traceback
 from coterie.transport.control import messages
 from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
+from coterie.transport.control.script_barriers import ScriptBarriers
 
 _MEAN_LOSS_KEY = re.compile(messages.StepLoss.MEAN_KEY + r" (\d{1,18}) (\d{1,18})")
 _PARTS_KEY = "whole parts"
@@ -34,6 +35,7 @@ ScriptMessage = (
     | messages.IndexMiscounted
     | messages.MovePrepared
     | messages.BatchDivision
+    | ScriptBarriers
     | SharedValue
     | ScriptEndedEarly
     | TrackersWanted
@@ -52,6 +54,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _restart_scripts(run, message)
         case messages.BatchDivision():
             note_division(run, message)
+        case ScriptBarriers():
+            note_barriers(run, name, message)
         case messages.EpochOrder():
             _compare_order(run, name, message)
         case messages.IndexMiscounted():
@@ -223,11 +227,11 @@ def _handle_epoch_started(run: Run, data_epoch: int) -> None:
     next_epoch = progress.ledger.num_epochs + len(progress.ledger.free)  # the latest possible one
     progress.num_script_epochs = max(progress.num_script_epochs, min(data_epoch, next_epoch) + 1)
     for name in sorted(progress.ended_guests):
-        _send_away(run, name)
+        send_away(run, name)
     progress.ended_guests.clear()
 
 
-def _send_away(run: Run, name: str) -> None:
+def send_away(run: Run, name: str) -> None:
     """Continue without a remote or late agent whose script has ended."""
     run.progress.finished_guests |= {name} & run.membership.members.keys()
     run.outbox.send(name, messages.Stop(reason="its script ended before the run", at_once=True))
@@ -239,13 +243,19 @@ def _handle_loop_ended(run: Run, name: str) -> None:
     progress.awaited_scripts.discard(name)
     if run.job.script is None:
         return
+    if progress.queues.by_agent:  # A last round commits the steps that all agents have taken.
+        if name == _deciding_agent(run):
+            progress.script_end_reason = f"the script of {name} ended"
+        else:
+            progress.ended_guests.add(name)
+        return
     # A script that has missed steps may stop early by mistake, so the first one decides.
     is_late = name in progress.late_members and name in run.membership.group.members[1:]
     if is_late or not run.speaks_for_all(name):
         if progress.ledger.is_idle:  # the others are about to end, or to start another epoch
             progress.ended_guests.add(name)
         else:
-            _send_away(run, name)
+            send_away(run, name)
         return
     if not progress.ledger.is_idle:
         progress.awaited_scripts.clear()

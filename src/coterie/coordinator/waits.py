@@ -25,6 +25,7 @@ class Wait:
     expected_s: float = 0.0  # the normal duration, which is not reported
     timeout_s: float = math.inf  # the wait ends after this much silence
     is_group_work: bool = False  # whether some member must be computing or sending meanwhile
+    get_note: Callable[[], str] = str  # returns what `missing` cannot name
 
     def describe(self) -> str:
         """Describe what the run is waiting for, and from which agents.
@@ -33,7 +34,8 @@ class Wait:
         'waiting for agents to measure their links: a, b'
         """
         names = sorted(self.missing())
-        return f"waiting for {self.reason}" + (f": {format_names(names)}" if names else "")
+        text = f"waiting for {self.reason}" + (f": {format_names(names)}" if names else "")
+        return f"{text} ({note})" if (note := self.get_note()) else text
 
 
 Steps = Generator[Wait, None, None]

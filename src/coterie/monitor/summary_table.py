@@ -92,12 +92,14 @@ def _guest_texts(summary: Event) -> list[str]:
 def _score_texts(summary: Event) -> tuple[str, str]:
     """Describe the weights that predictions use, and the last evaluation if it differs."""
     last = _metrics_text({"accuracy": number_of(summary, "accuracy"), **metrics_of(summary)})
+    step = number_of(summary, "metrics_step")
+    when = "" if step is None else f" at step {step:,.0f}"
     best = summary.get("best") or []
     if len(best) != 1 or _first_task(summary) or not metrics_of(best[0]):
-        return last and f"{last} (last evaluation)", ""
+        return last and f"{last}{when} (last evaluation)", ""
     order = dict.fromkeys(["accuracy", *metrics_of(summary)])
     used = _metrics_text({**order, **metrics_of(best[0])})
-    return f"{used} (best weights)", "" if last == used else last
+    return f"{used} (best weights)", "" if last in (used, "") else last + when
 
 
 def _metrics_text(metrics: Mapping[str, float | None]) -> str:

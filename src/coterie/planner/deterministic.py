@@ -19,8 +19,6 @@ from coterie.world import Decision, World
 
 def check_script_strategy(strategy: Strategy) -> None:
     """Raise StrategyError for a strategy that a user's own training loop cannot follow."""
-    if strategy.is_timed:
-        raise StrategyError(unsupported("timed/script"))
     is_scored = strategy.exchange.weighted == "score"  # a script need not report losses
     if is_scored or isinstance(strategy.worker_grouping, Pipeline):
         raise StrategyError(unsupported("script/strategy", str(strategy)))

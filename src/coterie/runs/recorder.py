@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, Self
 
@@ -49,8 +50,9 @@ from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S
 from coterie.runs.load_code import weights_summary
 from coterie.runs.log import events
 from coterie.runs.log.compaction import FORMAT_VERSION
-from coterie.runs.log.event_log import WARNING_PREFIX, BufferedEventLog
+from coterie.runs.log.event_log import WARNING_PREFIX, BufferedEventLog, StoredEvents
 from coterie.runs.log.event_text import EventCallback
+from coterie.runs.summary_history import UNREAD_KINDS, with_history
 from coterie.runs.verdict import compare_with_baselines
 
 REQUEST_INTERVAL_S = 0.1  # between two checks for save and stop requests
@@ -365,6 +367,9 @@ class RunRecorder:
             self.warn(text)
         is_ok = not failure and reason != INTERRUPTED
         if summary is not None:
+            with suppress(CoterieError):  # A damaged log must not cost the summary.
+                stored = StoredEvents(self.folder / EVENTS_FILE, UNREAD_KINDS)
+                summary = with_history(summary, chain(stored, self.unwritten_events()))
             if is_ok and self._job and self._job.task:
                 summary.baseline = [*compare_with_baselines(self._job, self.folder, self.warn)]
             weights = weights_summary(self._job, self.folder, saved) if self._job else {}

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.runs.log.event_text import MAX_LISTED, aligned, format_duration, printable
+from coterie.runs.log.events import Summary
 from coterie.world import Device
 
 Event = dict[str, Any]
@@ -144,6 +145,25 @@ class TimeAccount:
         )
         fixed_s = self._prepared_s + self._compared_s
         return fastest, fixed_s + num_samples / self._batch * step_s + evaluation_s
+
+    def add_gain(self, summary: Summary, devices: Mapping[str, object]) -> None:
+        """Add the estimated speed-up to a summary, given the device of each agent.
+
+        Agents on one device slow each other down, so their steps can show a loss but not a gain.
+        """
+        if (alone := self.alone()) is None:
+            return
+        fastest, alone_s = alone
+        used = [devices.get(name, name) for name, sums in self._sums.items() if sums["compute_s"]]
+        if alone_s > self.total_s and used.count(devices.get(fastest, fastest)) > 1:
+            note = (
+                f"The speed-up is unknown, because {fastest} shared its cores or its GPU with "
+                "other agents. Compare with a run on one agent."
+            )
+            summary.notes = [*summary.fields().get("notes", ()), note]
+        else:
+            summary.fastest = fastest
+            summary.speed_up = alone_s / self.total_s
 
     def _whole_step_s(self, device: Device) -> float:
         """Scale the planner's time for a whole batch so that it fits all the agent's real steps."""

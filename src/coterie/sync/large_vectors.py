@@ -60,6 +60,26 @@ def confirms_results(strategy: Strategy, layout: Layout) -> bool:
     return exchange.transport == "peer-to-peer" and exchange.has_consensus and not strategy.overlap
 
 
+def exchange_update(
+    strategy: Strategy, own_message: Message, memory: Memories, whole: RoundContext, layout: Layout
+) -> Collective[tuple[SyncResult, Memories]]:
+    """Exchange a payload, in slices if it is large. `whole.like_K` is like the whole update.
+
+    >>> import torch
+    >>> from coterie.sync import recipes
+    >>> from coterie.types import Layout, Message, StepContext
+    >>> own, layout = Message("a", torch.ones(2), 1.0), Layout(("w",), ((2,),))
+    >>> whole = RoundContext("a", ("a",), {"a": 1}, own.payload, None, StepContext())
+    >>> next(exchange_update(recipes.all_reduce(), own, (None,), whole, layout))
+    AllReduce(vector_N=tensor([1., 1., 1.]), among=())
+    """
+    if reduces_whole(strategy, layout):
+        return synchronize(strategy, own_message, memory, whole)
+    group = whole.own_name, whole.members, whole.weights
+    context = strategy.round_context(*group, whole.like_K, layout, whole.ctx)
+    return strategy.synchronize(own_message, memory, context, layout)
+
+
 def synchronize(
     strategy: Strategy, own_message: Message, memory: Memories, context: RoundContext
 ) -> Collective[tuple[SyncResult, Memories]]:

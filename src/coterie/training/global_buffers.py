@@ -9,20 +9,20 @@ import torch
 from torch import Tensor, nn
 
 from coterie.machine.compute.host_copies import all_to_host, copy_from_host
-from coterie.training.learned_buffers import norms_of
+from coterie.training.checksums import Checksums
 
-MAX_COUNTER_VALUES = 1 << 18  # Comparing quantised weights or masks in every round would be slow.
+MAX_COUNTER_VALUES = 1 << 18  # Sending quantised weights or masks in every round would be slow.
 
 
-def _is_counter(buffer: Tensor) -> bool:
+def _is_exchanged(buffer: Tensor) -> bool:
     is_plain = buffer.layout == torch.strided and not (buffer.is_complex() or buffer.is_quantized)
-    return is_plain and buffer.numel() <= MAX_COUNTER_VALUES
+    return is_plain and (buffer.is_floating_point() or buffer.numel() <= MAX_COUNTER_VALUES)
 
 
 class GlobalBuffers:
     """Copies of a model's floating-point buffers and counters, in main memory and by index.
 
-    A buffer whose shape has changed is a cache, and is left alone.
+    A buffer whose shape has changed is left to `LocalState`.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -30,16 +30,22 @@ class GlobalBuffers:
             (module, name)
             for module in model.modules()
             for name, buffer in module.named_buffers(recurse=False)
-            if buffer.is_floating_point() or _is_counter(buffer)
+            if _is_exchanged(buffer)
         ]
         self.values = self._copy(list(range(len(self._places))))
-        self._constant_norms = self._norms(list(self.values))  # of those that never changed
+        self._constant = self._checksums(list(self.values))  # of those that never changed
+
+    def tensors(self) -> Iterator[Tensor]:
+        """Yield the model's buffers that have global values."""
+        for index, (module, name) in enumerate(self._places):
+            if (buffer := getattr(module, name)).shape == self.values[index].shape:
+                yield buffer
 
     def changed(self) -> dict[int, Tensor]:
         """Return copies of the model's buffers that differ from the global ones."""
-        norms = self._norms(list(self._constant_norms))
-        self._constant_norms = dict(norms.items() & self._constant_norms.items())
-        local = self._copy([index for index in self.values if index not in self._constant_norms])
+        checksums = self._checksums(list(self._constant))
+        self._constant = dict(checksums.items() & self._constant.items())
+        local = self._copy([index for index in self.values if index not in self._constant])
         changed = {}
         for index, values in local.items():
             if values.shape == self.values[index].shape and not values.equal(self.values[index]):
@@ -51,7 +57,7 @@ class GlobalBuffers:
         for index, now in self._copy(list(agreed)).items():
             before = sent.get(index, self.values[index])
             merged = self.values[index] = agreed[index]
-            self._constant_norms.pop(index, None)
+            self._constant.pop(index, None)
             if now.shape != before.shape:
                 continue
             if now.is_floating_point():
@@ -89,7 +95,6 @@ class GlobalBuffers:
         on_host = all_to_host([self._tensor(index) for index in indices])
         return {index: each.clone() for index, each in zip(indices, on_host, strict=True)}
 
-    def _norms(self, indices: list[int]) -> dict[int, float]:
-        floats = [index for index in indices if self._tensor(index).is_floating_point()]
-        norms = norms_of([self._tensor(index) for index in floats]).tolist()
-        return dict(zip(floats, norms, strict=True))
+    def _checksums(self, indices: list[int]) -> dict[int, bytes]:
+        checksums = Checksums([self._tensor(index) for index in indices]).read()
+        return dict(zip(indices, checksums, strict=True))

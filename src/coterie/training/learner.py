@@ -135,6 +135,7 @@ class ModelLearner:
         self._trained_parameters = TrainedParameters(self.model, self.optimizer)
         self._first_layout = self.layout  # the coordinator plans with it
         self.on_new_parameters: Callable[[Layout], None] = lambda old_layout: None
+        self.make_room: Callable[[], bool] = lambda: False  # returns whether it freed any memory
         self.collector = collector_of(setup.task, self.model)
         self.keras_parts = KerasParts(self.model, None if own_loop else self.optimizer)
         self.random_state = RandomState(setup.device, self.keras_parts.generator_states)
@@ -452,6 +453,8 @@ class ModelLearner:
         self.optimizer.zero_grad()
         if restore_draws is not None:
             restore_draws()
+        if self.make_room():
+            return True
         if isinstance(self.task, ShrinkingTask):
             return self.task.use_less_memory()
         return self.batch_parts.reduce(batch)

@@ -27,7 +27,7 @@ from torch.optim import Optimizer
 
 from coterie.errors import CoterieError
 from coterie.machine.compute.host_copies import to_device
-from coterie.machine.dependencies.torch_internals import foreach_copy_, foreach_norm
+from coterie.machine.dependencies.torch_internals import foreach_add_, foreach_copy_, foreach_norm
 from coterie.machine.limits.resources import memory_available_bytes
 from coterie.sync.fragments import is_large
 from coterie.types import Layout
@@ -175,7 +175,10 @@ class ParameterVector:
         return torch.cat([each.cpu() for each in parts] if self._is_large else parts).cpu()
 
     def copy_values(self, into_N: Tensor) -> None:
-        """Copy the parameters into a vector on the CPU."""
+        """Copy the parameters into a vector on the CPU or on their own device."""
+        if not into_N.is_cpu:
+            foreach_copy_(self._views(into_N), self._real_values())
+            return
         parts = self.value_parts()
         if parts[0].is_cpu:
             torch.cat(parts, out=into_N)
@@ -187,10 +190,20 @@ class ParameterVector:
 
     def add(self, vector_N: Tensor) -> None:
         """Add a vector to the parameters."""
+        if not vector_N.is_cpu:
+            foreach_add_(self._real_values(), self._views(vector_N))
+            return
         with torch.no_grad():
             vector_N = vector_N if self._is_large else vector_N.to(self.device)
             for parameter, values in self.split(vector_N):
                 parameter.add_(values.to(parameter.device))
+
+    def _real_values(self) -> list[Tensor]:
+        return [as_real(parameter.detach()) for parameter in self.parameters]
+
+    def _views(self, vector_N: Tensor) -> list[Tensor]:
+        parts = vector_N.detach().split_with_sizes(self._sizes)
+        return [*map(Tensor.view, parts, self.layout.shapes)]
 
     def value_parts(self) -> list[Tensor]:
         """Return each parameter's flat values. Where possible, these are views, not copies."""
@@ -207,6 +220,9 @@ class ParameterVector:
 
     def load(self, vector_N: Tensor) -> None:
         """Set the parameters."""
+        if vector_N.is_cuda:
+            foreach_copy_(self._real_values(), self._views(vector_N))
+            return
         with torch.no_grad():
             vector_N = vector_N if self._is_large else vector_N.to(self.device)
             for parameter, values in self.split(vector_N):
@@ -222,8 +238,7 @@ class ParameterVector:
         """Return the gradients as one vector on the parameters' device."""
         gradient_N = torch.empty(self.layout.size, dtype=self.dtype, device=self.device)
         which = range(len(self.parameters))
-        parts = gradient_N.split_with_sizes(self._sizes)
-        missing = self.copy_gradients([*map(Tensor.view, parts, self.layout.shapes)], which)
+        missing = self.copy_gradients(self._views(gradient_N), which)
         self.mark_missing(gradient_N, which, missing)
         return gradient_N
 

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load
-from torch import Tensor
+from torch import Tensor, nn
 
 from coterie.data.pretrained.weights_files import (
     STATE_DTYPES,
@@ -58,6 +58,14 @@ class Concatenation:
 
 
 Stored = dict[str, Tensor | Concatenation]
+
+
+def is_plain(value: object) -> bool:
+    """Return whether a value is a dense tensor whose memory holds exactly its values."""
+    if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter):
+        return False
+    is_special = value.is_nested or value.is_quantized or value.is_meta or value.is_complex()
+    return value.layout == torch.strided and not is_special
 
 
 def as_vector(vector: Tensor | Concatenation) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +12,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from coterie.agents.group import evaluation
+from coterie.agents.profiling import speed
 from coterie.coordinator.coordinator import restore_run
 from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
@@ -128,14 +130,19 @@ def test_an_invited_agent_helps_with_the_first_evaluation(monkeypatch, key):
     assert (divided["metrics"], divided["baseline"]) == (alone["metrics"], alone["baseline"])
 
 
-def test_an_invited_agent_does_not_evaluate_a_users_own_dataset(monkeypatch):
+@pytest.mark.parametrize("receives_test", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_an_invited_agent_evaluates_a_users_dataset_only_if_it_receives_it(
+    monkeypatch, receives_test
+):
+    profile = partial(speed.StepProfile, receives_test=receives_test)
+    monkeypatch.setattr(speed, "StepProfile", profile)
     monkeypatch.setattr(Run, "is_remote", lambda run, name: name == "a")
     test = TensorDataset(TEST_INPUTS, TEST_INPUTS[:, :3].argmax(1))
     train = TensorDataset(INPUTS, TARGETS)
     task = Supervised("t", nn.Linear(4, 3), train, test, metrics={"accuracy": ordered_median})
     given = job(share_data=True, agents={"use_all": True, "share_evaluation": True})
     scores = of_kind(simulate(given, setup(task=task), world("ab")), "scores")
-    assert {"helpers" in each for each in scores} == {False}
+    assert {"helpers" in each for each in scores} == {False, receives_test}
 
 
 def test_an_agent_whose_test_set_was_not_compared_does_not_help(monkeypatch):

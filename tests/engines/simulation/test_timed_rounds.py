@@ -20,7 +20,7 @@ from coterie.coordinator.rounds import fill_queues, receive_files
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
 from coterie.leases import count_positions
-from coterie.planner.deterministic import check_deterministic, check_script_strategy
+from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log.audit import audit
@@ -38,8 +38,12 @@ from tests.support.timed_rounds import (
     NUM_TRAIN,
     TIMED,
     Counter,
+    assert_weights_match_the_log,
     competing,
     counting,
+    exchanges,
+    final_workers,
+    logged_weights,
     of_kind,
     timed_job,
     world,
@@ -58,45 +62,6 @@ def random_faults(seed):
 
 def accuracy(outputs, labels):
     return (outputs.argmax(1) == labels).float().mean()
-
-
-def final_workers(result):
-    assert not of_kind(result, "error")
-    return [result.workers[name] for name in result.checkpoints[-1].meta["members"]]
-
-
-def exchanges(events):
-    """Return the `committed` events of each exchange, whose `block` events are adjacent."""
-    firsts, grouped = {}, defaultdict(list)
-    for before, event in pairwise([{"kind": ""}, *events]):
-        if event["kind"] == "block":
-            number = event["first_round"]
-            firsts[number] = firsts[number - 1] if before["kind"] == "block" else number
-        elif event["kind"] == "committed":
-            grouped[firsts[event["last_round"]]].append(event)
-    return list(grouped.values())
-
-
-def logged_weights(rounds, order):
-    """Return weights that hold each logged sample once, weighted by its agent's work."""
-    expected = torch.zeros(NUM_TRAIN)
-    for events in rounds:
-        by_agent = defaultdict(list)
-        for event in events:
-            for name, spans in event["leases"].items():
-                by_agent[name] += order.indices(event["data_epoch"], spans)
-        for indices in by_agent.values():
-            counts = torch.tensor(indices).bincount(minlength=NUM_TRAIN)
-            expected += counts * len(indices) / sum(map(len, by_agent.values()))
-    return expected
-
-
-def assert_weights_match_the_log(events, workers):
-    expected = logged_weights(exchanges(events), workers[0].sample_order)
-    for worker in workers:
-        torch.testing.assert_close(worker.learner.vector(), expected, atol=1e-4, rtol=0)
-    assert audit(events).is_exact
-    assert sorted(audit(events).epochs) == [0, 1, 2]
 
 
 def seeds(num_quick, num):
@@ -389,10 +354,9 @@ def test_auto_keeps_fixed_rounds_for_a_task_that_needs_them():
     [
         (check_deterministic, refusal("deterministic/dynamic")),
         (check_exact, "Remove `exact`"),
-        (check_script_strategy, refusal("timed/script")),
     ],
 )
-def test_repeatable_runs_exact_runs_and_scripts_refuse_timed_rounds(check, message):
+def test_repeatable_runs_and_exact_runs_refuse_timed_rounds(check, message):
     with pytest.raises((JobError, StrategyError), match=message):
         check(parse(TIMED))
 

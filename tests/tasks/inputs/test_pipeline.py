@@ -2,6 +2,7 @@
 
 import threading
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -47,6 +48,33 @@ def two_workers(monkeypatch):
 def read(pipeline, dataset, indices, **options):
     with pipeline.reading(indices):
         return gather(dataset, indices, **options)[0].flatten().tolist()
+
+
+@pytest.mark.parametrize(
+    ("sample_s", "stack_s", "is_forked"), [(0, 0.003, False), (0.01, 0.003, True), (0, 0.03, True)]
+)
+def test_a_dataset_gets_no_processes_for_its_cold_first_batches(
+    monkeypatch, sample_s, stack_s, is_forked
+):
+    times_s, forks = [], []
+
+    class Timed(list):
+        def __getitem__(self, index):
+            times_s.append(sample_s)
+
+    def stack(samples):
+        times_s.append(0.2 if number < 3 else stack_s)
+
+    module = "coterie.tasks.inputs.pipeline"
+    monkeypatch.setattr(f"{module}.time", SimpleNamespace(perf_counter=lambda: sum(times_s)))
+    monkeypatch.setattr(f"{module}.default_collate", stack)
+    monkeypatch.setattr(f"{module}.workers_for", lambda *arguments: forks.append(arguments))
+    pipeline, dataset = InputPipeline(), Timed()
+    for number in range(50):
+        with pipeline.reading([number]):
+            gather(dataset, [number], stack)
+        times_s.append(0.06)
+    assert bool(forks) == is_forked
 
 
 def test_the_next_batches_are_read_once_and_before_they_are_needed():

@@ -84,6 +84,7 @@ from coterie.transport.control.messages import (
     WhoAreYou,
     WireMessage,
 )
+from coterie.transport.control.script_barriers import ScriptBarriers
 
 Decode = Callable[[list[bytes]], Any]
 
@@ -140,6 +141,7 @@ FROM_AGENT: list[WireMessage] = [
     LeaveRequest(),
     SharedValue(key="seed", value="7"),
     BatchDivision(cuts="never", num_parts=2),
+    ScriptBarriers(epoch_steps=10, interval_steps=(4,)),
     EpochOrder(data_epoch=1, digest=7),
     TrackersWanted(trackers=["tensorboard"]),
     CodeRaised(reason="ValueError: no", place="task.py:3"),

@@ -23,24 +23,33 @@ from coterie.transport.fetch import messages
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.endpoint import FetchError, ProviderUnavailable
-from coterie.transport.fetch.files import FileInfo, block_hash, describe
+from coterie.transport.fetch.files import FileInfo, describe
 from coterie.transport.fetch.messages import ModelListing, ModelRequest, NeededModels
+from coterie.transport.fetch.peers import ModelChain
 
+MIN_PASSED_ON_BYTES = 8 << 20  # A smaller model is not worth a port and a connection.
 SWITCH_INTERVAL_S = 0.0002
 SLOW_IMPORTS = ("transformers.modeling_layers", "transformers.modeling_utils", "peft")
 
 
 class ModelReceiver:
-    """Gets each model once, for all threads of an agent."""
+    """Gets each model once, for all threads of an agent, and passes it on until it is closed."""
 
     def __init__(self, client: FetchClient) -> None:
         self._client = client
         self._pid = os.getpid()
         self._models: dict[ModelRequest, Future[Path | None]] = {}
+        self._chains: list[ModelChain] = []
         source = os.environ.get(SOURCE_VARIABLE) or "run"
         if source not in ("run", "hub"):
             raise JobError(f"{SOURCE_VARIABLE} is {source!r}. Set it to `run` or `hub`.")
         self._only_folders = source == "hub"
+
+    def close(self) -> None:
+        """Stop passing on models."""
+        if os.getpid() == self._pid:
+            for chain in self._chains:
+                chain.close()
 
     def prefetch(self, root: Path) -> None:
         """Start fetching the models that the job needs, unless they are folders below `root`."""
@@ -119,7 +128,7 @@ class ModelReceiver:
     def _download(self, request: ModelRequest, listing: ModelListing, own: Path | None) -> Path:
         models = model_cache.writable_models_folder()
         files = listing.files
-        folder = models / block_hash(ModelListing(files=files).encode())[:32]
+        folder = models / listing.digest
 
         def similar_files(file: str) -> list[Path]:
             others = (other for other in (own, *models.iterdir()) if other)
@@ -128,10 +137,21 @@ class ModelReceiver:
         part = "weights" if request.with_weights else "configuration and tokenizer"
         what = f"the {part} of {request.name}"
         request_block = functools.partial(self._client.request, messages.MODEL_BLOCKS)
+        chain = None
+        num_bytes = sum(info.num_bytes for info in files.values())
+        if request.with_weights and num_bytes >= MIN_PASSED_ON_BYTES:
+            chain = ModelChain(self._client, folder, files)
+            self._chains.append(chain)
+        remedy = model_cache.DISK_REMEDY
         with download_lock(folder):
             with suppress(OSError):  # The download explains what is wrong with the disk.
                 model_cache.mark_used(folder, request.name)
-            Download(request_block, folder, what, model_cache.DISK_REMEDY, similar_files).run(files)
+            try:
+                Download(request_block, folder, what, remedy, similar_files, peers=chain).run(files)
+            except BaseException:
+                if chain is not None:  # The next machine would wait for the missing blocks.
+                    chain.close()
+                raise
         return folder
 
 

@@ -30,7 +30,7 @@ class RunFiles(ExitStack):
         super().__init__()
         key = key if isinstance(key, JoinKey) else JoinKey.read(key)
         self._client = self.enter_context(closing(FetchClient(endpoint, key, name)))
-        self._models = ModelReceiver(self._client)
+        self._models = self.enter_context(closing(ModelReceiver(self._client)))
         self._runs = runs
         self._is_keeping = False
         self.enter_context(models_from(self._models.find))

@@ -36,7 +36,8 @@ def evaluate(member: GroupMember, order: Evaluate) -> effects.EffectGenerator[Ev
     """Return the metrics and how they were computed, or None on a helper."""
     if not order.bounds:
         num_simulated = _num_simulated(member)
-        result: Evaluation = yield effects.ComputeMetrics(partial(_alone, member), (num_simulated,))
+        alone = partial(member.vectors.run, partial(_alone, member))
+        result: Evaluation = yield effects.ComputeMetrics(alone, (num_simulated,))
         return result
     digest = yield effects.ComputeMetrics(partial(_digest, member), ())
     divided = partial(_divided, member, order, digest)
@@ -64,9 +65,8 @@ def _divided(
     simulated = (int(fraction * _num_simulated(member)),)
 
     def compute(part: Callable[..., Any], name: str) -> effects.ComputeMetrics:
-        return effects.ComputeMetrics(
-            partial(part, member, order.bounds[name], is_start), simulated
-        )
+        run = partial(part, member, order.bounds[name], is_start)
+        return effects.ComputeMetrics(partial(member.vectors.run, run), simulated)
 
     if member.name != first:
         data = yield compute(partial(_packed_part, digest), member.name)
@@ -173,10 +173,13 @@ def _global_model(member: GroupMember) -> Iterator[None]:
     if global_params_N is None:
         yield
         return
-    local_params_N = learner.vector()
+    local_params_N = member.vectors.take("local", len(global_params_N), global_params_N.dtype)
+    learner.trained.copy_values(local_params_N)
     learner.load_vector(global_params_N)
     try:
         with member.rewound():
             yield
     finally:
         learner.load_vector(local_params_N)
+        if member.queue is not None:
+            member.vectors.give_back({"local": local_params_N})

@@ -44,6 +44,7 @@ from coterie.training.checksums import digest_of
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.optimizer_state import learning_rate_of
+from coterie.training.round_vectors import RoundVectors
 from coterie.training.serialization import Concatenation, as_vector, state_parts
 from coterie.training.sketches import sketch_of
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
@@ -148,6 +149,8 @@ class GroupMember:
         self.remarks = Remarks(self.learner, self.name if self.times_input else "")
         self.buffers = LearnedBuffers(self.learner.model)
         self.learner.random_state.seed(seed, self.name)  # different from every other agent's
+        self.vectors = RoundVectors()
+        self.learner.make_room = self.vectors.make_room
         self.learner.on_new_parameters = self._extend_vectors
         self._path: tuple[object, object, object, RoundPath] | None = None
 
@@ -246,14 +249,17 @@ class GroupMember:
         """End the local steps of timed rounds, and undo those that no round has committed."""
         queue, self.queue = self.queue, None
         if queue is not None:
+            self.vectors.release()
             queue.schedule.rewind()
             queue.buffers.load()
             self.learner.load_vector(self.global_params())
             self.learner.release_gradients()
             self.learner.inputs.expect(())
+            if queue.taken or queue.has_unfinished_step:
+                queue.local.discard_steps()
 
     def rewound(self) -> AbstractContextManager[None]:
-        """Hide what uncommitted steps have done to the buffers and the schedule, for a while."""
+        """Hide the uncommitted steps temporarily, except in the trained parameters."""
         return self.queue.rewound() if self.queue else nullcontext()
 
     def _extend_vectors(self, old_layout: Layout) -> None:
@@ -325,7 +331,7 @@ class GroupMember:
         if self.global_params_N is None:
             return True
         pairs = zip(self.learner.trained.value_parts(), self._global_parts(), strict=True)
-        return all(torch.equal(own.cpu(), other) for own, other in pairs)
+        return all(torch.equal(own.to(other.device), other) for own, other in pairs)
 
     def constrained_params(self) -> Tensor | None:
         """Return the global parameters for evaluating and saving, with the model's constraints.
@@ -356,7 +362,8 @@ class GroupMember:
 
     def digest(self) -> int:
         """Hash the shared parameters."""
-        return digest_of(self._shared_values(), self.learner.trained.dtype)
+        dtype = self.learner.trained.dtype
+        return self.vectors.run(lambda: digest_of(self._shared_values(), dtype))
 
     def sketch(self) -> str:
         """Summarise the shared parameters, so that rounding can be told from divergence."""
@@ -418,7 +425,7 @@ class GroupMember:
             input_s = self.learner.inputs.take_waited_s() if self.times_input else 0.0
             message = message.model_copy(update={"learning_rate": rate, "input_s": input_s})
             self.sent_reports.append(message)
-            yield effects.SendMessage(message)
+            yield effects.SendMessage(message.as_sent_by(self.name))
         yield from self.send_remarks()
 
     def send_remarks(self) -> effects.EffectGenerator[None]:

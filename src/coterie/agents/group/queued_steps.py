@@ -10,6 +10,7 @@ from coterie.agents.group.timed_state import StepQueue, TakenStep
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.errors import Aborted, NonFiniteError
+from coterie.training.user_loop import LoopEnded
 from coterie.transport.control.timed_messages import EndRound, KeepChunks, QueuedLease
 
 T = TypeVar("T")
@@ -68,7 +69,7 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
         except Aborted:
             return  # The caller finds the urgent order.
 
-    learner.end_epoch(lease.data_epoch, lease.epoch_loss, lease.epoch_scores)
+    queue.schedule.enter_epoch(lease.data_epoch, lease.epoch_loss, lease.epoch_scores)
     learner.hooks.before_epoch()
     queue.schedule.advance_to(group_step)
     learner.stated_weight = None
@@ -77,8 +78,12 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
     global_params_N = member.global_params().to(learner.trained.device) if mu else None
     run = partial(learner.step, indices, mu, global_params_N, is_counted=False)
     computing_since_s = yield effects.Now(awaits_device=False)
+    queue.has_unfinished_step = True
     try:
         loss = yield effects.Compute(run, (size,))
+    except LoopEnded:  # The script has told the coordinator, which closes this queue.
+        queue.batches.clear()
+        return
     except NonFiniteError as error:
         queue.failure = str(error)
         learner.reset_optimizer()
@@ -98,6 +103,7 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
         excess_cost=learner.excess_cost([indices]),
         padding_s=compute_s * learner.padding_fraction([indices]),
     )
+    queue.has_unfinished_step = False
     queue.batches.popleft()
     queue.taken.append(step)
     queue.unreported.append(step)

@@ -13,12 +13,12 @@ import torch
 from torch import Tensor
 
 from coterie.agents.group.member import GroupMember
-from coterie.agents.group.recovery import BLOCK_BYTES, is_plain, receive_bytes, wait_for_membership
+from coterie.agents.group.recovery import BLOCK_BYTES, receive_bytes, wait_for_membership
 from coterie.agents.group.step import finish_sync
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
 from coterie.sync.drift import decode_sketch
-from coterie.training.serialization import pack_state, unpack_state
+from coterie.training.serialization import is_plain, pack_state, unpack_state
 from coterie.training.sketches import sketch_of
 from coterie.transport.control.messages import Realign
 

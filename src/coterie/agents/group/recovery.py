@@ -21,7 +21,7 @@ from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from coterie.agents.frozen_weights import describe_frozen
 from coterie.agents.group.member import GroupMember
@@ -29,9 +29,10 @@ from coterie.agents.group.queued_steps import beside_steps, next_order
 from coterie.agents.group.server_client import pull_params
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
-from coterie.machine.dependencies.torch_internals import tree_leaves
+from coterie.machine.dependencies.torch_internals import tree_leaves, tree_map
 from coterie.sync.exchange import SyncResult
-from coterie.training.serialization import Concatenation, pack_state, unpack_state
+from coterie.training.serialization import Concatenation, copy_to_cpu, pack_state, unpack_state
+from coterie.training.serialization import is_plain as is_plain
 from coterie.training.snapshot import Snapshot
 from coterie.transport.control.messages import (
     GroupFormed,
@@ -129,6 +130,9 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
     if member.name not in membership.members:
         member.committed_at_s = None  # its time outside the group is no pause of the run
         return
+    for report in list(member.sent_reports) if membership.needs_report else ():
+        if report.trained is not None and report.last_round == membership.last_issued_round:
+            yield effects.SendMessage(report.without_work())  # Its first one may have been brief.
     began_s = yield effects.Now()
     if membership.at_once:  # an agent that was between two rounds has paused as well
         member.aborted_at_s = began_s
@@ -378,7 +382,8 @@ def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[Non
     for text in reports:
         report = RoundReport.model_validate(json.loads(text) | _NO_WORK)
         member.sent_reports.append(report)
-        yield effects.SendMessage(report)
+        if member.membership.needs_report:
+            yield effects.SendMessage(report)
 
 
 def receive_bytes(
@@ -396,11 +401,12 @@ def _snapshot_for_peer(member: GroupMember) -> Snapshot:
     with member.rewound():
         snapshot = replace(member.snapshot(), here_N=None)
         if member.queue is not None:  # Further steps must not change it while it is sent.
-            buffers = {id(buffer) for buffer in member.learner.model.buffers()}
+            parameters = dict(member.learner.model.named_parameters(remove_duplicate=False))
+            changing = {id(parameters.get(name)) for name in member.queue.local.committed.tensors}
             copies = {
-                k: v.detach().to("cpu", copy=True)
-                for k, v in snapshot.weights.items()
-                if id(v) in buffers
+                name: copy_to_cpu(values)
+                for name, values in snapshot.weights.items()
+                if name not in parameters or id(values) in changing
             }
             tensors = filter(is_plain, tree_leaves(snapshot.private))  # A GPU may lack the memory.
             on_host = {id(each): each.detach().to("cpu", copy=True) for each in tensors}
@@ -408,8 +414,11 @@ def _snapshot_for_peer(member: GroupMember) -> Snapshot:
             snapshot = replace(snapshot, weights=snapshot.weights | copies, private=private)
     if member.strategy is None:
         return snapshot
-    memory = member.strategy.inherit_memory(member.memory, member.layout, member.global_params())
-    return replace(snapshot, memory=memory)
+    like = torch.empty(0, dtype=member.learner.trained.dtype)
+    memory = member.strategy.inherit_memory(member.memory, member.layout, like)
+    # The originals may move to another device while these views are sent.
+    views = tree_map(lambda each: each.detach() if isinstance(each, Tensor) else each, memory)
+    return replace(snapshot, memory=views)
 
 
 def _take_parts(tree: Any, parts: list[Tensor]) -> Any:
@@ -436,14 +445,6 @@ def _put_parts(outline: Any, parts: list[Tensor]) -> Any:
     if type(outline) in (list, tuple):
         return type(outline)(_put_parts(value, parts) for value in outline)
     return outline
-
-
-def is_plain(value: object) -> bool:
-    """Return whether a value is a dense tensor whose memory holds exactly its values."""
-    if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter):
-        return False
-    is_special = value.is_nested or value.is_quantized or value.is_meta or value.is_complex()
-    return value.layout == torch.strided and not is_special
 
 
 def _as_tensor(data: bytes) -> Tensor:

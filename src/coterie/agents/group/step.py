@@ -434,11 +434,8 @@ def _strategy_collective(
     like_N = contribution.update_N
     ctx = contribution.ctx
     message = Message(member.name, contribution.payload, weight)
-    if member.path.is_sliced:
-        context = RoundContext(member.name, members, weights, like_N, strategy.pack, ctx)
-        return large_vectors.synchronize(strategy, message, contribution.memory, context)
-    context = strategy.round_context(member.name, members, weights, like_N, layout, ctx)
-    return strategy.synchronize(message, contribution.memory, context, layout)
+    context = RoundContext(member.name, members, weights, like_N, strategy.pack, ctx)
+    return large_vectors.exchange_update(strategy, message, contribution.memory, context, layout)
 
 
 def _accept_closed_round(

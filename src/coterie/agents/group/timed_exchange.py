@@ -3,12 +3,11 @@
 It works on copies, and changes neither the learner nor the agent's global state. An aborted
 exchange therefore leaves no trace, and its steps enter the next round.
 
-Shape suffixes: N trainable parameters, M agents, E epochs of the round, B buffers.
+Shape suffixes: M agents, E epochs of the round, B buffers.
 """
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -19,18 +18,15 @@ from coterie.agents.group.member import GroupMember
 from coterie.agents.group.round_state import RoundShares, UpdateNorms
 from coterie.agents.group.step import MIN_WEIGHT, NO_LEASE
 from coterie.agents.group.timed_state import StepQueue
+from coterie.agents.group.timed_update import start_update
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.leases import Span, merge_spans
-from coterie.machine.compute.host_copies import start_copy_to_host
-from coterie.sync import large_vectors
-from coterie.sync.exchange import RoundContext
+from coterie.machine.compute.host_copies import HostCopy
 from coterie.sync.parser import parse
-from coterie.sync.strategy import LocalContribution, Memories
 from coterie.training.checksums import digest_of
 from coterie.training.sketches import sketch_of
 from coterie.transport.control.timed_messages import EndRound, TrainedEpoch
-from coterie.types import Message
 
 
 class _Tally(NamedTuple):
@@ -44,13 +40,10 @@ class _Tally(NamedTuple):
 
 @dataclass
 class TimedResult:
-    """The global state after a round."""
+    """What the agents have agreed on in a round, apart from the parameters."""
 
     trained: tuple[TrainedEpoch, ...]
     have_all_failed: bool
-    memory: Memories
-    global_params_N: Tensor | None = None  # None if nobody has trained
-    correction_N: Tensor | None = None  # the new global parameters minus the sent ones
     buffers: dict[int, Tensor] = field(default_factory=dict)
     norms: UpdateNorms | None = None
     digest: int | None = None
@@ -79,60 +72,46 @@ class TimedExchange:
 
     def __init__(self, member: GroupMember, queue: StepQueue, order: EndRound) -> None:
         self.order = order
-        self.strategy = parse(order.strategy)
         self.failure = queue.failure
         self.steps = list(queue.taken)
         self.sent_buffers = queue.buffers.changed()
+        self.local_values = queue.local.copy_for_round()
         self.result: TimedResult | None = None
         self._name = member.name
         self._members = member.membership.members
-        self._layout = member.layout
         self._spans = member.learner.trained.spans
-        self._previous = member.active_strategy, member.memory
-        self._global_N = member.global_params()
+        self._vectors = member.vectors
         self._global_buffers = dict(queue.buffers.values)
         shares = RoundShares(self._members, dict.fromkeys(self._members, NO_LEASE), {})
-        self._ctx = member.step_context(order.last_round, shares)
-        vectors, queue.spare_vectors = queue.spare_vectors, None
-        if vectors is None:
-            vectors = torch.empty_like(self._global_N), torch.empty_like(self._global_N)
-        self._sent_N, self._update_N = vectors
-        member.learner.trained.copy_values(self._sent_N)
+        ctx = member.step_context(order.last_round, shares)
+        self.update = start_update(member, parse(order.strategy), ctx, bool(self.steps))
 
     def run(self) -> EffectGenerator[None]:
         """Exchange with all agents of the group, and set `result`."""
         began_s = yield effects.WallTime()
-        update_N = torch.sub(self._global_N, self._sent_N, out=self._update_N)
-        if not (self.failure or math.isfinite(update_N.sum()) or update_N.isfinite().all()):
+        if not self.update.encode(has_steps=bool(self.steps) and not self.failure):
             self.failure = f"The update of round {self.order.last_round} contains NaN or infinity."
         if self.failure:
             self.steps = []
-        if not self.steps:
-            update_N.zero_()
-        memory = self.strategy.carry_memory(*self._previous, self._layout, update_N)
-        payload, encoded = self.strategy.encode(
-            update_N, self._global_N, memory, self._layout, self._ctx
-        )
         tally = yield from self._exchange_tallies()
-        result = TimedResult(tally.trained, tally.have_all_failed, memory)
+        result = TimedResult(tally.trained, tally.have_all_failed)
         if any(tally.weights.values()):
             result.buffers = yield from self._average_buffers(tally)
-            agreed_N, encoded = yield from self._average_updates(payload, encoded, tally.weights)
-            if self.steps:
-                result.norms = self._compare_with(agreed_N, tally.weights)
-            else:
-                encoded = self.strategy.memory_if_uncounted(memory, encoded, self._ctx)
-            new_N, result.memory = self._take_outer_step(agreed_N, payload, encoded)
-            result.global_params_N = new_N
-            result.correction_N = torch.sub(new_N, self._sent_N, out=self._sent_N)
+            yield from self.update.average(tally.weights)
+        if self.steps and self.update.is_averaged:
+            num_samples = float(sum(step.num_samples for step in self.steps))
+            fraction = tally.weights[self._name] / sum(tally.weights.values())
+            result.norms = UpdateNorms(HostCopy(self.update.products.cpu()), num_samples, fraction)
         ended_s = yield effects.WallTime()
         result.seconds = ended_s - began_s
-        if self.order.digest and result.global_params_N is not None:
-            parts = [result.global_params_N[span] for span in self._spans]
-            result.digest = digest_of(parts, result.global_params_N.dtype)
-            result.sketch = sketch_of(parts) if self.order.sketch else None
+        if self.order.digest and self.update.is_averaged:
+            result.digest, result.sketch = self._vectors.run(self._summarise)
             result.digest_s = (yield effects.WallTime()) - ended_s
         self.result = result
+
+    def _summarise(self) -> tuple[int, str | None]:
+        parts = [self.update.next_global_N[span] for span in self._spans]
+        return digest_of(parts), sketch_of(parts) if self.order.sketch else None
 
     def _exchange_tallies(self) -> EffectGenerator[_Tally]:
         """Gather which samples each agent has trained, so that any agent can report the round."""
@@ -193,39 +172,3 @@ class TimedExchange:
             like = self._global_buffers[index]
             means[index] = _from_doubles(part, like)
         return means
-
-    def _average_updates(
-        self, payload: Tensor, memory: Memories, weights: dict[str, float]
-    ) -> EffectGenerator[tuple[Tensor, Memories]]:
-        strategy = self.strategy
-        message = Message(self._name, payload, weights[self._name])
-        group = self._name, self._members, weights, self._update_N
-        if large_vectors.reduces_whole(strategy, self._layout):
-            context = RoundContext(*group, strategy.pack, self._ctx)
-            collective = large_vectors.synchronize(strategy, message, memory, context)
-        else:
-            context = strategy.round_context(*group, self._layout, self._ctx)
-            collective = strategy.synchronize(message, memory, context, self._layout)
-        agreed, memory = yield from collective
-        return agreed.vector_K, memory
-
-    def _compare_with(self, agreed_N: Tensor, weights: dict[str, float]) -> UpdateNorms:
-        own_N = self._update_N
-        products = torch.stack([own_N.dot(own_N), agreed_N.dot(agreed_N), own_N.dot(agreed_N)])
-        num_samples = sum(step.num_samples for step in self.steps)
-        fraction = weights[self._name] / sum(weights.values())
-        return UpdateNorms(start_copy_to_host(products), float(num_samples), fraction)
-
-    def _take_outer_step(
-        self, agreed_N: Tensor, payload: Tensor, memory: Memories
-    ) -> tuple[Tensor, Memories]:
-        """Return the new global parameters and the strategy's state. This overwrites the update."""
-        if large_vectors.applies_in_place(self.strategy, self._layout):
-            if isinstance(momentum_N := memory[-1], Tensor):
-                memory = (*memory[:-1], momentum_N.clone())
-            new_N = self._update_N.copy_(self._global_N)
-            large_vectors.apply_in_place(self.strategy, agreed_N, new_N, memory, self._ctx)
-            return new_N, memory
-        own = LocalContribution(self._update_N, self._global_N, payload, bool(self.steps))
-        step_N, memory = self.strategy.apply(agreed_N, own, memory, self._layout, self._ctx)
-        return torch.sub(self._global_N, step_N, out=self._update_N), memory

@@ -54,17 +54,11 @@ def _commit(
     result = exchange.result
     assert result is not None
     del queue.taken[: len(exchange.steps)]
-    if result.global_params_N is not None and result.correction_N is not None:
-        queue.spare_vectors = result.correction_N, member.global_params()
-        member.global_params_N = result.global_params_N
-        if queue.taken:
-            member.learner.trained.add(result.correction_N)
-        else:
-            member.learner.load_vector(result.global_params_N)
+    exchange.update.commit(member, keeps_steps=bool(queue.taken))
     queue.buffers.commit(result.buffers, exchange.sent_buffers)
-    queue.schedule.commit(_steps_after(order, result))
-    member.strategy = exchange.strategy
-    member.memory = result.memory
+    if not exchange.failure:
+        queue.local.committed = exchange.local_values
+    queue.schedule.commit(*_progress_after(order, result))
     member.committed_round = order.last_round
     member.last_result = NO_RESULT
     if order.is_last or exchange.failure or not queue.id:
@@ -95,13 +89,16 @@ def _commit(
     yield from member.send_report()
 
 
-def _steps_after(order: EndRound, result: TimedResult) -> int:
-    """Count the run's steps after a round, as the coordinator's ledger does."""
+def _progress_after(order: EndRound, result: TimedResult) -> tuple[int, int]:
+    """Return the run's steps and its first incomplete epoch, as the coordinator's ledger does."""
     num_steps = order.num_steps
-    for num_before, epoch in zip(order.num_untrained.values(), result.trained, strict=True):
-        num_after = num_before - sum(map(count_positions, epoch.spans.values()))
+    next_epoch = max(order.num_untrained, default=-1) + 1
+    for (epoch, num_before), done in zip(order.num_untrained.items(), result.trained, strict=True):
+        num_after = num_before - sum(map(count_positions, done.spans.values()))
         num_steps += count_steps(num_before, order.batch) - count_steps(num_after, order.batch)
-    return num_steps
+        if num_after:
+            next_epoch = min(next_epoch, epoch)
+    return num_steps, next_epoch
 
 
 def _report_failure(
@@ -111,7 +108,7 @@ def _report_failure(
     member.learner.reset_optimizer()
     member.num_skipped_rounds += 1
     num = member.num_skipped_rounds
-    if result.have_all_failed or (result.global_params_N is None and num > 1):
+    if result.have_all_failed or (not exchange.update.is_averaged and num > 1):
         raise TrainingError(exchange.failure)
     yield effects.SendMessage(
         RoundSkipped(round=member.committed_round, reason=exchange.failure, num_in_a_row=num)

@@ -1,7 +1,4 @@
-"""Holds an agent's upcoming batches, and the local steps that it has not exchanged yet.
-
-The shape suffix N stands for the trainable parameters.
-"""
+"""Holds an agent's upcoming batches, and the local steps that it has not exchanged yet."""
 
 from __future__ import annotations
 
@@ -10,12 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from torch import Tensor
-
 from coterie.leases import Span, count_positions, split_spans
 from coterie.sync.sample_queues import next_batch_size
 from coterie.training.global_buffers import GlobalBuffers
 from coterie.training.learner import ModelLearner
+from coterie.training.local_state import LocalState
 from coterie.training.step_schedule import StepSchedule
 from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
 
@@ -55,11 +51,13 @@ class StepQueue:
         self.batches: deque[QueuedBatch] = deque()
         self.taken: list[TakenStep] = []
         self.unreported: list[TakenStep] = []  # of the current lease
+        self.has_unfinished_step = False  # It stays set if a step raises an error.
         self.num_finished = 0  # leases
         self.failure = ""  # why its values are not finite
-        self.buffers = GlobalBuffers(learner.model)
+        self.buffers = buffers = GlobalBuffers(learner.model)
+        trained = learner.trained.parameters
+        self.local = LocalState(learner.model, lambda: [*trained, *buffers.tensors()])
         self.schedule = StepSchedule(learner)
-        self.spare_vectors: tuple[Tensor, Tensor] | None = None  # which every exchange reuses
         self.stepped_at_s: float | None = None
         self.longest_gap_s = 0.0  # between two steps, since the group was aborted
         self._learner = learner
@@ -106,11 +104,6 @@ class StepQueue:
 
     @contextmanager
     def rewound(self) -> Iterator[None]:
-        """Give the learner the buffers and the schedule of the last committed round temporarily."""
-        num_steps = self._learner.num_steps
-        self.schedule.rewind()
-        try:
-            with self.buffers.loaded():
-                yield
-        finally:
-            self.schedule.advance_to(num_steps)
+        """Hide the uncommitted steps temporarily, except in the trained parameters."""
+        with self.schedule.rewound(), self.buffers.loaded(), self.local.loaded():
+            yield

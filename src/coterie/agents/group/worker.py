@@ -351,9 +351,9 @@ class Worker(GroupMember):
         if not self.membership.is_asynchronous:
             yield from self.send_report()  # The log must have every round of a checkpoint.
         yield from pull_latest_params(self)
-        if order.next_epoch is not None:
-            self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
         with self.rewound():
+            if order.next_epoch is not None:
+                self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
             snapshot = self.snapshot()
             files = {state_file(self.name): snapshot.state_parts()}
             if order.includes_model or order.offers_weights:

@@ -14,7 +14,7 @@ from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import Measurements
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import has_large_weights
-from coterie.planner.cost.communication import profile_of
+from coterie.planner.cost.communication import cohort_of, profile_of, transfer_times_s
 from coterie.planner.cost.goodput import predict
 from coterie.planner.cost.speed_update import (
     JUMP_LOG_RATIO,
@@ -390,6 +390,36 @@ def record_exchange(run: Run, exchange_s: float) -> None:
         run.measurements.has_doubtful_links = True
     queues.exchange_s = exchange_s
     queues.exchange_version = version
+    if any(report.num_steps for report in queues.reports.values()):  # Otherwise nothing was sent.
+        _learn_links(run, max(MIN_SYNC_S, exchange_s))
+
+
+def _learn_links(run: Run, exchange_s: float) -> None:
+    """Correct the links of the group with the duration of a timed exchange.
+
+    A short exchange proves a least bandwidth of every link. A long one does not show which link is
+    slow, so the assumed links are then measured.
+    """
+    plan = run.planning.plan
+    strategy = run.planning.strategy
+    members = frozenset(run.membership.group.members)
+    links = {pair: link for pair, link in run.measurements.links.items() if pair <= members}
+    if not (plan and strategy and run.layout and links and plan.shares.keys() == members):
+        return
+    if plan.strategy != run.progress.queues.strategy:
+        return
+    survey = run.membership.survey
+    if exchange_s > plan.round_s:
+        survey.doubted |= survey.assumed & links.keys()
+        return
+    without_latency = tuple(replace(link, latency_s=0.0) for link in links.values())
+    cohort = cohort_of(replace(run.probed_world, links=without_latency), plan.shares, False)
+    transfer_s = sum(transfer_times_s(profile_of(strategy, run.layout), cohort))
+    if transfer_s > exchange_s and is_jump(transfer_s, exchange_s):
+        proven_bytes_per_s = cohort.link_speed.bytes_per_s * transfer_s / exchange_s
+        for pair, link in links.items():
+            bytes_per_s = max(link.bytes_per_s, proven_bytes_per_s)
+            run.measurements.links[pair] = replace(link, bytes_per_s=bytes_per_s)
 
 
 def _can_judge_sync_cost(run: Run, strategy: Strategy) -> bool:

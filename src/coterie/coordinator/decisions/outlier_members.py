@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 
+from coterie.coordinator.decisions.short_probes import expects_timed_rounds
 from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.state.run_state import Run
 from coterie.leases import have_distinct_owners
@@ -84,7 +85,8 @@ def reprobe_left_out(run: Run) -> None:
 
     Idle agents send no reports, but may have been slow only temporarily. One disturbed measurement
     can leave an agent out, so the first interval does not depend on that measurement. The interval
-    is reset once an agent has trained for longer than it.
+    is reset once an agent has trained for longer than it. For timed rounds, the same holds for
+    the agent's links.
     """
     planning = run.planning
     present = planning.left_out & run.membership.members.keys()
@@ -94,6 +96,7 @@ def reprobe_left_out(run: Run) -> None:
         for name, wait in planning.reprobe_waits.items()
         if name in left_out or wait.until_s > run.now_s
     }
+    due = set()
     for name in sorted(left_out):
         first = Exclusion(run.now_s + FIRST_REPROBE_S, FIRST_REPROBE_S)
         wait = planning.reprobe_waits.setdefault(name, first)
@@ -101,6 +104,18 @@ def reprobe_left_out(run: Run) -> None:
             wait.wait_s *= 2
             wait.until_s = run.now_s + wait.wait_s
             run.outbox.send(name, run.make_step_probe())
+            due.add(name)
+    if due and expects_timed_rounds(run):
+        run.membership.survey.doubted |= _slow_links(run, due)
+
+
+def _slow_links(run: Run, names: set[str]) -> set[frozenset[str]]:
+    """Return those links of idle agents that are clearly slower than all links of the group."""
+    links = run.measurements.links
+    members = set(run.membership.group.members)
+    rates = (link.bytes_per_s for pair, link in links.items() if pair <= members)
+    limit_bytes_per_s = min(rates, default=math.inf) / 2
+    return {p for p, link in links.items() if p & names and link.bytes_per_s < limit_bytes_per_s}
 
 
 def _try_exclude(run: Run, name: str, trust: float, reason: str) -> bool:

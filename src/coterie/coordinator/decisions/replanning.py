@@ -25,7 +25,14 @@ from coterie.coordinator.decisions.preferences import (
     prefer_current,
     refine_first_decision,
 )
-from coterie.coordinator.decisions.timed_support import timed_refusal
+from coterie.coordinator.decisions.script_steps import known_script_steps
+from coterie.coordinator.decisions.timed_support import (
+    allows_timed,
+    kept_strategy,
+    suits_script,
+    timed_refusal,
+    with_fixed_rounds_reason,
+)
 from coterie.coordinator.main_process import required_agent, resting_agents
 from coterie.coordinator.owners import add_owners, assign_owners, log_owners
 from coterie.coordinator.state.base_run import Outbox
@@ -58,7 +65,7 @@ def decide_plan(run: Run, cause: str) -> None:
     """Make a plan from the current estimates. It applies from the next block of rounds."""
     if run.is_interrupted:
         return
-    decision = add_owners(run, _make_decision(run, cause))
+    decision = with_fixed_rounds_reason(run, add_owners(run, _make_decision(run, cause)))
     log_decision_outcome(run)
     _warn_if_strategy_is_unused(run, decision)
     run.planning.decisions.append(decision)
@@ -116,6 +123,9 @@ def _make_decision(run: Run, cause: str) -> Decision:
     number = planning.decisions[-1].number + 1 if planning.decisions else 1
     requested = planning.requested_strategy
     current = planning.strategy
+    kept = kept_strategy(run)
+    if planning.is_timed and timed_refusal(run):  # A failure came before the first timed round.
+        current = None
     if requested is not None:
         reachable = with_reachable_quorum(requested, len(world.devices))
         _check_optimizer_needs(run, reachable)
@@ -127,7 +137,7 @@ def _make_decision(run: Run, cause: str) -> Decision:
     else:
         best = _choose_freely(run, world, number, cause)
     if planning.strategy is None:
-        preferred = refine_first_decision(best, layout, requested)
+        preferred = refine_first_decision(best, layout, requested or kept)
     else:
         preferred = prefer_current(best, layout, current)
     return apply_trial_results(run.measurements, preferred, run.now_s)
@@ -137,11 +147,11 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     """Choose the best option for `auto`.
 
     Only the first plan can choose an asynchronous strategy, and the run then keeps it, because the
-    server holds the parameters and rounds are committed in any order.
+    server holds the parameters and rounds are committed in any order. A script keeps timed rounds.
     """
-    current = run.planning.strategy
+    current = run.planning.strategy if run.planning.is_asynchronous else kept_strategy(run)
     assert run.layout is not None
-    if current is not None and current.exchange.asynchronous:
+    if current is not None:
         kept = choices.decide(world, run.layout, number, cause, (current,))
         first = kept.reasons[0].replace(choices.AS_REQUESTED, "As first planned, ")
         return replace(kept, reasons=(first, *kept.reasons[1:]))
@@ -175,9 +185,8 @@ def plannable_world(run: Run, includes_home: bool = False) -> World:
 
 
 def _allowed_world(run: Run) -> World:
-    # The estimates of timed rounds hold for plain gradient steps, and not for rollouts or LBFGS.
-    allows_timed = not (timed_refusal(run) or _optimizer_needs(run)[0])
-    return replace(run.world, allows_timed=allows_timed, main_agent=required_agent(run))
+    world = replace(run.world, allows_timed=allows_timed(run), main_agent=required_agent(run))
+    return replace(world, num_steps=known_script_steps(run) or world.num_steps)
 
 
 def apply_trial_results(measurements: Measurements, decision: Decision, now_s: float) -> Decision:
@@ -214,7 +223,8 @@ def usable_strategies(run: Run) -> Sequence[Strategy] | None:
     """
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if _counts_steps(run):
-        equal = filter(has_equal_steps, candidate_strategies(_allowed_world(run)))
+        candidates = candidate_strategies(_allowed_world(run))
+        equal = (each for each in candidates if has_equal_steps(each) and suits_script(run, each))
         return [each for each in equal if each.has_common_steps or not _needs_common_steps(run)]
     if not (needs_local_steps or forbids_momentum):
         return None

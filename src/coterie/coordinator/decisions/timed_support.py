@@ -2,9 +2,27 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
+from coterie.coordinator.decisions.script_steps import (
+    first_free_step,
+    is_between_steps,
+    known_script_steps,
+    script_barriers,
+)
+from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.state.run_state import Run
+from coterie.errors import StrategyError
+from coterie.planner.cost.timed_rounds import MIN_LONG_RUN_STEPS
+from coterie.sync.parser import parse
+from coterie.sync.strategy import Strategy
+from coterie.transport.control.script_barriers import ScriptBarriers
+from coterie.world import Decision
+
+MIN_BARRIER_STEPS = 16  # for each agent, since all wait for a step and an exchange at a barrier
+MAX_MAIN_SLOWDOWN = 5.0  # A slower main process should move, which it cannot in timed rounds.
 
 
 def timed_refusal(run: Run) -> str:
@@ -12,7 +30,92 @@ def timed_refusal(run: Run) -> str:
     job = run.job
     ready = [each.ready for each in run.membership.members.values() if each.ready]
     if job.script is not None:
-        return unsupported("timed/script")
+        if (barriers := script_barriers(run)) is None:
+            return unsupported("timed/script")
+        if not kept_strategy(run) and (obstacle := _script_obstacle(run, barriers)):
+            return f"This script cannot use `Timed`, because {obstacle}. Replace it with `Every`."
     if isinstance(job.task, MultiSpec) and job.task.place != "everywhere":
         return unsupported("timed/place")
     return next((unsupported(f"timed/{r.fixed_rounds}") for r in ready if r.fixed_rounds), "")
+
+
+def allows_timed(run: Run) -> bool:
+    """Return whether `auto` considers timed rounds."""
+    # Their estimates hold for plain gradient steps, and not for rollouts or LBFGS.
+    if any(each.ready and each.ready.needs_closure for each in run.membership.members.values()):
+        return False
+    return not (timed_refusal(run) or _fixed_rounds_cause(run))
+
+
+def kept_strategy(run: Run) -> Strategy | None:
+    """Return the strategy of a script that has taken timed rounds, and so cannot leave them.
+
+    Fixed rounds need all loops at the same step, and all earlier samples trained.
+
+    Raises:
+        StrategyError: If the run is resumed with settings that need fixed rounds.
+    """
+    if run.job.script is None:
+        return None
+    text = str(run.resume.meta.get("strategy", "")) if run.resume else ""
+    if not _is_timed(text) and run.has_begun:
+        text = run.progress.issued_strategy
+    if not _is_timed(text):
+        return None
+    requested = run.planning.requested_strategy
+    if run.job.exact or (requested and not requested.is_timed):
+        raise StrategyError(
+            "This script has trained in timed rounds, so it cannot continue with fixed ones. "
+            "Resume it with `--strategy auto` and without `--exact`, or start a new run."
+        )
+    return run.planning.strategy if run.planning.is_timed else parse(text)
+
+
+def suits_script(run: Run, strategy: Strategy) -> bool:
+    """Return whether a loop that cannot repeat steps has enough of them for its agent's batches."""
+    barriers = script_barriers(run) if strategy.is_timed else None
+    return barriers is None or barriers.can_repeat or strategy.own_batch == run.job.batch
+
+
+def with_fixed_rounds_reason(run: Run, decision: Decision) -> Decision:
+    """Add to a plan of `auto` why it has not considered timed rounds for a script."""
+    is_free = not (run.planning.requested_strategy or run.job.exact)
+    if is_free and len(decision.world.devices) > 1 and (cause := _fixed_rounds_cause(run)):
+        reason = f"Timed rounds are not used, because {cause}."
+        return replace(decision, reasons=(*decision.reasons, reason))
+    return decision
+
+
+def _is_timed(text: str) -> bool:
+    return text.startswith("chain") and parse(text).is_timed
+
+
+def _script_obstacle(run: Run, barriers: ScriptBarriers) -> str:
+    if barriers.obstacle:
+        return barriers.obstacle
+    if (requested := run.planning.requested_strategy) and requested.own_batch > run.job.batch:
+        return f"`batch` exceeds the {run.job.batch:,} samples of the script's own steps"
+    if not is_between_steps(run) or first_free_step(run) != run.progress.ledger.num_issued_steps:
+        return "an earlier failure has shifted the script's steps against the run's samples"
+    return ""
+
+
+def _fixed_rounds_cause(run: Run) -> str:
+    """Return why `auto` keeps fixed rounds for a Trainer or Accelerate script, or ""."""
+    barriers = script_barriers(run)
+    if barriers is None or kept_strategy(run):
+        return ""
+    if obstacle := _script_obstacle(run, barriers):
+        return obstacle
+    if not barriers.is_complete:
+        return "the first epoch has yet to show when the script evaluates and saves"
+    if known_script_steps(run) < MIN_LONG_RUN_STEPS:
+        return f"the script is not known to take at least {MIN_LONG_RUN_STEPS} steps"
+    members = run.membership.members.items()
+    steps_s = {name: each.device.step_s(run.job.batch) for name, each in members if each.device}
+    if (period := len(barriers.around(0))) < MIN_BARRIER_STEPS * len(steps_s):
+        return f"the script evaluates, saves or ends an epoch every {period:,} steps"
+    main_s = steps_s.get(required_agent(run), 0.0)
+    if run.progress.main_role.home or main_s > MAX_MAIN_SLOWDOWN * min(steps_s.values(), default=0):
+        return "the script's main process may have to move to another machine"
+    return ""

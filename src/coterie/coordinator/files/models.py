@@ -28,7 +28,13 @@ from coterie.data.pretrained.received_models import backup_model, read_origin
 from coterie.transport.fetch import messages
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.files import BlockServer
-from coterie.transport.fetch.messages import ModelListing, ModelRequest, NeededModels
+from coterie.transport.fetch.messages import (
+    ChainPlace,
+    Holder,
+    ModelListing,
+    ModelRequest,
+    NeededModels,
+)
 
 
 @dataclass(frozen=True)
@@ -93,10 +99,12 @@ class ModelProvider:
     def __init__(self, broker: FetchBroker, offer: ModelOffer) -> None:
         self._offer = offer
         self._blocks = BlockServer()
+        self._holders: dict[str, list[Holder]] = {}  # by the digest of each listing that was sent
         self._snapshot = functools.cache(download_snapshot)
         needed = NeededModels(models=list(offer.needed)).encode()
         broker.provide(messages.NEEDED_MODELS, lambda agent, body: needed)
         broker.provide(messages.MODEL_BLOCKS, self._blocks.respond)
+        broker.provide(messages.MODEL_HOLDERS, self._add_holder)
         broker.provide(
             messages.MODEL_LISTING,
             lambda agent, body: self._list(ModelRequest.decode(body)).encode(),
@@ -136,7 +144,18 @@ class ModelProvider:
         if request.with_weights and not has_all_weights(folder, files):
             self._snapshot.cache_clear()
             return ModelListing(reason="it lacks the weights in safetensors format")
-        return ModelListing(files=self._blocks.add(files), commit=commit)
+        listing = ModelListing(files=self._blocks.add(files), commit=commit)
+        self._holders.setdefault(listing.digest, [])
+        return listing
+
+    def _add_holder(self, agent: str, body: bytes) -> bytes:
+        """Append a machine to the chain that passes on a model, and return its place."""
+        holder = Holder.decode(body)
+        holders = self._holders.get(holder.model, [])
+        if holder not in holders:  # A request may arrive twice.
+            holders.append(holder)
+        earlier = [h for h in holders[: holders.index(holder)] if h.only_for == holder.only_for]
+        return ChainPlace(previous=earlier[-1] if earlier else None, position=len(earlier)).encode()
 
     def _own_folder(self, request: ModelRequest) -> Path | None:
         found = self._offer.folder(request.name)

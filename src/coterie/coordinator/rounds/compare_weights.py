@@ -43,7 +43,8 @@ def record_digest(run: Run, name: str, report: messages.RoundReport) -> None:
         checks.may_realign_s = max(checks.may_realign_s, checks.realigned_s + pause_s)
     replicas = checks.replicas.setdefault(report.last_round, {})
     replicas[name] = Replica(report.digest, report.sketch)
-    is_complete = replicas.keys() >= set(run.membership.group.members)
+    members = run.membership.group.members
+    is_complete = len(replicas) >= len(members) and replicas.keys() >= set(members)
     # With a quorum, the others may reach the next check before a slow agent has reported.
     for number in sorted(n for n in checks.replicas if n < report.last_round + is_complete):
         _compare(run, number, checks.replicas.pop(number))

@@ -248,11 +248,13 @@ def _divide_evaluation(run: Run, first: str) -> dict[str, tuple[int, ...]]:
     drifted = run.membership.checks.drifted
     agents = run.job.agents
     trusts_all = agents.in_pool if agents.share_evaluation is None else agents.share_evaluation
-    # Another machine's copy of a user's own dataset is compared with ours only on some samples.
-    trusts_all &= bool(run.job.share_data and ready.score_batch_size)
-    trusted = (
-        name for name in run.membership.group.members if trusts_all or run.speaks_for_all(name)
-    )
+
+    def is_trusted(name: str) -> bool:
+        # Another machine's copy of a user's own dataset is compared with ours only on some samples.
+        has_same_data = ready.score_batch_size or run.membership.members[name].receives_test
+        return bool(trusts_all and run.job.share_data and has_same_data) or run.speaks_for_all(name)
+
+    trusted = filter(is_trusted, run.membership.group.members)
     world = run.world.subset((first, *(name for name in trusted if not drifted & {name, first})))
     if scores and scores.batches:
         return divide_evaluation(world, first, *scores.batches, scores.seconds)

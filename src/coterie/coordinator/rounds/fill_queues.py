@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from coterie.coordinator.decisions.script_steps import max_leased_steps
 from coterie.coordinator.rounds.kept_samples import positions_for, send_chunks
 from coterie.coordinator.state.queues import AgentQueue
 from coterie.coordinator.state.run_state import Run
@@ -36,7 +37,8 @@ def handle_progress(run: Run, name: str, progress: QueueProgress) -> None:
     queue = queues.by_agent.get(name)
     if queue is None or queue.id != progress.queue:
         return
-    queue.record(progress)
+    with queues.changing(name):
+        queue.record(progress)
     if progress.num_samples and math.isfinite(progress.loss):
         run.progress.recent_loss.add(progress.loss, progress.num_samples, progress.num_finished)
     fill_queues(run, [name])
@@ -80,14 +82,14 @@ def _num_within_epochs(run: Run, max_epochs: float = math.inf) -> float:
 
 
 def _num_steps_left(run: Run) -> float:
-    if "steps" not in run.job.until:
+    if math.isinf(max_steps := max_leased_steps(run)):
         return math.inf
     ledger = run.progress.ledger
     num_steps = ledger.num_steps
     for epoch, spans in _unleased(run).items():
-        num_steps += count_steps(count_positions(ledger.free[epoch]), run.job.batch)
+        num_steps += count_steps(ledger.num_free(epoch), run.job.batch)
         num_steps -= count_steps(count_positions(spans), run.job.batch)
-    return max(0.0, run.job.until["steps"] - num_steps)
+    return max(0.0, max_steps - num_steps)
 
 
 def _max_open_epochs(run: Run) -> float:
@@ -149,17 +151,17 @@ def _num_wanted(run: Run, queue: AgentQueue, batch: int, num_left: float) -> flo
     if queue.num_waiting >= max(MIN_QUEUED_BATCHES * batch, queue_s * queue.samples_per_s):
         return 0.0
     finish_s = (queue.num_waiting + batch) / queue.samples_per_s
-    if num_waiting and finish_s > left_s and finish_s > _earliest_finish_s(run):
+    if num_waiting and finish_s > left_s and _can_any_finish_before(run, finish_s):
         return 0.0  # The others would have to wait for this batch.
     lease_s = min(MAX_LEASE_S, max(MIN_LEASE_S, plan.round_s / 8), queue_s / 2)
     return max(batch, lease_s * queue.samples_per_s)
 
 
-def _earliest_finish_s(run: Run) -> float:
-    """Return how soon any agent could have trained one more batch than it has in its queue."""
+def _can_any_finish_before(run: Run, finish_s: float) -> bool:
+    """Return whether an agent could train its queue and one more batch in less than this time."""
     queues = run.progress.queues
-    return min(
-        (queue.num_waiting + queues.shares[name]) / queue.samples_per_s
+    return any(
+        (queue.num_waiting + queues.shares[name]) / queue.samples_per_s < finish_s
         for name, queue in queues.by_agent.items()
         if _is_working(run, name)
     )
@@ -176,8 +178,7 @@ def _send_lease(run: Run, name: str, epoch: int, spans: tuple[Span, ...]) -> Non
     )
     last_step = first_step + count_positions(spans) * steps_per_sample
     # A scheduler may refuse to go beyond the run's last step.
-    num_held = sum(each.num_held for each in queues.by_agent.values())
-    final_step = ledger.num_steps + (num_held + _num_within_epochs(run)) / batch
+    final_step = ledger.num_steps + (queues.num_held + _num_within_epochs(run)) / batch
     final_step = min(final_step, run.job.until.get("steps", math.inf)) - 1
     lease = QueuedLease(
         queue=queue.id,

@@ -17,7 +17,7 @@ from coterie.leases import (
     chunk_spans,
     clip_spans,
     count_positions,
-    intersect_spans,
+    intersect_sorted,
     merge_spans,
     split_spans,
     subtract_spans,
@@ -49,8 +49,7 @@ def plan_kept_samples(
     """Plan the next block around the samples that agents hold, or return None if not needed."""
     ledger = run.progress.ledger
     names = assign_kept_chunks(run)
-    for name in run.membership.members.keys() - names:
-        run.membership.members[name].arrival.began_s = None
+    forget_transfers(run, run.membership.members.keys() - names)
     if not names or ledger.anchor_epoch is None or ledger.next_epoch < ledger.anchor_epoch:
         return None
     positions = chunk_spans(ledger.num_train, run.job.seed, ledger.next_epoch, ledger.anchor_epoch)
@@ -88,6 +87,12 @@ def assign_kept_chunks(run: Run) -> list[str]:
         ledger.keep_chunks(kept)
         log_ledger(run)
     return list(shares)
+
+
+def forget_transfers(run: Run, names: Iterable[str]) -> None:
+    """Stop timing these agents' downloads, because no block will notice when they end."""
+    for name in names:
+        run.membership.members[name].arrival.began_s = None
 
 
 def _follow_transfers(run: Run, chunks: KeptChunks) -> None:
@@ -219,17 +224,20 @@ def positions_for(
     if ledger.anchor_epoch is None or first < ledger.anchor_epoch:
         return first, unleased[first]
     anchor_epoch = ledger.anchor_epoch
-    keepers = [n for n in queues.by_agent if n in ledger.kept_chunks and run.keeps_samples(n)]
+    ordered = {epoch: sorted(spans) for epoch, spans in unleased.items()}
+
+    def is_keeper(agent: str) -> bool:
+        return agent in ledger.kept_chunks and run.keeps_samples(agent)
 
     def positions_of(chunks: Iterable[int], epoch: int) -> tuple[Span, ...]:
         spans = chunk_spans(ledger.num_train, run.job.seed, epoch, anchor_epoch)
-        return intersect_spans([spans[chunk] for chunk in chunks], unleased.get(epoch, ()))
+        return intersect_sorted([spans[chunk] for chunk in chunks], ordered.get(epoch, ()))
 
     def arrived_at(keeper: str) -> frozenset[int]:
         return run.membership.members[keeper].arrival.held.intersection(ledger.kept_chunks[keeper])
 
-    if name in keepers:
-        has_source = len(keepers) < len(queues.by_agent)  # It trains whatever the others leave.
+    if is_keeper(name):
+        has_source = not all(map(is_keeper, queues.by_agent))  # It trains what the others leave.
         is_arriving = has_source and _lacks_chunks(run, name)
         for epoch in (first, first + 1) if has_source else (first,):
             positions = positions_of(arrived_at(name), epoch)
@@ -238,15 +246,18 @@ def positions_for(
         if is_arriving or queues.by_agent[name].num_waiting > queues.shares[name]:
             return first, ()
 
+    keepers = list(filter(is_keeper, queues.by_agent))
     kept = {keeper: positions_of(ledger.kept_chunks[keeper], first) for keeper in keepers}
     positions = subtract_spans(unleased[first], [s for spans in kept.values() for s in spans])
     keepers.sort(key=lambda n: -count_positions(kept[n]) / queues.by_agent[n].samples_per_s)
     for keeper in keepers:  # The busiest agent gives up the chunks that it would reach last.
+        if is_keeper(name) and count_positions(positions) >= queues.shares[name]:
+            break
         in_order = list(kept[keeper])
         if first > anchor_epoch:  # The order of fetching would give the same batches in each epoch.
             usable = set(positions_of(arrived_at(keeper), first))
             in_order.sort(key=lambda span: (span not in usable, span))
         positions += tuple(reversed(in_order))
-    if name in keepers:  # These samples have to cross its link.
+    if is_keeper(name):  # These samples have to cross its link.
         positions = split_spans(positions, queues.shares[name])[0]
     return first, positions

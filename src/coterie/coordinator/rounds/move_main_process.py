@@ -43,6 +43,8 @@ def move_if_due(run: Run) -> Steps:
     is_fixed = job.deterministic or job.agents.use_all or run.needs_stable_shares
     if job.script is None or is_fixed or run.is_interrupted or run.planning.is_asynchronous:
         return
+    if run.planning.is_timed:
+        return  # The scripts are at different steps.
     if run.planning.strategy and run.planning.strategy.exchange.required_members() > 1:
         return  # A robust rule shows that joined machines are not trusted.
     if role.lead.checked_s < run.planning.last_replan_check_s:

@@ -26,7 +26,7 @@ def handle_chunk(run: Run, name: str, chunk: StateChunk) -> None:
     """Add a chunk of requested pieces, or of a small file."""
     results = run.results
     if chunk.file.startswith(RESPONSE_PREFIX):
-        if results.uploads.receive(name, chunk, run.now_s):
+        if results.uploads.receive(name, chunk, run.now_s) and not run.membership.is_large:
             advance_uploads(run)
     elif _is_wanted(run, name, chunk):
         _check_owner(run, name, chunk)
@@ -57,7 +57,8 @@ def handle_offer(run: Run, name: str, offer: FileOffer) -> None:
         uploads.add(upload, run.staging_folder if is_wanted else None)
         if is_wanted or offer.file == SPARE_FILE:
             _close_superseded(run, upload)
-        advance_uploads(run)
+        if not run.membership.is_large:  # A large run advances all uploads by the clock.
+            advance_uploads(run)
 
 
 def advance_uploads(run: Run) -> None:

@@ -126,6 +126,7 @@ def _next_group(
         agreeing=() if must_sync else tuple(sorted(membership.checks.agreeing)),
         at_once=at_once,
         discards_work=at_once and not _can_finish_round(run, len(members)),
+        needs_report=any(each.timed for each in run.progress.ledger.issued.values()),
     )
 
 

@@ -8,6 +8,7 @@ from coterie.coordinator.state.run_state import Run
 from coterie.leases import absorb_single_samples
 from coterie.planner.partition.batch_shares import round_to_micro_batches
 from coterie.transport.control.messages import BatchDivision
+from coterie.transport.control.script_barriers import ScriptBarriers
 
 MAX_WHOLE_SLOWDOWN = 1.05  # of a step, for which micro-batches stay whole although they need not
 # The first agent prints the script's losses, so it takes whole steps unless it is much slower.
@@ -44,6 +45,13 @@ def _can_take_all(run: Run, name: str, shares: Mapping[str, int], is_trial: bool
         return False
     min_speed = MIN_FIRST_TRIAL_SPEED if is_trial else MIN_FIRST_SPEED
     return shares.get(name, 0) >= min_speed * max(shares.values())
+
+
+def note_barriers(run: Run, name: str, barriers: ScriptBarriers) -> None:
+    """Adopt what an agent has observed of its script, for the next check of the plan."""
+    member = run.membership.members.get(name)
+    if member is not None and member.ready is not None:
+        member.ready = member.ready.model_copy(update={"barriers": barriers})
 
 
 def note_division(run: Run, division: BatchDivision) -> None:

@@ -5,20 +5,23 @@ then measures its links one by one. A link that leads through a parameter server
 links of both agents to the coordinator's port. Agents do all this in a thread, and report a failure
 after a deadline.
 
-Measuring a link takes about twenty round trips. If all hosts are far apart, the first plan of
-`auto` therefore waits for only one link of each agent. Such hosts are usually limited by their own
-connections, so the other links are assumed to be as fast, and are measured during training.
+Measuring a link takes about twenty round trips. Before timed rounds, each agent therefore measures
+only one link. Its other links are assumed to be as fast, and are measured only if an exchange
+contradicts that. The first plan of `auto` makes the same assumption if all hosts are far apart,
+because such hosts are usually limited by their own connections.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import combinations
 from typing import Any
 
+from coterie.coordinator.decisions.short_probes import expects_timed_rounds
 from coterie.coordinator.set_aside import set_aside
 from coterie.coordinator.state.agents import Liveness
 from coterie.coordinator.state.membership import MAX_FULL_MESH, pairs_to_dial
@@ -62,7 +65,7 @@ def survey_group_again(run: Run) -> Steps:
     """Measure the links within the group again, and wait for the results."""
     survey = run.membership.survey
     members = run.membership.group.members
-    survey.outdated |= set(map(frozenset, combinations(members, 2)))
+    survey.outdated.update(filter(set(members).issuperset, run.measurements.links))
     for name in members:
         survey.server_links.pop(name, None)
         survey.phases[name] = "dialing"
@@ -84,25 +87,36 @@ def advance_survey(run: Run) -> None:
         return
     fresh = [name for name in membership.members if _is_due(run, name)]
     survey.phases |= dict.fromkeys(fresh, "dialing")
+    if fresh and expects_timed_rounds(run):
+        survey.is_sampling = True
     if "dialing" in survey.phases.values() and (fresh or not survey.dials):
         _request_dials(run)
     if survey.is_sampling and not survey.dials:
         _sample_links(run)
-    if survey.assumed and run.elapsed_s > ASSUMED_FOR_S:
-        survey.assumed -= _queue_again(run, survey.assumed)
+    if survey.assumed and run.elapsed_s > ASSUMED_FOR_S and not run.planning.is_timed:
+        survey.doubted |= survey.assumed
+    if survey.doubted:
+        survey.assumed -= _queue_again(run, survey.doubted)
+        survey.doubted.clear()
     if survey.contended:
         loading = _loading(run)
         free = [pair for pair, names in survey.contended.items() if not names & loading]
         for pair in _queue_again(run, free):
             del survey.contended[pair]
+    peers = _peers(run)
     dialing = (name for name, phase in survey.phases.items() if phase == "dialing")
     for name in [] if survey.dials or survey.is_sampling else sorted(dialing):
         survey.phases[name] = "measuring"
-        _queue_direct_links(run, name)
+        _queue_direct_links(run, name, peers)
     measuring = [name for name, phase in survey.phases.items() if phase == "measuring"]
     for name in [] if survey.is_busy(SERVER) and _is_relayed(run) else measuring:
         if name in survey.phases and not survey.is_busy(name):
-            _finish(run, name)
+            num_surveyed = len(survey.phases)
+            may_take_part = _may_take_part(run, name)
+            if len(survey.phases) != num_surveyed:  # An agent was set aside.
+                peers = _peers(run)
+            if may_take_part:
+                _finish(run, name, peers)
     for name, peer in survey.next_pairs():
         contact = ""
         if peer != SERVER:
@@ -214,31 +228,57 @@ def _may_take_part(run: Run, name: str) -> bool:
 
 
 def _sample_links(run: Run) -> None:
-    """Measure one link of each agent, and assume the others if all are distant and similar."""
+    """Measure one link of each new agent, and assume its others if the results are similar."""
     survey = run.membership.survey
     links = run.measurements.links
+    new = sorted(name for name, phase in survey.phases.items() if phase == "dialing")
+    if any(map(survey.is_busy, new)):
+        return
     peers = _peers(run)
-    dialed = combinations(peers, 2) if len(peers) <= MAX_FULL_MESH else ()
-    latencies_s = {pair: _dialed_latency_s(run, *pair) for pair in dialed}
-    if min(latencies_s.values(), default=0.0) < MIN_DISTANT_LATENCY_S:
+    min_latency_s = 0.0 if expects_timed_rounds(run) else MIN_DISTANT_LATENCY_S
+    if not (new and _are_links_alike(run, peers, min_latency_s)):
         survey.is_sampling = False
         return
-    pairs = [(peers[index], peers[(index + 1) % len(peers)]) for index in range(0, len(peers), 2)]
-    missing = [pair for pair in pairs if frozenset(pair) not in links]
-    for pair in missing:
-        survey.add(*pair)
-    if missing:
+    best = _fastest_links(run, peers)
+    if lacking := [name for name in new if name not in best]:
+        if len(lacking) % 2:  # An idle agent may be idle because of its link.
+            others = (name for name in peers if name != lacking[len(lacking) // 2])
+            lacking.append(min(others, key=lambda name: name not in run.membership.up_to_date))
+        half = len(lacking) // 2  # Machines with similar names are often on one network.
+        for name, peer in zip(lacking[:half], lacking[half:], strict=True):
+            survey.add(name, peer)
         return
     survey.is_sampling = False
-    sampled = [links[frozenset(pair)] for pair in pairs]
-    rates = [link.bytes_per_s for link in sampled]
-    is_near = min(link.latency_s for link in sampled) < MIN_DISTANT_LATENCY_S
-    if is_near or max(rates) > MAX_SAMPLED_RATIO * min(rates):
+    if min(link.latency_s for link in best.values()) < min_latency_s:
         return
-    rate_of = {name: link.bytes_per_s for link in sampled for name in (link.a, link.b)}
-    for (a, b), latency_s in latencies_s.items():
-        if frozenset((a, b)) not in links:
-            _record_link(run, Link(a, b, latency_s, min(rate_of[a], rate_of[b])), is_assumed=True)
+    least_bytes_per_s = max(link.bytes_per_s for link in best.values()) / MAX_SAMPLED_RATIO
+    alike = {name for name, link in best.items() if link.bytes_per_s >= least_bytes_per_s}
+    for a in filter(alike.__contains__, new):
+        for b in _unknown_peers(run, a, peers):
+            if b in alike and frozenset((a, b)) not in links:
+                latency_s = _dialed_latency_s(run, a, b)
+                if latency_s < MIN_DISTANT_LATENCY_S:  # A dial cannot resolve such a short time.
+                    latency_s = max(best[a].latency_s, best[b].latency_s)
+                bytes_per_s = min(best[a].bytes_per_s, best[b].bytes_per_s)
+                _record_link(run, Link(a, b, latency_s, bytes_per_s), is_assumed=True)
+
+
+def _are_links_alike(run: Run, peers: list[str], min_latency_s: float) -> bool:
+    """Return whether all agents are on separate hosts, which are connected and this far apart."""
+    membership = run.membership
+    num_hosts = len(set(map(membership.host_of, peers)))
+    if num_hosts < max(2, len(peers)) or _is_relayed(run) or membership.unreachable_pairs(peers):
+        return False
+    latencies_s = (_dialed_latency_s(run, a, b) for a, b in combinations(peers, 2))
+    return not min_latency_s or all(each >= min_latency_s for each in latencies_s)
+
+
+def _fastest_links(run: Run, peers: list[str]) -> dict[str, Link]:
+    """Return the fastest known link of each of these agents that has one."""
+    names = frozenset(peers)
+    links = [link for link in run.measurements.links.values() if link.joins(names)]
+    links.sort(key=lambda link: link.bytes_per_s)
+    return {name: link for link in links for name in (link.a, link.b)}
 
 
 def _dialed_latency_s(run: Run, a: str, b: str) -> float:
@@ -268,32 +308,30 @@ def _queue_again(run: Run, pairs: Iterable[frozenset[str]]) -> set[frozenset[str
     return due
 
 
-def _unknown_peers(run: Run, name: str) -> list[str]:
+def _unknown_peers(run: Run, name: str, peers: list[str]) -> list[str]:
     """Return the peers whose links an agent lacks. Among many agents, a sample has to do."""
     links = run.measurements.links
     outdated = run.membership.survey.outdated
-    peers = _peers(run)
     if len(peers) > MAX_FULL_MESH:
-        peers = [peers[peers.index(name) - 1], *peers[:: math.ceil(len(peers) / NUM_LANDMARKS)]]
+        neighbour = peers[bisect_left(peers, name) - 1]
+        peers = [neighbour, *peers[:: math.ceil(len(peers) / NUM_LANDMARKS)]]
     pairs = ((peer, frozenset((name, peer))) for peer in dict.fromkeys(peers) if peer != name)
     return [peer for peer, pair in pairs if pair not in links or pair in outdated]
 
 
-def _queue_direct_links(run: Run, name: str) -> None:
-    for peer in [] if _is_relayed(run) else _unknown_peers(run, name):
+def _queue_direct_links(run: Run, name: str, peers: list[str]) -> None:
+    for peer in [] if _is_relayed(run) else _unknown_peers(run, name, peers):
         if not run.membership.is_cut_off(name, peer):
             run.membership.survey.add(name, peer)
 
 
-def _finish(run: Run, name: str) -> None:
+def _finish(run: Run, name: str, peers: list[str]) -> None:
     """End an agent's survey, or queue the measurements that it still lacks."""
-    if not _may_take_part(run, name):
-        return
     survey = run.membership.survey
-    _queue_direct_links(run, name)
+    _queue_direct_links(run, name, peers)
     if survey.is_busy(name):
         return
-    for peer in _unknown_peers(run, name):
+    for peer in _unknown_peers(run, name, peers):
         if lacking := [each for each in (name, peer) if each not in survey.server_links]:
             survey.add(lacking[0], SERVER)
             return

@@ -10,13 +10,14 @@ from collections.abc import Callable, Iterable, Mapping
 
 from coterie.coordinator.decisions.measurements import record_exchange
 from coterie.coordinator.decisions.replanning import announce_approximation
+from coterie.coordinator.decisions.script_steps import known_script_steps
 from coterie.coordinator.rounds.compare_weights import (
     is_check_due,
     may_round_differently,
     send_realignment,
 )
 from coterie.coordinator.rounds.fill_queues import fill_queues, num_unleased
-from coterie.coordinator.rounds.kept_samples import assign_kept_chunks
+from coterie.coordinator.rounds.kept_samples import assign_kept_chunks, forget_transfers
 from coterie.coordinator.rounds.schedule import drain_rounds, expected_round_s, log_ledger_if_due
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_final
@@ -57,6 +58,7 @@ def open_queues(run: Run, shares: Mapping[str, int]) -> Steps:
         queue = queues.open(name, version, device.samples_per_s(shares[name]))
         order = OpenQueue(group_version=version, queue=queue.id, strategy=queues.strategy)
         run.outbox.send(name, order)
+    forget_transfers(run, membership.members)
     assign_kept_chunks(run)
     fill_queues(run)
 
@@ -134,6 +136,9 @@ def _round_strategy(run: Run, is_last: bool) -> str:
     num_steps = run.progress.ledger.num_steps + queues.num_trained / run.job.batch
     run_steps = run.planning.decisions[-1].world.num_steps
     left_fraction = min(1 - run.fraction(), num_unleased(run) / run.job.batch / run_steps)
+    if script_steps := known_script_steps(run):  # Its leases end at the next barrier.
+        run_steps = script_steps
+        left_fraction = min(1 - run.fraction(), 1 - num_steps / run_steps)
     ramp = momentum_ramp(num_steps / run_steps, 0.0 if is_last else left_fraction)
     outer = outer_step(batch / run.job.batch, min(fresh_steps, strategy.steps_per_sync), ramp)
     return repr(chain(*strategy.transforms[:-1], outer))
@@ -221,7 +226,7 @@ def commit_and_close(run: Run) -> Steps:
     queues = run.progress.queues
     if run.membership.is_aborted:
         return
-    if any(queue.num_held for queue in queues.by_agent.values()):
+    if queues.num_held:
         yield from end_round(run, is_last=True)
     else:
         close_queues(run, queues.by_agent)

@@ -453,6 +453,8 @@ def restore(run: SeparateRun, event: Mapping[str, Any]) -> None:
     """Replay one event of a coordinator that was killed. The agents report everything else."""
     learner = run.learners.get(str(event.get("pupil", "")))
     match event["kind"]:
+        case "run":  # The recorder adds the failures before a resume to the summary.
+            run.membership.failure_counts.clear()
         case "progress":
             run.elapsed_before_s = float(event.get("elapsed_s") or 0.0)
         case "agent" if event["state"] == "lost":

@@ -54,6 +54,7 @@ class AgentRecord:
     frozen_bytes: int = 0
     data_s: float | None = None  # see RoundReport
     keeps_samples: bool = False  # see RoundReport
+    receives_test: bool = False  # see StepProfile
     arrival: Arrival = field(default_factory=Arrival)
     is_leaving: bool = False  # it has received SIGTERM, and waits to be dismissed
     # An agent reports the following when it reconnects.
@@ -88,6 +89,11 @@ def address_of(endpoint: str) -> str:
     ('[::1]', '')
     """
     return endpoint.partition("#")[0].rpartition(":")[0]
+
+
+def device_of(hello: Hello) -> tuple[str, str]:
+    """Return a key that is equal for agents that share the memory of a machine or a GPU."""
+    return hello.machine_id or address_of(hello.endpoint), hello.device
 
 
 def torch_mismatch(hello: Hello, others: Iterable[Hello]) -> str:

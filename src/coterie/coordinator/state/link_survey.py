@@ -35,6 +35,7 @@ class LinkSurvey:
         self.round_trips_s: dict[HostPair, float] = {}  # of successful dials
         self.is_sampling = False  # whether each agent measures only one link so far
         self.assumed: set[frozenset[str]] = set()  # links whose bandwidth is not measured yet
+        self.doubted: set[frozenset[str]] = set()  # links to measure while training continues
         self.contended: dict[frozenset[str], set[str]] = {}  # links, and who downloaded meanwhile
         self.server_links: dict[str, Link] = {}  # by agent
         self.partners: dict[str, str] = {}  # both ends of each open measurement

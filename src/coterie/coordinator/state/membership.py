@@ -177,12 +177,18 @@ class GroupMembership(AgentRegistry):
         self.known_devices: dict[str, Device] = {}  # kept for lost agents, in case they return
         self.known_grants: dict[str, float | None] = {}  # the cores that these estimates hold for
         self.known_machines: dict[str, tuple[str, float]] = {}  # by agent: machine and cores
+        self.device_users = defaultdict[tuple[str, str], set[str]](set)  # including former ones
         self.dial_results: dict[tuple[str, str], bool] = {}  # whether one host reaches another
         self.survey = LinkSurvey()
         self.absent: set[str] = set()  # remote agents that were evicted for their silence
         self.at_work_s: dict[str, float] = {}  # by agent
         self.last_tick_s = 0.0
         self.num_lost = self.num_suspected = self.num_rejoined = 0
+
+    @property
+    def is_large(self) -> bool:
+        """Whether there are too many agents to look at all of them after each message."""
+        return len(self.members) > MAX_FULL_MESH
 
     @property
     def total_work_s(self) -> float:

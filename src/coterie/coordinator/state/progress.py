@@ -70,6 +70,7 @@ class TrainingProgress:
         self.recovery_pauses: list[dict[str, float]] = []  # for each failure, by surviving agent
         # Users' training loops.
         self.num_script_epochs = 0  # epochs that the scripts have started
+        self.passed_barrier = -1  # the step at which they last met under timed rounds
         self.batch_division: BatchDivision | None = None  # once a script has reported it
         self.restored_division: BatchDivision | None = None  # for which the scripts have restarted
         self.script_shares: dict[str, int] = {}  # of the newest block

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from coterie.leases import Span, count_positions, merge_spans, subtract_spans
@@ -16,6 +17,7 @@ from coterie.transport.control.messages import RoundReport
 from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
 
 SPEED_SMOOTHING = 0.5
+SPEED_UNIT_PER_S = 2.0**-64  # A running total of floats would collect rounding errors.
 
 
 @dataclass
@@ -50,7 +52,7 @@ class AgentQueue:
 
 
 class Queues:
-    """All open queues, and the timing of their rounds."""
+    """All open queues, and the timing of their rounds. Change a queue only within `changing`."""
 
     def __init__(self) -> None:
         self.by_agent: dict[str, AgentQueue] = {}
@@ -64,21 +66,31 @@ class Queues:
         self.pause_s = 0.0  # for which it has stopped that agent's steps
         self.exchange_version = 0  # of the group that has made that exchange
         self._unleased: dict[int, tuple[Span, ...]] = {}
+        self.num_held = 0
+        self.num_trained = 0  # the samples that are trained, but not committed
+        self.num_waiting = 0  # the queued samples that working agents still have to train
+        self._num_speed_units = 0
 
-    @property
-    def num_trained(self) -> int:
-        """The samples that are trained, but not committed."""
-        return sum(queue.num_trained for queue in self.by_agent.values())
+    @contextmanager
+    def changing(self, name: str) -> Iterator[AgentQueue]:
+        """Yield an agent's queue, and update the totals afterwards."""
+        queue = self.by_agent[name]
+        self._count(queue, -1)
+        try:
+            yield queue
+        finally:
+            self._count(queue, 1)
 
-    @property
-    def num_waiting(self) -> int:
-        """The queued samples that working agents still have to train."""
-        return sum(queue.num_waiting for queue in self.by_agent.values() if not queue.has_failed)
+    def _count(self, queue: AgentQueue, sign: int) -> None:
+        self.num_held += sign * queue.num_held
+        self.num_trained += sign * queue.num_trained
+        self.num_waiting += 0 if queue.has_failed else sign * queue.num_waiting
+        self._num_speed_units += sign * math.ceil(queue.samples_per_s / SPEED_UNIT_PER_S)
 
     @property
     def samples_per_s(self) -> float:
         """The speed of all agents together."""
-        return sum(queue.samples_per_s for queue in self.by_agent.values())
+        return self._num_speed_units * SPEED_UNIT_PER_S
 
     @property
     def step_s(self) -> float:
@@ -97,19 +109,20 @@ class Queues:
         """Give an agent an empty queue. No two coordinators use the same group version."""
         self.num_opened += 1
         self.by_agent[name] = AgentQueue(f"{group_version}.{self.num_opened}", samples_per_s)
+        self._count(self.by_agent[name], 1)
         self._unleased = {}
         return self.by_agent[name]
 
     def add(self, name: str, lease: QueuedLease) -> None:
         """Append a lease of positions that `unleased` has returned."""
-        queue = self.by_agent[name]
         epoch = lease.data_epoch
         self._unleased[epoch] = subtract_spans(self._unleased[epoch], lease.spans)
-        queue.held[epoch] = merge_spans([*queue.held.get(epoch, ()), *lease.spans])
-        queue.unfinished.append(lease)
-        queue.num_leases += 1
-        queue.num_held += count_positions(lease.spans)
-        queue.num_waiting += count_positions(lease.spans)
+        with self.changing(name) as queue:
+            queue.held[epoch] = merge_spans([*queue.held.get(epoch, ()), *lease.spans])
+            queue.unfinished.append(lease)
+            queue.num_leases += 1
+            queue.num_held += count_positions(lease.spans)
+            queue.num_waiting += count_positions(lease.spans)
 
     def check(self, epoch: int, trained: Mapping[str, tuple[Span, ...]]) -> None:
         """Raise ValueError if an agent is said to have trained samples that its queue lacks."""
@@ -123,12 +136,13 @@ class Queues:
     def commit(self, epoch: int, trained: Mapping[str, tuple[Span, ...]]) -> None:
         """Remove committed samples from the queues."""
         for name in trained.keys() & self.by_agent.keys():
-            queue = self.by_agent[name]
-            queue.num_held -= count_positions(trained[name])
+            with self.changing(name) as queue:
+                queue.num_held -= count_positions(trained[name])
             if rest := subtract_spans(queue.held.pop(epoch, ()), trained[name]):
                 queue.held[epoch] = rest
 
     def close(self, name: str) -> AgentQueue:
         """Let others have a queue's samples. No open round may be about to commit them."""
         self._unleased = {}
+        self._count(self.by_agent[name], -1)
         return self.by_agent.pop(name)

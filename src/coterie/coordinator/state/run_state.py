@@ -267,7 +267,7 @@ class Run(BaseRun):
         or if a script's main process has moved to it.
         """
         membership = self.membership
-        present = membership.members.keys() & set(membership.group.members)
+        present = filter(membership.members.__contains__, membership.group.members)
         is_chosen = name == self.progress.main_role.agent
         return not self.is_remote(name) or is_chosen or all(map(self.is_remote, present))
 

@@ -130,6 +130,16 @@ class SampleLedger:
     has_unlogged_release: bool = field(default=False, compare=False)
     anchor_epoch: int | None = None  # see `epoch_order`; it never changes once it is set
     kept_chunks: Mapping[str, tuple[int, ...]] = field(default_factory=dict)  # by agent
+    _free_counts: dict[int, tuple[tuple[Span, ...], int]] = field(
+        default_factory=dict, compare=False, repr=False
+    )
+
+    def num_free(self, epoch: int) -> int:
+        """Count an epoch's free positions. Each agent leaves a gap, so the count is cached."""
+        counted = self._free_counts.get(epoch)
+        if counted is None or counted[0] is not self.free[epoch]:
+            self._free_counts = {e: (s, count_positions(s)) for e, s in self.free.items()}
+        return self._free_counts[epoch][1]
 
     @property
     def is_idle(self) -> bool:
@@ -145,7 +155,7 @@ class SampleLedger:
     def num_epochs_issued(self) -> float:
         """The fractional number of epochs once all issued rounds are committed."""
         num_train = max(1, self.num_train)  # 0 until an agent has built the task
-        begun = sum(1 - count_positions(spans) / num_train for spans in self.free.values())
+        begun = sum(1 - self.num_free(epoch) / num_train for epoch in self.free)
         return self.num_epochs + begun
 
     @property

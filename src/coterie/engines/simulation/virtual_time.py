@@ -70,6 +70,10 @@ class CoordinatorDriver:
         if self.is_running and not self.is_asleep:
             self.coordinator.tick(now_s)
 
+    def end_batch(self, now_s: float) -> None:
+        if self.is_running and not self.is_asleep:
+            self.coordinator.end_batch(now_s)
+
     def flush(self, now_s: float) -> None:
         """Record the coordinator's events and checkpoints, and send its messages."""
         run = self.coordinator.run
@@ -126,6 +130,7 @@ class VirtualTimeEngine(ABC):
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._num_scheduled = 0
         self._now_s = 0.0
+        self._batch_due_s = 0.0
         self._transferring_until_s = 0.0  # when the last transfer that has begun ends
         self._broken_pairs: list[frozenset[str]] = []
 
@@ -161,6 +166,9 @@ class VirtualTimeEngine(ABC):
         self._now_s, _, action = heapq.heappop(self._queue)
         action()
         self._driver.flush(self._now_s)
+        if (due_s := self.coordinator.batch_due_s) is not None and due_s > self._batch_due_s:
+            self._batch_due_s = due_s
+            self._schedule(due_s - self._now_s, lambda: self._driver.end_batch(self._now_s))
         return True
 
     def _send_heartbeats(self) -> None:

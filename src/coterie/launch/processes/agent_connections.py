@@ -37,6 +37,7 @@ class AgentConnections:
         self._log = log
         self._identities: dict[str, bytes] = {}  # the connection of each agent
         self._names: dict[bytes, str] = {}  # the agent of each connection
+        self.devices: dict[str, tuple[str, str]] = {}  # each agent's machine and its CPU or GPU
         self._identity_queries = IdentityQueries()
         self._memory = MemoryEvents(log)
         self._num_refused = 0
@@ -138,6 +139,7 @@ class AgentConnections:
             self._memory.forget(hello.name)
             if hello.device == "cpu":  # Heartbeats do not report the memory of a GPU.
                 self._memory.limits_bytes[hello.name] = hello.limit_bytes
+            self.devices[hello.name] = hello.machine_id or hello.name, hello.device
             self._identities[hello.name] = identity
             self._names = {i: n for n, i in self._identities.items()}
 

@@ -496,8 +496,8 @@ class CoordinatorProcess:
         results.notes = summary_notes(self.coordinator.run) or events.OPTIONAL
         if self.job.script is None:  # A script's own code between the steps is not timed.
             account = TimeAccount(StoredEvents(self._run_folder / EVENTS_FILE, UNREAD_KINDS))
-            if alone := account.alone():
-                results.fastest, results.speed_up = alone[0], alone[1] / account.total_s
+            # A throttled agent would have no more than its quota if it trained alone.
+            account.add_gain(results, {} if self.job.agents.speeds else self._connections.devices)
         return replace(results, samples_lost=counts.num_lost, samples_repeated=counts.num_repeated)
 
 

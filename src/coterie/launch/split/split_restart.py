@@ -15,7 +15,6 @@ class BeforeCrash:
     endpoint: str = ""  # to which joined agents reconnect
     elapsed_s: float = 0.0
     num_agents: int = 0  # in the last plan
-    num_lost: int = 0
 
     @classmethod
     def read(cls, events: Iterable[Event]) -> BeforeCrash:
@@ -23,7 +22,7 @@ class BeforeCrash:
 
         >>> start = [{"kind": "run", "endpoint": "pi:7000"}, {"kind": "progress", "elapsed_s": 5}]
         >>> BeforeCrash.read([*start, *start, {"kind": "coordinator"}, *start])
-        BeforeCrash(endpoint='pi:7000', elapsed_s=10.0, num_agents=0, num_lost=0)
+        BeforeCrash(endpoint='pi:7000', elapsed_s=10.0, num_agents=0)
         """
         found = cls()
         started_s = 0.0
@@ -40,6 +39,4 @@ class BeforeCrash:
                     found.elapsed_s = started_s + (event.get("elapsed_s") or 0.0)
                 case "decision":
                     found.num_agents = len(event["chosen"]["shares"])
-                case "agent":
-                    found.num_lost += event["state"] == "lost"
         return found

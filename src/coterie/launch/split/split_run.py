@@ -351,7 +351,7 @@ class SplitLoop:
         summary = replace(
             self._record.summary(seconds, report.strategy, report.shares),
             reasons=list(plan.reasons) if plan else [],
-            kills_survived=learner.num_losses + (self.before_crash or BeforeCrash()).num_lost,
+            kills_survived=learner.num_losses,
             rejoined=num_rejoined,
             pause_s=learner.longest_pause_s or None,
             samples_lost=counts.num_lost,

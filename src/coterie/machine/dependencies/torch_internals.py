@@ -53,6 +53,7 @@ def _norm(tensor: Tensor, order: float = 2, dtype: torch.dtype | None = None) ->
     return torch.linalg.vector_norm(tensor, order, dtype=dtype)
 
 
+foreach_add_ = _foreach("_foreach_add_", Tensor.add_)
 foreach_copy_ = _foreach("_foreach_copy_", Tensor.copy_)
 foreach_lerp_ = _foreach("_foreach_lerp_", Tensor.lerp_)
 foreach_mul_ = _foreach("_foreach_mul_", Tensor.mul_)

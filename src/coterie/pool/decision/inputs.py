@@ -37,7 +37,7 @@ class Measurements:
     link_bytes_per_s: Mapping[str, float] = field(default_factory=dict)  # each device's best link
     num_parameters: float = 0.0
     step_s: float = 0.0  # on one device
-    parallel_fraction: float = 1.0  # the part of a step that gets shorter with a smaller batch
+    parallel_fraction: float = 1.0  # the part of a step's time that further devices can share
     gain: float | None = None  # the fraction of a further device's speed that the run gains
     # The devices that it has recently left idle, each with the device that it preferred.
     declined: Mapping[str, str] = field(default_factory=dict)

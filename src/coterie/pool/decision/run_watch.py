@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from coterie.planner.cost.timed_rounds import MIN_LONG_RUN_STEPS
 from coterie.pool.decision.inputs import Measurements
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.compaction import Event, seq_and_kind
@@ -229,6 +230,8 @@ class _Run:
                 self._idle_s[name] = min(self._idle_s.get(name, math.inf), self._now_s + IDLE_S)
             elif name == self._workers[0]:
                 divisible_s = parallel_s * (1 - 1 / batch)
+                if world.get("allows_timed") and world.get("num_steps", 0) >= MIN_LONG_RUN_STEPS:
+                    divisible_s = step_s  # In timed rounds, each agent can take whole batches.
                 self._set(step_s=step_s, parallel_fraction=divisible_s / step_s)
         self._set(solo_per_s={name: per_s for name, per_s in solo_per_s.items() if per_s > 0})
         self._efficiency = _number(chosen["efficiency"])

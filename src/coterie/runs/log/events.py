@@ -141,6 +141,8 @@ class Summary(Record, kind="summary"):
     """The metrics of the last evaluation."""
     seconds: float
     """The duration of the run."""
+    metrics_step: int = OPTIONAL
+    """The step of the last evaluation, if training continued after it."""
     accuracy: float | None = OPTIONAL
     """The metric `accuracy`, if the task has it."""
     notes: Sequence[str] = OPTIONAL
@@ -186,7 +188,7 @@ class Summary(Record, kind="summary"):
     achieved_per_s: float | None = OPTIONAL
     """The achieved speed of the last plan of a simulation."""
     kills_survived: int = OPTIONAL
-    """The number of lost agents."""
+    """The number of lost agents, including those before a resume."""
     suspected: int = OPTIONAL
     """How often an agent was suspected of having failed."""
     rejoined: int = OPTIONAL

@@ -100,6 +100,11 @@ def _prepare(
     return prepared
 
 
+def _note_common_action(script: AdaptedScript, action: str) -> None:
+    if isinstance(loop := script.state(AcceleratorUse).training, AccelerateLoop):
+        loop.note_common_action(action)
+
+
 def _split(script: AdaptedScript, split: Original, *args: Any, **options: Any) -> Any:
     script.note_divided_work("`split_between_processes`")
     return split(*args, **options)
@@ -115,6 +120,7 @@ def _iterate(script: AdaptedScript, plain: Original, self: Any) -> Iterator[Any]
         use.steps.batches.num_other_draws += 1
     if isinstance(use.training, AccelerateLoop):
         use.training.has_partial_batches = False
+        use.training.note_common_action("reads another loader")
     yield from plain(self)
 
 
@@ -163,6 +169,7 @@ def _step_on_plateau(
 ) -> None:
     loop = script.state(AcceleratorUse).training
     if isinstance(loop, AccelerateLoop) and loop.has_begun:
+        loop.note_common_action("steps `ReduceLROnPlateau`")
         own = float(metrics)
         metrics = loop.steps.agree("plateau", own)
         if not math.isclose(own, metrics, rel_tol=1e-4):
@@ -182,6 +189,7 @@ def _check_trigger(script: AdaptedScript, check: Original, self: Any) -> Any:
     steps = script.state(AcceleratorUse).steps
     if steps is None:
         return check(self)
+    _note_common_action(script, "calls `check_trigger`")
     return any(steps.collect("trigger", check(self))) and not steps.is_behind
 
 
@@ -195,6 +203,7 @@ def _register(script: AdaptedScript, register: Original, self: Any, *objects: An
 
 def _wait_for_everyone(script: AdaptedScript, wait: Original, self: Any) -> None:
     if (steps := script.state(AcceleratorUse).steps) is not None:
+        _note_common_action(script, "calls `wait_for_everyone`")
         steps.wait_for_first()
 
 
@@ -209,6 +218,7 @@ def _save_state(
         (folder / STEP_FILE).write_text(json.dumps(steps.number), encoding="utf-8")
         return str(folder)
 
+    _note_common_action(script, "calls `save_state`")
     iteration = self.project_configuration.iteration
     folder = steps.write_once("state", write)
     self.project_configuration.iteration = iteration + 1
@@ -224,6 +234,7 @@ def _read_step(use: AcceleratorUse, models: object, folder: str) -> None:
 
 def _save_model(script: AdaptedScript, save: Original, *args: Any, **options: Any) -> Any:
     steps = script.state(AcceleratorUse).steps
+    _note_common_action(script, "calls `save_model`")
     write = partial(save, *args, **options)
     return steps.write_once("model", write) if steps else write()
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, SequentialSampler
 
+from coterie.errors import JobError
 from coterie.scripts.adapters.accelerate_training import (
     NO_BATCH_ERROR,
     AcceleratedTraining,
@@ -43,6 +44,14 @@ PEEK_WARNING = (
     "The script takes a training batch at {place} (`{code}`) without training on it. That batch "
     "may hold only this agent's samples, and weights that the script loads afterwards replace the "
     "run's. To look at a batch, write `next(iter(loader))` outside any loop."
+)
+LOCAL_WEIGHTS_WARNING = (
+    "The script {action} within an epoch, where timed rounds give each agent its own weights. Do "
+    "that between epochs, or start a new run with --exact."
+)
+OTHER_STEPS_ERROR = (
+    "The script {action}, which timed rounds do not support. Start a new run with --exact or "
+    "--strategy 'local-sgd(8)'."
 )
 REGISTER_REMEDY = "keep it in an object that you pass to accelerator.register_for_checkpointing"
 
@@ -90,6 +99,7 @@ class AccelerateLoop(AcceleratedTraining):
         self._is_trained = self._trains_in_train_mode = False
         self.has_partial_batches = False  # since the script last iterated over another loader
         self._saved_buffers: list[tuple[Tensor, Tensor]] = []
+        self._has_left_epoch = False  # between two barriers of timed rounds
         self._numbers = ChangedNumbers()
         self._numbers_at = {"step": 0}  # a peer may have noted its numbers a step before its state
         self._peek_warning = _peek_warning()  # until the script trains on its first batch
@@ -112,8 +122,32 @@ class AccelerateLoop(AcceleratedTraining):
             while group := self._next_group():
                 yield from self._give(loader, self.steps.divide(group))
             loader.iteration += 1
+            self.me.update_barriers(is_complete=True, can_repeat=self.steps.can_repeat)
+        except GeneratorExit:  # An exception also gets here, so it is too early to end the run.
+            self._has_left_epoch = self._is_trained and self._is_within_timed_epoch()
+            raise
         finally:
             loader.end()
+
+    def note_common_action(self, action: str) -> None:
+        """Note something that all agents should do at the same step, with the same weights."""
+        if not self.has_begun or self._peek_warning or self.me.should_stop:
+            return
+        if self._has_left_epoch:
+            self.me.end_training()
+        elif self.steps.is_open or self.steps.batches.peek(1):
+            self.me.update_barriers(obstacle=f"the script {action} within an epoch")
+            if self.steps.is_between_barriers:
+                self.me.warn(LOCAL_WEIGHTS_WARNING.format(action=action))
+
+    def _is_within_timed_epoch(self) -> bool:
+        return self.steps.is_between_barriers and bool(self.steps.batches.peek(1))
+
+    def _note_other_steps(self, action: str) -> None:
+        """Note that the script's steps no longer match the positions of the run's samples."""
+        if self._has_left_epoch or (self.me.is_timed and not self.me.should_stop):
+            raise JobError(OTHER_STEPS_ERROR.format(action=action))
+        self.me.update_barriers(obstacle=f"the script {action}")
 
     def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         self._is_trained = True
@@ -186,6 +220,11 @@ class AccelerateLoop(AcceleratedTraining):
                 if self._peek_warning:
                     self.me.warn(self._peek_warning)
             self.steps.begin_epoch(num_skipped)
+            assert self.me.barriers is not None
+            is_resized = self.steps.batches.num_samples != self.steps.loop.num_positions
+            is_shifted = num_skipped or self.steps.number % self.me.barriers.epoch_steps
+            if (is_resized or is_shifted) and (self.me.is_timed or not self.me.barriers.obstacle):
+                self._note_other_steps("changes the length of an epoch")
             return
         (optimizer,), first_step = self._use.optimizers, self._use.first_step
         batches = ScriptBatches(self.loader)
@@ -198,6 +237,7 @@ class AccelerateLoop(AcceleratedTraining):
         accumulate = self.accelerator.gradient_accumulation_steps
         self.join(model, optimizer, batches, accumulate, first_step)
         self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])
+        self.me.update_barriers(is_complete=False)
         self._model_loss = ModelLoss(model)
         self.steps.stateful += self._use.registered
         self.me.register_state(changed_numbers=self._numbers, numbers_at=self._numbers_at)
@@ -217,6 +257,8 @@ class AccelerateLoop(AcceleratedTraining):
             if not steps.begin_step():
                 return []
             self._follow_numbers()
+        else:
+            self._note_other_steps("accumulates gradients without `accelerator.accumulate`")
         self.accelerator.sync_gradients = True  # until `accumulate` decides otherwise
         num = accumulate - self.accelerator.step % accumulate
         self._groups.append(self._repeated.pop(0) if self._repeated else steps.batches.take(num))

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError
+from coterie.leases import count_steps
 from coterie.scripts.adapters.patching import Library, RealRanksNeeded, announce_batch_size
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.script_batches import ScriptBatches
@@ -19,6 +20,7 @@ from coterie.scripts.adapters.shared_steps import SharedSteps
 from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.training.optimizer_state import needs_closure
+from coterie.transport.control.script_barriers import ScriptBarriers
 
 ACCELERATE = Library("accelerate", (1, 10))
 NO_BATCH_ERROR = (
@@ -56,6 +58,10 @@ class AcceleratedTraining(ABC):
             raise JobError("The training DataLoader has no batches. Add data, or unset drop_last.")
         self.steps = SharedSteps(self.me, model, inner, batches, accumulate, step)
         self.has_begun = True
+        self.me.barriers = ScriptBarriers(
+            epoch_steps=count_steps(self.steps.loop.num_positions, self.steps.loop.batch_size),
+            obstacle="the script has loaded its own checkpoint" if step else batches.timed_obstacle,
+        )
         announce_batch_size(self.me, self.framework, batches.batch_size, accumulate)
         if self.accelerator.scaler is not None:  # an agent may step before its first backward pass
             self.accelerator.scaler.scale(torch.zeros((), device=self.accelerator.device))

@@ -1,7 +1,8 @@
 """The training loop of a framework that counts its own steps, as the worker sees it.
 
 Such a framework must pass through every step on every agent. The loop therefore translates the
-worker's requests into a step number and a share of that step, and ignores the leased positions.
+worker's requests into a step number and a share of that step. The leased positions matter only in
+timed rounds, which `timed_steps` describes.
 """
 
 from __future__ import annotations
@@ -49,6 +50,8 @@ class CountedLoop(ScriptLoop):
         self.gradient_norm: Tensor | None = None  # of the last combined gradient, before clipping
         self.is_computing = False
         self._abort: Aborted | None = None  # of the current round
+        # Returns the step for some leased positions of an epoch, or None in fixed rounds.
+        self.timed_step: Callable[[Sequence[int], int], int | None] = lambda *_: None
 
     # -- called by the worker ---------------------------------------------------------------------
 
@@ -57,9 +60,13 @@ class CountedLoop(ScriptLoop):
         return self._epoch_size
 
     def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
-        if self._abort is not None:  # the worker tries again after a streamed gradient
+        if (number := self.timed_step(indices, data_epoch)) is not None:
+            self._requested = number, Share(0, 1)
+            self.keeps_whole = False
+        elif self._abort is not None:  # the worker tries again after a streamed gradient
             raise self._abort
-        self._requested = self._unrequested.popleft()
+        else:
+            self._requested = self._unrequested.popleft()
         self.num_epochs = data_epoch + 1
         return super().compute_gradient(indices, data_epoch)
 
@@ -101,14 +108,16 @@ class CountedLoop(ScriptLoop):
         """The step that the worker waits for and this agent's share of it, if there is one."""
         return self._requested if isinstance(self._request, StepRequest) else None
 
-    def wait_for_step(self) -> None:
-        """Wait until the worker requests a step or the run ends."""
-        while isinstance(self._request, EpochRequest):
+    def accept_epochs(self, unless: Callable[[], bool]) -> None:
+        """Tell the worker that the loop continues, until it requests a step or the run ends."""
+        while isinstance(self._request, EpochRequest) and not unless():
             self._request = self.handoff.answer(True)
             self._parameters = [p for _, p in named_parameters(self.model, self.optimizer)]
         self._end_script_if_stopped()
+
+    def begin_step(self) -> None:
+        """Forget the clipping of the previous step."""
         self._clips = []
-        self.gradient_norm = None
         self.num_batches += 1
 
     @contextmanager

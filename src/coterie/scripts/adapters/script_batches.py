@@ -69,6 +69,7 @@ class ScriptBatches:
         self._workers = uncollated(loader, loader.generator) if has_workers else None
         self._random_state = torch.get_rng_state()
         self._order: Sequence[Items] = ()
+        self._flat_order: tuple[object, Items] = None, ()  # an order, and its samples
         self._ahead = deque[Items]()
         self._unread: Iterator[Items] = iter(())
         self._fetcher = BatchFetcher(loader, loader.dataset, self._batch_after)
@@ -102,6 +103,27 @@ class ScriptBatches:
     def take(self, num: int) -> list[Items]:
         """Return the next `num` batches, and advance past them."""
         return [self._ahead.popleft() for _ in self.peek(num)]
+
+    def items_at(self, positions: Sequence[int]) -> Items:
+        """Return the samples at some positions of this epoch's order."""
+        if self._flat_order[0] is not self._order:
+            self._flat_order = self._order, list(chain(*self._order))
+        items = self._flat_order[1]
+        return [items[position] for position in positions]
+
+    @property
+    def num_samples(self) -> int:
+        """The number of samples in this epoch, or 0 for an iterable dataset."""
+        return sum(map(len, self._order))
+
+    @property
+    def timed_obstacle(self) -> str:
+        """Why an agent cannot form a batch from any samples of this epoch, or ""."""
+        if self._is_stream:
+            return "the dataset can only be read in order"
+        if type(self._loader.batch_sampler) is not BatchSampler:
+            return "the loader has its own batch sampler"
+        return "the script skips batches" if len(self._ahead) < len(self._order) else ""
 
     def fetch(self, items: Items) -> Any:
         """Fetch and collate a batch or a part of one."""
@@ -154,7 +176,7 @@ class ScriptBatches:
         """Return a loader with one batch for each step, from which the run is planned."""
         samples: Any = self._loader.dataset
         step_size = self.batch_size * accumulate
-        num = sum(map(len, self._order))
+        num = self.num_samples
         if self._is_stream:
             num = len(samples) if isinstance(samples, Sized) else STREAM_EPOCH_STEPS * step_size
             samples = list(chain(*self.peek(accumulate)))

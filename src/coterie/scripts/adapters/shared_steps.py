@@ -10,10 +10,10 @@ from __future__ import annotations
 import copy
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import astuple
-from itertools import count
+from itertools import count, islice
 from typing import Any, TypeVar
 
 from torch import Tensor, nn
@@ -26,11 +26,13 @@ from coterie.scripts.adapters.patching import RealRanksNeeded
 from coterie.scripts.adapters.script_batches import EpochOrder, Items, ScriptBatches
 from coterie.scripts.adapters.step_gradient import Part, StepGradient
 from coterie.scripts.adapters.step_shares import RoundSteps, Share
+from coterie.scripts.adapters.timed_steps import fill_batches, step_for
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.loss_check import LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction
 from coterie.scripts.user_loop.steps.micro_batches import NUM_FILLER
 from coterie.scripts.user_loop.steps.script_calls import wrap_backward
+from coterie.scripts.user_loop.thread_handoff import EpochRequest, StepRequest
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 
 T = TypeVar("T")
@@ -46,6 +48,10 @@ RATES_ERROR = (
 AHEAD_ERROR = (
     "The script has reached step {own:,}, but the run continues from step {requested:,}. Resume "
     "either the run with --resume, or the script from its own checkpoint in a new run."
+)
+UNFROZEN_ERROR = (
+    "The script unfreezes parameters within an epoch, which timed rounds do not support. Unfreeze "
+    "them between epochs, or start a new run with --exact or --strategy 'local-sgd(8)'."
 )
 PLAIN_BACKWARD_ERROR = (
     "The script calls loss.backward() itself instead of leaving that to its framework, which "
@@ -77,9 +83,11 @@ class SharedSteps:
         self.batches = batches
         self._accumulate = accumulate
         self.number = first_step  # of the open step, or else of the next one
+        self._first_step = first_step
         self.stateful: list[Any] = []  # objects whose state dicts a returning script adopts
         self.share: Share | None = None  # of the open step, if the worker waits for it
         self.is_open = False
+        self._is_repeated = False  # whether the script's loop has already given this step's batches
         self._order: EpochOrder | None = None  # as it was when the step began
         self._arrived: dict[str, Any] | None = None  # a peer's state that is not yet adopted
         self._is_order_checked = self._is_in_backward = self._is_writing = False
@@ -93,6 +101,7 @@ class SharedSteps:
             model, optimizer, step_size, num_train, first_step, lambda: self.is_behind, me.warn
         )
         self.loop.accumulate = accumulate
+        self.loop.timed_step = self._timed_step
         self.loop.is_in_epoch = True
         self.loop.edits.may_drop = accumulate == 1
         sizes = LoaderSizes(batches.batch_size, accumulate, num_train, divides_loss=False)
@@ -117,8 +126,17 @@ class SharedSteps:
     def begin_step(self) -> bool:
         """Open the next step, or an interrupted one again. Return False if the run has ended."""
         self._order = self._order or self.batches.order()
-        self.loop.start_worker(self._me.start_worker)
-        self.loop.wait_for_step()
+        with self._keeping_rates():
+            self.loop.start_worker(self._me.start_worker)
+            self.loop.accept_epochs(unless=lambda: self._me.is_timed)
+        if isinstance(self.loop.request, EpochRequest) and not self._is_before_barrier():
+            self.catch_up()
+            self._check_order_and_rates()  # The agents next meet at the following barrier.
+            with self._keeping_rates():
+                self.loop.accept_epochs(unless=self._is_before_barrier)
+        self.loop.begin_step()
+        if not self._me.is_timed:  # A step that is passed over logs the last norm.
+            self.loop.gradient_norm = None
         self._first = ""
         is_past = self._arrived is not None and self.number < self._arrived["number"]
         self.catch_up()
@@ -126,7 +144,7 @@ class SharedSteps:
         if number < self.number:
             raise TrainingError(AHEAD_ERROR.format(own=self.number, requested=number))
         self.share = share if number == self.number else None
-        self.is_open = is_past or not self.loop.is_over
+        self.is_open = is_past or self._is_before_barrier() or not self.loop.is_over
         self.loop.is_computing = self.share is not None
         if self.share is not None:
             self.loop.rewind_buffers(self.number)
@@ -141,9 +159,11 @@ class SharedSteps:
     def divide(self, batches: list[Items], may_mirror: bool = True) -> list[Part]:
         """Add batches to the open step, and fetch this agent's part of each."""
         self._check_order_and_rates()
+        if self._me.is_timed and self.share is not None:
+            batches = self._leased_batches(batches)
         self.gradient.add_batches(len(batches), self.loop.gradients)
         owned = self._own(batches)
-        upcoming = self._own(self.batches.peek(self._accumulate))
+        upcoming = self._upcoming()
         if may_mirror and self.mirrors:
             self.batches.expected = [*batches, *self.batches.peek(self._accumulate)]
             return [
@@ -190,6 +210,8 @@ class SharedSteps:
         self.check.read_edits(self.loop.edits, 0 < (self.share or Share()).fraction < 1)
         if self.share and not self.check.end_step(self._accumulate, has_cut, self.can_repeat):
             self.loop.abort()
+        elif self.share is not None and self._me.is_timed:
+            self._submit_timed(is_finite)
         elif self.share is not None and is_finite:
             self.loop.submit(float(self.gradient.loss), self.gradient.weight)
         elif self.share is not None:
@@ -199,7 +221,9 @@ class SharedSteps:
         self._first = ""
         if self._arrived is not None and self._arrived["number"] <= self.number:
             self._arrived = None  # the peer was in this very step
-        if (requested := self.loop.requested) and requested[0] <= self.number:
+        requested = self.loop.requested
+        self._is_repeated = requested is not None and requested[0] <= self.number
+        if self._is_repeated:
             return False
         self._me.note_progress()  # All missed steps are passed over within one computation.
         self.number = self.number + 1
@@ -218,6 +242,14 @@ class SharedSteps:
         slices = (self.share or Share()).slices([*map(len, batches)])
         return [batch[where] for batch, where in zip(batches, slices, strict=True)]
 
+    def _upcoming(self) -> list[Items]:
+        """Return this agent's probable parts of the batches after the open step."""
+        member = self._me.member
+        if member is None or member.queue is None:
+            return self._own(self.batches.peek(self._accumulate))
+        queued = islice(member.queue.batches, 1, 2)
+        return [batch for each in queued for batch in self._fill(each.indices, [])[0]]
+
     def _check_order_and_rates(self) -> None:
         if not self._is_order_checked:
             self._is_order_checked, checksum = True, self.batches.checksum()
@@ -234,6 +266,67 @@ class SharedSteps:
             raise RealRanksNeeded(PLAIN_BACKWARD_ERROR)
         with self.check.watching(self.loop.edits, False) if self.is_open else nullcontext():
             yield
+
+    # -- timed rounds -----------------------------------------------------------------------------
+
+    @property
+    def is_between_barriers(self) -> bool:
+        """Whether timed rounds let the other agents be at other steps, with other weights."""
+        is_training = self._me.is_timed and isinstance(self.loop.request, StepRequest)
+        return is_training or self._is_before_barrier()
+
+    def _is_before_barrier(self) -> bool:
+        """Return whether the worker waits for the loop to pass over steps that are committed."""
+        member = self._me.member
+        if member is None or not self._me.is_timed or isinstance(self.loop.request, StepRequest):
+            return False
+        return self.number < member.learner.num_steps
+
+    def _timed_step(self, positions: Sequence[int], data_epoch: int) -> int | None:
+        if not self._me.is_timed:
+            return None
+        barriers = self._me.barriers
+        assert barriers is not None
+        own_step = data_epoch * barriers.epoch_steps + positions[0] // self.loop.batch_size
+        earliest = self.number + (self.is_open and not self.can_repeat)
+        if self._arrived is not None:
+            earliest = max(earliest, self._arrived["number"])
+        return step_for(own_step, barriers.around(own_step), earliest, self.can_repeat)
+
+    def _fill(self, positions: Sequence[int], batches: list[Items]) -> tuple[list[Items], Share]:
+        return fill_batches(self.batches.items_at(positions), batches, self.batches.batch_size)
+
+    def _leased_batches(self, batches: list[Items]) -> list[Items]:
+        """Replace the script's batches with the leased ones, and set this agent's share."""
+        request = self.loop.request
+        assert isinstance(request, StepRequest)
+        leased, self.share = self._fill(request.positions, batches)
+        if len(leased) != len(batches) and not self._is_repeated:
+            leased = batches  # An epoch's last step may be too short, unlike its repetition.
+            self.share = None
+        self.gradient.begin(self.share or Share())
+        return leased
+
+    def _submit_timed(self, is_finite: bool) -> None:
+        assert self._me.member is not None
+        shared = set(map(id, self._me.member.learner.trained.parameters))
+        trained = (p for group in self.loop.optimizer.param_groups for p in group["params"])
+        if any(p.grad is not None and id(p) not in shared for p in trained):
+            raise JobError(UNFROZEN_ERROR)
+        if not is_finite:  # The optimizer then changes nothing, and the samples count as used.
+            self.loop.optimizer.zero_grad()
+        with self._keeping_rates():
+            self.loop.submit(float(self.gradient.loss), weight=None)
+            # A restarted coordinator may repeat a barrier that this loop has passed.
+            self.loop.accept_epochs(unless=self._is_before_barrier)
+
+    @contextmanager
+    def _keeping_rates(self) -> Iterator[None]:
+        """Keep the learning rates, since the worker may copy those of a peer at another step."""
+        rates = self.rates() if self._me.barriers else None
+        yield
+        if rates and self._me.is_timed and len(rates) == len(self.loop.optimizer.param_groups):
+            self.load_rates(rates)
 
     # -- common decisions -------------------------------------------------------------------------
 
@@ -260,6 +353,8 @@ class SharedSteps:
     @property
     def _is_apart(self) -> bool:
         """Whether the other agents do not pass through the same call."""
+        if self.is_between_barriers:
+            return True
         return self._is_writing or self.is_behind or self.loop.is_over or not self.loop.has_begun
 
     def _key(self, topic: str) -> str:
@@ -340,6 +435,11 @@ class SharedSteps:
         if (state := self._arrived) is None or self.number < state["number"]:
             return
         if self.number > state["number"]:
+            if (
+                self._me.is_timed and self.number > self._first_step
+            ):  # Peers may be at earlier steps.
+                self._arrived = None
+                return
             raise TrainingError(AHEAD_ERROR.format(own=self.number, requested=state["number"]))
         self._arrived = None
         if not state["is_open"]:

@@ -12,6 +12,10 @@ PROGRESS_FIELDS = (
     *("log_history", "best_metric", "best_global_step", "best_model_checkpoint"),
     *("total_flos", "num_input_tokens_seen"),
 )
+_STEP_EVENTS = (
+    *("on_step_begin", "on_substep_end", "on_pre_optimizer_step"),
+    *("on_optimizer_step", "on_step_end"),
+)
 _REPORTING_MODULES = ("transformers.integrations", "transformers.utils.notebook")
 _REPORTING_CLASSES = ("ProgressCallback", "PrinterCallback")
 
@@ -32,8 +36,21 @@ def is_tracker(callback: object) -> bool:
 def may_decide_alone(callbacks: list[Any], event: str) -> bool:
     """Return whether a user's callback may stop or save now on one agent, as by its clock."""
     return event in ("on_step_end", "on_epoch_end") and any(
-        not str(getattr(each, event).__module__).startswith("transformers.") for each in callbacks
+        _runs_user_code(each, event) for each in callbacks
     )
+
+
+def step_callback(callbacks: list[Any]) -> str:
+    """Name a user's callback that may read the weights, stop or save in any step, or return ""."""
+    for each in callbacks:
+        for event in _STEP_EVENTS:
+            if _runs_user_code(each, event):
+                return f"{type(each).__name__}.{event}"
+    return ""
+
+
+def _runs_user_code(callback: object, event: str) -> bool:
+    return not str(getattr(callback, event).__module__).startswith("transformers.")
 
 
 class Reporters:

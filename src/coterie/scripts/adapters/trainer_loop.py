@@ -33,6 +33,7 @@ from coterie.scripts.adapters.trainer_callbacks import (
     as_plain,
     is_tracker,
     may_decide_alone,
+    step_callback,
 )
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
@@ -65,6 +66,7 @@ class LoggedLosses:
     logged_step: int = 0
     total: float = 0.0  # of the logged steps
     num_steps: int = 0
+    last_mean: float = 0.0
     # The weighted loss and the weight of each step since the last log.
     own: dict[int, tuple[float, float]] = field(default_factory=dict)
     own_fraction: float = 0.0  # the sum of this agent's fractions of these steps
@@ -88,13 +90,16 @@ class LoggedLosses:
                 weights[at] += own_weight
         mean = sum(sums[at] / weights[at] for at in sums) / max(1, len(sums))
         is_whole = math.isclose(sum(own[0] for own in collected), steps.number - self.logged_step)
-        if not (is_whole or steps.is_behind or steps.loop.is_over):  # An agent has left.
+        if me.is_timed:  # Between barriers, the mean covers only this agent's batches.
+            mean = mean if sums else self.last_mean
+        elif not (is_whole or steps.is_behind or steps.loop.is_over):  # An agent has left.
             if len(self.whole) == steps.number - self.logged_step > 0:
                 mean = sum(self.whole.values()) / len(self.whole)
             elif (recorded := me.recorded_loss(self.logged_step, steps.number)) is None:
                 me.warn(PARTIAL_LOSS_WARNING.format(step=steps.number))
             else:
                 mean = recorded
+        self.last_mean = mean
         self.total += mean * (steps.number - self.logged_step)
         self.num_steps += steps.number - self.logged_step
         self.logged_step = steps.number
@@ -183,10 +188,12 @@ class TrainerLoop(AcceleratedTraining):
     def step(self) -> None:
         trainer = self.trainer
         steps = self.steps
-        share = steps.share
+        share = None if self.me.is_timed else steps.share
         while not self._record_and_submit():
             steps.begin_step()
-            share, (samples, num_items) = steps.share, self._divide()
+            samples, num_items = self._divide()
+            share = None if self.me.is_timed else steps.share
+            trainer.current_gradient_accumulation_steps = len(samples)
             for inputs in samples:
                 trainer.training_step(trainer.model_wrapped, inputs, num_items)
             max_norm = trainer.args.max_grad_norm if trainer.args.max_grad_norm > 0 else math.inf
@@ -198,7 +205,10 @@ class TrainerLoop(AcceleratedTraining):
 
     def _record_and_submit(self) -> bool:
         gradient = self.steps.gradient
-        if (share := self.steps.share) is not None:
+        share = self.steps.share
+        if share is not None and self.me.is_timed:  # Each repetition trains on other samples.
+            self._losses.add(self.steps.number + 1, float(gradient.loss), share.fraction)
+        elif share is not None:
             weight = share.fraction if gradient.weight is None else gradient.weight
             self.me.record_loss(self.steps.number, float(gradient.loss), weight, share.fraction)
             if share.fraction == 1 and math.isfinite(gradient.loss):
@@ -225,6 +235,16 @@ class TrainerLoop(AcceleratedTraining):
         self._losses.logged_step = step
         self.me.describe_loop = self._describe
         self.me.loop_variables = lambda: vars(trainer)
+        self._state_barriers()
+
+    def _state_barriers(self) -> None:
+        args = self.trainer.args
+        state = self.trainer.state
+        schedules = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
+        intervals = tuple(int(num) for kind, num in schedules if kind == "steps" and num > 0)
+        self.me.update_barriers(interval_steps=intervals, last_step=int(state.max_steps))
+        if name := step_callback(self.trainer.callback_handler.callbacks):
+            self.me.update_barriers(obstacle=f"the callback `{name}` runs in every step")
 
     def _describe(self) -> LoopStatus:
         trainer = self.trainer
@@ -328,6 +348,8 @@ class TrainerLoop(AcceleratedTraining):
         elif may_decide_alone(self.trainer.callback_handler.callbacks, event):
             own = is_first, [bool(getattr(control, name)) for name in DECISIONS]
             vars(control).update(zip(DECISIONS, max(steps.collect(event, own))[1], strict=True))
+        if steps.is_between_barriers and not self._losses.own:
+            control.should_log = False  # Other agents have trained all steps since the last log.
         return control
 
     def log(self, log: Original, logs: dict[str, Any], *args: Any, **options: Any) -> None:

@@ -48,6 +48,7 @@ from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
+from coterie.scripts.user_loop.script_learner import ScriptLearner
 from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
 from coterie.scripts.user_loop.state.script_state import LOST_WARNING, LoopState, ScriptState
@@ -75,7 +76,6 @@ from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.scripts.write_watcher import current_watcher, unwatched
 from coterie.sync.parser import parse
 from coterie.tasks.datasets.passes import Streamed
-from coterie.training.learner import ModelLearner
 from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
@@ -93,6 +93,7 @@ from coterie.transport.control.messages import (
     WireMessage,
 )
 from coterie.transport.control.rank_messages import Relaunch
+from coterie.transport.control.script_barriers import ScriptBarriers
 
 UNSHARED_STEPS_WARNING = (
     "The script left its loop between two synchronisations of local steps, so agents ended with "
@@ -142,6 +143,7 @@ class GroupAgent(ScriptAgent):
     restores_loop = True  # whether a returning script is led to the step that the group has reached
 
     max_steps = 0  # after which the script ends, if an adapter knows that
+    barriers: ScriptBarriers | None = None  # if its adapter can follow timed rounds
     begins_job = False  # whether this agent runs the first set-up of a queued script
     trains_by_itself = False  # whether a queued script has begun a training that is not shared
 
@@ -469,6 +471,10 @@ class GroupAgent(ScriptAgent):
         self._scores.wait()
         self._loop.drain_requests(self._context.send)
 
+    def end_training(self) -> None:
+        """End the run's training, and return once the script has the final weights."""
+        self.loop.await_final_weights(self._context.send)
+
     def _has_left_model_untrained(self) -> bool:
         """Return whether the script read batches but ended before any optimizer step was taken."""
         assert self._worker is not None
@@ -480,7 +486,8 @@ class GroupAgent(ScriptAgent):
         assert self._worker is not None
         has_others = len(self._worker.membership.members) > 1
         is_in_round = isinstance(self._loop.request, StepRequest) and self._loop.has_stepped
-        return has_others and is_in_round and not self._worker.has_global_params()
+        is_unshared = self.is_timed or not self._worker.has_global_params()
+        return has_others and is_in_round and is_unshared
 
     def has_begun(self) -> bool:
         return self._loop is not None and self._loop.has_begun
@@ -544,6 +551,20 @@ class GroupAgent(ScriptAgent):
         take_over_clipping(loop.take_over_clip)
         self._seeds.separate()
         self._fingerprint = take_fingerprint(prepared.samples)
+
+    def update_barriers(self, **observed: object) -> None:
+        """Tell the coordinator what the script's loop has shown since it began."""
+        assert self.barriers is not None
+        before, self.barriers = self.barriers, self.barriers.model_copy(update=observed)
+        if self._worker is not None and self.barriers != before:
+            cast(ScriptLearner, self._worker.learner).barriers = self.barriers
+            self._context.send(self.barriers)
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether this agent trains in timed rounds."""
+        strategy = self._worker.strategy if self._worker else None
+        return strategy is not None and strategy.is_timed
 
     def check_settings(self, reduction: Reduction = "auto") -> CheckSettings:
         """Return the settings for the check of a script's losses. The job overrules the script."""
@@ -617,7 +638,8 @@ class GroupAgent(ScriptAgent):
                 device = next(loop.model.parameters()).device.type
                 setup = replace(setup, count_round=self._count_round, device=device)
             setup = replace(setup, data_fingerprint=self._fingerprint, is_alone=self.is_alone)
-            learner = ModelLearner(setup)
+            learner = ScriptLearner(setup)
+        learner.barriers = self.barriers
         if self.things.schedulers:
             learner.scheduler = cast(LRScheduler, self._schedules)
         self._worker = worker = Worker(

@@ -96,6 +96,10 @@ class Codec(Pack):
     def packet_bytes(self, size: int) -> int:
         """Return the exact size in bytes of the packet for `size` values."""
 
+    def header_bytes(self, size: int) -> int:
+        """Return the bytes of the scales that precede the codes of `size` values."""
+        return 0
+
     def part(self, packed: Tensor, size: int, where: slice) -> Tensor:
         """Cut the packet for the slice `where` out of a packet of `size` values.
 

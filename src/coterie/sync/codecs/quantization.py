@@ -153,7 +153,7 @@ class Blockwise(Codec):
         num = delta_N.numel()
         block = self._block_size(delta_N.numel())
         packed = as_bytes(delta_N[:0]).new_empty(self.packet_bytes(num))
-        header_bytes = self._header_bytes(num)
+        header_bytes = self.header_bytes(num)
         scales_K = packed[:header_bytes].view(self._scale_dtype(delta_N))
         codes = packed[header_bytes:]
         scratch = delta_N[:0].float()
@@ -174,7 +174,7 @@ class Blockwise(Codec):
         block = self._block_size(like_N.numel())
         check_packet_size(packed, self.packet_bytes(num))
         packed = next_to(packed, like_N)
-        header_bytes = self._header_bytes(num)
+        header_bytes = self.header_bytes(num)
         code_bits = self._code_bits()
         scales_K = from_bytes(packed[:header_bytes], self._scale_dtype(like_N)).float()
         out_N = like_N.new_empty(num)
@@ -193,7 +193,7 @@ class Blockwise(Codec):
         return out_N
 
     def packet_bytes(self, size: int) -> int:
-        return self._header_bytes(size) + -(-size * self._code_bits() // BITS_PER_BYTE)
+        return self.header_bytes(size) + -(-size * self._code_bits() // BITS_PER_BYTE)
 
     def part(self, packed: Tensor, size: int, where: slice) -> Tensor:
         if self._code_bits() > BITS_PER_BYTE:
@@ -201,11 +201,11 @@ class Blockwise(Codec):
         num = where.stop - where.start
         part_packet = packed.new_zeros(self.packet_bytes(num))
         for target, first, stop in (
-            (0, self._header_bytes(where.start), self._header_bytes(min(where.stop, size))),
+            (0, self.header_bytes(where.start), self.header_bytes(min(where.stop, size))),
             (
-                self._header_bytes(num),
-                self._header_bytes(size) + where.start * self._code_bits() // BITS_PER_BYTE,
-                self._header_bytes(size) - (-where.stop * self._code_bits() // BITS_PER_BYTE),
+                self.header_bytes(num),
+                self.header_bytes(size) + where.start * self._code_bits() // BITS_PER_BYTE,
+                self.header_bytes(size) - (-where.stop * self._code_bits() // BITS_PER_BYTE),
             ),
         ):
             section = packed[first:stop]
@@ -242,7 +242,7 @@ class Blockwise(Codec):
     def _scale_dtype(self, like: Tensor) -> torch.dtype:
         return like[:0].float().dtype if self._scale_bytes() == 4 else bfloat16_dtype(like)
 
-    def _header_bytes(self, size: int) -> int:
+    def header_bytes(self, size: int) -> int:
         return self._scale_bytes() * -(-size // self.block)
 
     def _block_size(self, num: int) -> int:

@@ -159,7 +159,9 @@ class ScoreBatches:
 
     def adapt(self, outputs: Any, num_samples: int) -> None:
         """Choose the size of the next batch from the tensors of this one."""
-        num_bytes = sum(part.nbytes for part in tree_leaves(outputs) if isinstance(part, Tensor))
+        tensors = [part for part in tree_leaves(outputs) if isinstance(part, Tensor)]
+        # A model converts the bytes of images to float32.
+        num_bytes = sum(each.nbytes * (4 if each.dtype == torch.uint8 else 1) for each in tensors)
         affordable = MAX_OUTPUT_BYTES * num_samples // max(1, num_bytes)
         self._size = max(1, min(self._max_size, affordable))
 

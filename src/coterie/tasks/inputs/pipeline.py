@@ -16,9 +16,11 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from itertools import islice
+from statistics import median
 from typing import Any
 
 import torch
+from torch.utils.data import default_collate
 
 from coterie.machine.limits.input_workers import num_input_workers
 from coterie.tasks.inputs.idle_clock import IdleClock
@@ -46,6 +48,8 @@ MAX_SKIPPED_BATCHES = 64  # of the expected ones, such as those of cancelled rou
 SLOW_TOTAL_S = 0.25
 SLOW_BATCH_S = 0.001
 SLOW_FRACTION = 0.05  # of the time since its first batch
+# The first batches are slow to stack only because their memory is new, so later ones are timed.
+NUM_TIMED_STACKS = 16
 
 
 class InputPipeline:
@@ -223,6 +227,8 @@ class _Reader:
         self.waited_s = 0.0
         self._num_reads = 0
         self._num_samples = 0
+        self._stacked_s = 0.0  # the part of `waited_s` in `default_collate`
+        self._stack_times_s: deque[float] = deque(maxlen=NUM_TIMED_STACKS)
 
     @property
     def remedy(self) -> str:
@@ -251,12 +257,21 @@ class _Reader:
             pending = self._advance(self._workers, indices, following)
             with suppress(Exception):
                 return pending.result()
-        return self.collate(read_samples(self.dataset, indices))
+        samples = read_samples(self.dataset, indices)
+        began_s = time.perf_counter()
+        data = self.collate(samples)
+        if self.collate is default_collate:
+            self._stack_times_s.append(time.perf_counter() - began_s)
+            self._stacked_s += self._stack_times_s[-1]
+        return data
 
     def _is_slow(self) -> bool:
         elapsed_s = time.perf_counter() - self._began_s
         allowed_s = max(SLOW_TOTAL_S, SLOW_BATCH_S * self._num_reads, SLOW_FRACTION * elapsed_s)
-        return self.waited_s > allowed_s
+        saved_s = self.waited_s - self._stacked_s
+        if len(self._stack_times_s) == NUM_TIMED_STACKS:
+            saved_s += self._num_reads * median(self._stack_times_s)
+        return saved_s > allowed_s
 
     def _advance(self, workers: Workers, indices: Indices, following: Iterable[Indices]) -> Pending:
         """Return this batch, and plan the next ones. They begin at once if this one is late."""

@@ -77,7 +77,7 @@ def _print_to_stderr(text: str) -> None:
 class Locator:
     """The place of one run, which all connections of this process share.
 
-    An endpoint of the form HOST:PORT#KEY is a socket of this machine, not the run's port.
+    An endpoint of the form HOST:PORT#KEY is a socket that never moves, not the run's port.
     """
 
     _shared: ClassVar[dict[tuple[str, bytes, bytes], Locator]] = {}
@@ -203,7 +203,7 @@ class Locator:
 
     def _search(self) -> None:
         self._try(self.endpoint, *self._told)
-        if _is_local(self.given):
+        if self.is_direct or _is_local(self.given):
             return
         self._start("name", self._try_name)
         if self.has_met:  # Until then, a wrong address has to fail.

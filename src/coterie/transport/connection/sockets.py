@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
-from coterie.machine.network.addresses import split_host_port
+from coterie.machine.network.addresses import format_host_port, split_host_port
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.shutdown import terminate
 from coterie.transport.connection.silence import PING_S
@@ -106,6 +106,16 @@ class Listener:
         """Return a second address, for clients that connect without the port forwarder."""
         self.socket.heartbeat_timeout = int(1000 * self._channel.local_unresponsive_s)
         return self._bind()
+
+    def bind_public(self, host: str) -> str:
+        """Return a second address, on this IP address. If that fails, the listener is closed."""
+        self.socket.ipv6 = ":" in host
+        try:
+            self.socket.bind(f"tcp://{format_host_port(host, '*')}")
+        except zmq.ZMQError:
+            self.close(delivers=False)
+            raise
+        return f"{self.socket.last_endpoint.decode().removeprefix('tcp://')}#{self._public}"
 
     def _bind(self) -> str:
         return f"{LOOPBACK}:{self.socket.bind_to_random_port(f'tcp://{LOOPBACK}')}#{self._public}"

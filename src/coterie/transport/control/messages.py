@@ -39,10 +39,12 @@ from coterie.transport.control.message_base import (
     PositiveCount,
 )
 from coterie.transport.control.message_base import WireMessage as WireMessage
+from coterie.transport.control.script_barriers import ScriptBarriers
 from coterie.transport.control.timed_messages import TrainedEpoch
 
 CHUNK_BYTES = 1 << 16  # small enough for a slow link to send between two heartbeats
 MAX_CHUNK_BYTES = 1 << 20
+NUM_FULL_REPORTS = 3  # of a timed round; see `RoundReport.as_sent_by`
 ChunkBytes = Annotated[int, Field(gt=0, le=MAX_CHUNK_BYTES)]
 
 SERVER = "hub"  # the parameter server's name, as stored in event logs
@@ -154,6 +156,7 @@ class TaskReady(WireMessage):
     counts_steps: bool = False  # whether a framework passes through every step on every agent
     needs_common_steps: bool = False  # whether the agents exchange values within each step
     division: BatchDivision | None = None  # of a script, before its first step
+    barriers: ScriptBarriers | None = None  # of a script that can follow timed rounds
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
     fixed_rounds: Literal["", "hooks", "stream", "falling-rate"] = ""  # why it cannot use `Timed`
     has_gradient_hooks: bool = False  # of the user, on any parameter
@@ -203,6 +206,7 @@ class StepProfile(WireMessage):
     seconds: NonNegative = 0.0  # that the measurement took
     data_s: NonNegative | None = None  # see RoundReport
     keeps_samples: bool = False  # see RoundReport
+    receives_test: bool = False  # whether its test samples come from the first machine
 
 
 class LinkMeasurements(WireMessage):
@@ -277,6 +281,30 @@ class RoundReport(WireMessage):
     background_s: NonNegative = (
         0.0  # the duration of its exchange, including what steps have hidden
     )
+
+    def as_sent_by(self, name: str) -> RoundReport:
+        """Return what an agent sends. Only the group's first agents list the samples of all.
+
+        The others keep that list, and send it if the group is aborted.
+        """
+        if self.trained is None or name in self.cohort[:NUM_FULL_REPORTS]:
+            return self
+        return self.model_copy(update={"cohort": (), "trained": ()})
+
+    def without_work(self) -> RoundReport:
+        """Return a report that commits the same rounds, but adds no measurements."""
+        return RoundReport(
+            group_version=self.group_version,
+            first_round=self.first_round,
+            last_round=self.last_round,
+            cohort=self.cohort,
+            trained=self.trained,
+            num_samples=0,
+            num_steps=0,
+            loss=0.0,
+            compute_s=0.0,
+            exchange_s=0.0,
+        )
 
 
 class Reconnected(WireMessage):
@@ -488,6 +516,7 @@ class Membership(WireMessage):
     at_once: bool = False
     discards_work: bool = False  # whether the receiver discards its unfinished rounds
     agreeing: tuple[str, ...] = ()  # agents whose parameters differed at most by rounding
+    needs_report: bool = False  # whether the samples of the last timed round are still unknown
 
 
 class SetAside(WireMessage):
@@ -686,7 +715,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | IndexMiscounted | StepLoss | MovePrepared
+    | IndexMiscounted | StepLoss | MovePrepared | ScriptBarriers
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder | BatchDivision | ChunksHeld,
     _BY_KIND,

@@ -1,4 +1,4 @@
-"""The coordinator's end of the fetch channel, which responds to requests.
+"""The serving end of the fetch channel, which responds to requests.
 
 It has its own connections and threads, so that heartbeats never wait behind a large response.
 """
@@ -35,17 +35,23 @@ _LOGGER = logging.getLogger("coterie.fetch")
 
 
 class FetchBroker(Endpoint):
-    """Serves samples and files to admitted agents, through the run's port."""
+    """Serves samples and files to admitted agents.
+
+    They connect `through` the run's port, or directly to a free port on that IP address.
+    """
 
     def __init__(
-        self, forwarder: PortForwarder, keys: CoordinatorKeys, admission: Admission
+        self, through: PortForwarder | str, keys: CoordinatorKeys, admission: Admission
     ) -> None:
         self._listener = Listener(zmq.Context(), FETCH, keys.server_secret, admission.is_known)
+        self.address = self._listener.address  # for clients that connect directly
+        if isinstance(through, str):
+            self.address = self._listener.bind_public(through)
+        else:
+            through.forward(FETCH, self.address)
         super().__init__(self._listener.socket)
-        self.address = self._listener.address  # for clients on this machine
         self._admission = admission
         self._services: dict[str, tuple[Handler, ThreadPoolExecutor]] = {}
-        forwarder.forward(FETCH, self.address)
         self._thread.start()
 
     def provide(self, service: str, handler: Handler, num_threads: int = 1) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import replace_file
@@ -35,12 +35,22 @@ MAX_OPEN_REQUESTS = 1024
 PARTIAL_FOLDER = ".partial"
 
 
-class _Block(NamedTuple):
+class Block(NamedTuple):
+    """One block of a listed file."""
+
     name: str
     number: int
     num_bytes: int
     sha256: str
-    local_file: Path | None  # another file that has this block at the same position
+    local_file: Path | None = None  # another file that has this block at the same position
+
+
+class Peers(Protocol):
+    """The other machines that download the same files."""
+
+    def receive(self, blocks: Sequence[Block]) -> Iterator[bytes]: ...
+
+    def mark_stored(self, block: Block) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -53,6 +63,7 @@ class Download:
     disk_remedy: str
     similar_files: Callable[[str], Iterable[Path]] = lambda name: ()
     shows_progress: bool = True
+    peers: Peers | None = None
 
     def run(self, listing: Listing) -> None:
         """Download the missing files. Raise JobError on a disk error, or else FetchError."""
@@ -68,6 +79,8 @@ class Download:
                     self._finish(name, listing[name])
             for block, data in self._read(blocks):
                 self._write(block, data)
+                if self.peers:
+                    self.peers.mark_stored(block)
                 num_missing[block.name] -= 1
                 if not num_missing[block.name]:
                     self._finish(block.name, listing[block.name])
@@ -79,9 +92,9 @@ class Download:
             ) from error
 
     def _partial(self, name: str) -> Path:
-        return self.folder / PARTIAL_FOLDER / block_hash(name.encode())[:32]
+        return partial_file(self.folder, name)
 
-    def _prepare(self, name: str, info: FileInfo) -> list[_Block]:
+    def _prepare(self, name: str, info: FileInfo) -> list[Block]:
         """Return the blocks that a file lacks. An identical local file is linked instead."""
         local: dict[tuple[int, str], Path] = {}
         for path in self.similar_files(name):
@@ -93,31 +106,32 @@ class Download:
         self._partial(name).touch()
         present = set(enumerate(describe(self._partial(name)).blocks))
         return [
-            _Block(name, number, info.block_bytes(number), sha256, local.get((number, sha256)))
+            Block(name, number, info.block_bytes(number), sha256, local.get((number, sha256)))
             for number, sha256 in enumerate(info.blocks)
             if (number, sha256) not in present
         ]
 
-    def _read(self, blocks: Sequence[_Block]) -> Iterator[tuple[_Block, bytes]]:
+    def _read(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, bytes]]:
         for block in blocks:
             if path := block.local_file:
                 yield block, ByteRange(path, block.number * BLOCK_BYTES, block.num_bytes).read()
         remote = [block for block in blocks if not block.local_file]
         num_bytes = sum(block.num_bytes for block in remote)
         progress = TransferProgress(self.what, num_bytes) if self.shows_progress else None
-        waiting = deque(remote)
-        responses = deque[Future[bytes]]()
-        open_bytes = 0
-        for block in remote:
-            while waiting and open_bytes < MAX_OPEN_BYTES and len(responses) < MAX_OPEN_REQUESTS:
-                open_bytes += waiting[0].num_bytes
-                responses.append(self.request_block(waiting.popleft().sha256.encode()))
-            yield block, responses.popleft().result()
-            open_bytes -= block.num_bytes
+        for data, block in zip(self._receive(remote), remote, strict=True):
+            yield block, data
             if progress:
                 progress.add(block.num_bytes)
 
-    def _write(self, block: _Block, data: bytes) -> None:
+    def _receive(self, blocks: Sequence[Block]) -> Iterator[bytes]:
+        rest = deque(blocks)
+        for data in self.peers.receive(blocks) if self.peers else ():
+            rest.popleft()
+            yield data
+        for response in request_ahead(lambda each: self.request_block(each.sha256.encode()), rest):
+            yield response.result()
+
+    def _write(self, block: Block, data: bytes) -> None:
         if len(data) != block.num_bytes or block_hash(data) != block.sha256:
             raise FetchError(
                 f"The file {block.name} of {self.what} does not match its SHA-256. Make sure that "
@@ -135,6 +149,26 @@ class Download:
             os.fsync(file.fileno())
         (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
         replace_file(self._partial(name), self.folder / name)
+
+
+def partial_file(folder: Path, name: str) -> Path:
+    """Return where a download keeps a file until it is complete."""
+    return folder / PARTIAL_FOLDER / block_hash(name.encode())[:32]
+
+
+def request_ahead(
+    request: Callable[[Block], Future[bytes]], blocks: Sequence[Block]
+) -> Iterator[Future[bytes]]:
+    """Yield the response for each block, while the next blocks are already requested."""
+    waiting = deque(blocks)
+    responses = deque[Future[bytes]]()
+    open_bytes = 0
+    for block in blocks:
+        while waiting and open_bytes < MAX_OPEN_BYTES and len(responses) < MAX_OPEN_REQUESTS:
+            open_bytes += waiting[0].num_bytes
+            responses.append(request(waiting.popleft()))
+        yield responses.popleft()
+        open_bytes -= block.num_bytes
 
 
 def _content(path: Path) -> FileInfo | None:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from ipaddress import IPv4Address, IPv6Address
 from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, Field, ValidationError
 
 from coterie.transport.fetch.endpoint import FetchError
-from coterie.transport.fetch.files import Listing
+from coterie.transport.fetch.files import Listing, block_hash
 
 # Each service has its own thread, so a slow listing delays neither blocks nor reports.
 NEEDED_MODELS = "needed models"
 MODEL_LISTING = "model listings"
 MODEL_BLOCKS = "model files"
+MODEL_HOLDERS = "model holders"
 BACKUP_STATUS = "backup status"
 BACKUP_BLOCKS = "backup files"
 DATA_LISTING = "data listings"
@@ -60,6 +62,28 @@ class ModelListing(Message, frozen=True):
     files: Listing = Field(default_factory=dict)
     commit: Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")] | None = None
     reason: str = ""
+
+    @property
+    def digest(self) -> str:
+        """The name that identifies these files by their content."""
+        return block_hash(ModelListing(files=self.files).encode())[:32]
+
+
+class Holder(Message, frozen=True):
+    """A joined machine that passes on a model, which it may still be receiving."""
+
+    model: str  # the digest of the listing
+    host: IPv4Address | IPv6Address
+    port: Annotated[int, Field(gt=0, lt=1 << 16)]
+    key: str = Field(repr=False)  # The holder admits no other key, and tells it only to the run.
+    only_for: str = ""  # the holder's own machine, if no other one can reach its address
+
+
+class ChainPlace(Message, frozen=True):
+    """The run's response to a `Holder`, with the machine from which it can fetch the model."""
+
+    previous: Holder | None = None
+    position: int = 0
 
 
 class WeightsListing(Message, frozen=True):

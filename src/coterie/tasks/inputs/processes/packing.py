@@ -179,7 +179,7 @@ def is_same(first: Any, second: Any) -> bool:
         return first is second
     if isinstance(first, Tensor) and _is_plain(first):
         layouts = [(each.dtype, each.shape, each.stride(), each.device) for each in (first, second)]
-        return layouts[0] == layouts[1] and torch.equal(_bits(first), _bits(second))
+        return layouts[0] == layouts[1] and np.array_equal(_bits(first), _bits(second))
     if isinstance(first, np.ndarray) and not first.dtype.hasobject:
         is_alike = (first.dtype, first.shape) == (second.dtype, second.shape)
         return is_alike and first.tobytes() == second.tobytes()
@@ -208,6 +208,7 @@ def _storage_bytes(storage: Any) -> Tensor:
         return torch.empty(0, dtype=torch.uint8).set_(storage.untyped())
 
 
-def _bits(tensor: Tensor) -> Tensor:
-    flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device=tensor.device)
-    return flat.copy_(tensor.detach().reshape(-1)).view(torch.uint8)
+def _bits(tensor: Tensor) -> NDArray[Any]:
+    # A single value counts as contiguous with any stride, which `view` would refuse.
+    flat = tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,))
+    return flat.view(torch.uint8).numpy().view(np.uint8 if flat.nbytes % 8 else np.uint64)

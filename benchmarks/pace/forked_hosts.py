@@ -1,0 +1,66 @@
+"""Starts the hosts' commands as copies of this process, so that they need not import anything."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import importlib
+import multiprocessing
+import os
+import runpy
+import signal
+import sys
+from typing import Any
+
+from benchmarks.pace.runs import WORKLOADS, Cluster
+from coterie.machine.processes import fork_safety
+from tests.support import warm_start
+
+
+def prepare_forks() -> None:
+    """Import the libraries, after a restart that makes room for the copies' command lines."""
+    padding = "-Xpadding=" + " " * warm_start.COMMAND_LINE_BYTES
+    if padding not in sys.orig_argv:
+        os.execv(sys.executable, [sys.executable, padding, *sys.orig_argv[1:]])
+    os.environ["OMP_WAIT_POLICY"] = "PASSIVE"  # as the command chooses on a busy machine
+    os.environ["OMP_NUM_THREADS"] = "1"
+    for name in (*warm_start.PRELOADED, WORKLOADS):
+        if name.startswith(("coterie", "torch", WORKLOADS)):
+            importlib.import_module(name)
+    gc.freeze()
+    fork_safety.stop_thread_pools()
+
+
+class _Command(multiprocessing.context.ForkProcess):
+    def wait(self) -> int | None:
+        self.join()
+        return self.exitcode
+
+
+class ForkedCluster(Cluster):
+    """Its programs are outside the testbed's control groups, so end them with `signal_programs`."""
+
+    def start(self, name: str, *words: str, **variables: str) -> Any:
+        command = _Command(target=self._run, args=(name, words, variables))
+        command.start()
+        return command
+
+    def _run(self, name: str, words: tuple[str, ...], variables: dict[str, str]) -> None:
+        network = self.bed.links.enter(name)[1].removeprefix("--net=")
+        holder = self._machines[name].enter()[1].removeprefix("--target=")
+        for path in (network, f"/proc/{holder}/ns/uts", f"/proc/{holder}/ns/mnt"):
+            with open(path) as space:
+                if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), 0):
+                    raise OSError(ctypes.get_errno(), f"Could not enter {path}. Run as root.")
+        os.setsid()
+        os.chdir(self.work(name))
+        os.environ.update(self._environment(name), PYTHONHASHSEED="0", **variables)
+        with (self.folder / f"{name}.log").open("a") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        fork_safety.reseed()
+        warm_start.serve_from_copy()
+        sys.orig_argv = [sys.executable, *words]
+        sys.argv = list(words[1:])
+        runpy.run_module(words[1], run_name="__main__", alter_sys=True)

@@ -1,0 +1,16 @@
+"""The learner whose gradients a script computes."""
+
+from __future__ import annotations
+
+from coterie.training.learner import ModelLearner
+from coterie.transport.control.messages import TaskReady
+from coterie.transport.control.script_barriers import ScriptBarriers
+
+
+class ScriptLearner(ModelLearner):
+    """Tells the script's barriers to every coordinator, including a restarted one."""
+
+    barriers: ScriptBarriers | None = None
+
+    def ready(self) -> TaskReady:
+        return super().ready().model_copy(update={"barriers": self.barriers})

@@ -1,0 +1,59 @@
+"""When a script's run uses timed rounds, and how far its queues reach."""
+
+import pytest
+
+from coterie.coordinator.decisions.script_steps import max_leased_steps
+from coterie.coordinator.decisions.timed_support import allows_timed
+from coterie.transport.control.script_barriers import ScriptBarriers
+from tests.support.coordinator_harness import SCRIPT_JOB
+from tests.support.refusals import refusal
+
+TIMED = "chain(Timed(8), Reduce(), Outer(1.0))"
+LONG = {"epoch_steps": 1000, "last_step": 3000}
+
+
+def start(harness, barriers, strategy="auto"):
+    h = harness(2, **SCRIPT_JOB | {"strategy": strategy})
+    h.allows_timed = True
+    h.num_script_epochs = 3
+    h.num_train = 1000 * h.task_ready().batch
+    stated = {"counts_steps": True, "barriers": barriers and ScriptBarriers(**barriers)}
+    for name in h.names:
+        h.send_hello(name)
+        h.send(name, h.task_ready().model_copy(update=stated))
+    h.run_until(lambda: h.run.has_begun or h.run.failure)
+    return h
+
+
+@pytest.mark.parametrize(
+    ("observed", "reason"),
+    [
+        ({}, ""),
+        ({"obstacle": "it skips batches"}, "because it skips batches."),
+        ({"is_complete": False}, "the first epoch"),
+        ({"last_step": 500}, "at least 800 steps"),
+        ({"interval_steps": (20,)}, "every 20 steps"),
+    ],
+)
+def test_the_plan_says_why_a_script_keeps_fixed_rounds(harness, observed, reason):
+    h = start(harness, LONG | observed)
+    assert allows_timed(h.run) == (not reason)
+    assert reason in h.run.planning.decisions[0].reasons[-1]
+
+
+def test_other_scripts_refuse_timed_rounds(harness):
+    assert refusal("timed/script") in start(harness, None, TIMED).run.failure
+
+
+def test_queues_end_at_the_next_barrier(harness):
+    h = start(harness, LONG | {"interval_steps": (3,)}, TIMED)
+    assert max_leased_steps(h.run) == 0
+    h.run_until(lambda: h.run.progress.queues.num_waiting)
+    assert max_leased_steps(h.run) == 3
+    assert h.run.progress.queues.num_waiting <= 3 * h.run.job.batch
+
+
+def test_timed_rounds_are_considered_once_the_main_process_has_observed_an_epoch(harness):
+    h = start(harness, {"epoch_steps": 1000, "is_complete": False})
+    h.send(h.run.progress.main_agent, ScriptBarriers(epoch_steps=1000))
+    assert allows_timed(h.run)

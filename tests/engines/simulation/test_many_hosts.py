@@ -1,0 +1,18 @@
+"""The coordinator's work for each host does not grow with the number of hosts."""
+
+import pytest
+
+from benchmarks.pace.scale import MeteredRun
+
+
+@pytest.mark.long
+def test_no_phase_grows_with_the_square_of_the_hosts():
+    few = MeteredRun(28).play()
+    many = MeteredRun(84).play()
+    assert many["training"]["training_hosts"] == 84
+    growth = {
+        (phase, count): many[phase][count] / few[phase][count]
+        for phase in few
+        for count in ("calls", "messages", "message_bytes", "log_bytes")
+    }
+    assert not {key: factor for key, factor in growth.items() if factor > 3 * 1.2}

@@ -1,0 +1,117 @@
+"""Trainer and Accelerate scripts train in timed rounds, and evaluate the global weights."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from tests.libraries.forked_runs import Runs
+
+pytest.importorskip("accelerate", reason="make test-libraries installs it")
+pytestmark = [pytest.mark.processes, pytest.mark.long]
+SCRIPT = "counting.py"
+NUM_TRAIN = 323
+WHOLE = "--strategy=chain(Timed(4, batch=8), Reduce(), Outer(1.0))"
+DIVIDED = "--strategy=chain(Timed(4), Reduce(), Outer(1.0))"
+
+
+@pytest.fixture
+def runs(desk: Any) -> Runs:
+    return Runs(desk)
+
+
+def rows(folder: Path, name: str) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in (folder / f"{name}.jsonl").read_text().splitlines()]
+
+
+def counts(trained: list[dict[str, Any]]) -> Counter[int]:
+    return Counter(sample for row in trained for sample in row["ids"])
+
+
+def train(runs: Runs, options: dict[str, Any], *flags: str, **group: int) -> None:
+    """Run the script alone and on agents, and compare what they evaluate and deliver."""
+    runs.alone(SCRIPT, options)
+    finished = runs.together(SCRIPT, options, *flags, **group)
+    assert finished.code == 0, finished.err
+    assert any("Timed" in each["strategy"] for each in runs.events() if each["kind"] == "block")
+    evaluated = rows(runs.shared, "evaluated")
+    (saved,), (plain,) = rows(runs.shared, "saved")[-1:], rows(runs.plain, "saved")
+    assert saved["loss"] == pytest.approx(evaluated[-1]["loss"], rel=1e-5)
+    assert saved["loss"] == pytest.approx(plain["loss"], rel=0.25)
+    checkpoints = runs.desk.runs.glob("*/checkpoints/*/model.safetensors")
+    delivered = load_file(max(checkpoints, key=lambda path: path.stat().st_mtime))
+    torch.testing.assert_close(load_file(runs.shared / "model.safetensors"), delivered)
+
+
+def assert_common_evaluations(runs: Runs) -> None:
+    evaluations = {(row["step"], row["loss"]) for row in rows(runs.shared, "evaluated")}
+    expected = [row["step"] for row in rows(runs.plain, "evaluated")]
+    assert sorted(step for step, _ in evaluations) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "strategy"),
+    [
+        ({"loop": "trainer"}, WHOLE),
+        ({"loop": "accelerate", "own_loss": True}, WHOLE),
+        ({"loop": "trainer", "max_steps": 70}, DIVIDED),
+        ({"loop": "accelerate"}, DIVIDED),
+    ],
+    ids=["trainer", "own-loss", "trainer-divided", "accelerate-divided"],
+)
+def test_each_sample_is_trained_once_in_each_epoch_near_its_own_step(runs: Runs, options, strategy):
+    train(runs, options, strategy)
+    assert_common_evaluations(runs)
+    shared, plain = rows(runs.shared, "trained"), rows(runs.plain, "trained")
+    assert counts(shared) == counts(plain)
+    assert len({row["pid"] for row in shared}) == 3
+    steps = (
+        sorted((n, row["step"]) for row in each for n in row["ids"]) for each in (shared, plain)
+    )
+    lags = [abs(own[1] - alone[1]) for own, alone in zip(*steps, strict=True)]
+    assert max(lags) <= (8 if options.get("own_loss") else 1)
+    assert "a second time" not in str(runs.events())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"loop": "trainer"}, {"loop": "accelerate"}, {"loop": "accelerate", "own_loss": True}],
+    ids=["trainer", "accelerate", "own-loss"],
+)
+def test_the_others_train_the_samples_of_a_killed_main_process(runs: Runs, options):
+    train(runs, {**options, "kills": [34]}, WHOLE)
+    assert (runs.desk.folder / "killed 34").exists()
+    assert_common_evaluations(runs)
+    trained = rows(runs.shared, "trained")
+    survivors = {row["pid"] for row in trained if row["step"] > 41}
+    assert counts(trained) >= Counter(2 * [*range(NUM_TRAIN)])
+    assert max(counts([row for row in trained if row["pid"] in survivors]).values()) == 2
+
+
+@pytest.mark.parametrize("loop", ["trainer", "accelerate"])
+def test_an_agent_joins_between_two_barriers(runs: Runs, loop: str):
+    options = {"loop": loop, "kills": [12], "epochs": 4, "step_s": 0.06}
+    train(runs, options, WHOLE, num_agents=2, num_restarts=1)
+    assert_common_evaluations(runs)
+    assert len({row["pid"] for row in rows(runs.shared, "trained")}) == 3
+
+
+def test_a_loop_that_breaks_within_an_epoch_saves_the_delivered_weights(runs: Runs):
+    train(runs, {"loop": "accelerate", "max_steps": 60}, WHOLE)
+    assert "left its loop" not in str(runs.events())
+
+
+def test_a_run_enters_timed_rounds_within_an_epoch_and_resumes_in_them(runs: Runs):
+    options = {"loop": "trainer"}
+    for num_steps, flags in ((10, ["--strategy=local-sgd(2)"]), (50, [WHOLE, "--resume"])):
+        limit = f"--set=until.steps={num_steps}"
+        stopped = runs.together(SCRIPT, options, *flags, limit, num_agents=2)
+        assert stopped.code == 0, stopped.err
+    train(runs, options, "--strategy=auto", "--resume", num_agents=2)
+    assert counts(rows(runs.shared, "trained")) == counts(rows(runs.plain, "trained"))
