@@ -36,6 +36,16 @@ def test_inviting_keeps_what_the_user_has_set(desk):
     assert job.agents.join_timeout_s == 5
 
 
+@pytest.mark.parametrize(
+    ("keys", "start_early"),
+    [([], True), (["agents.remote=3"], None), (["agents.start_early=false"], False)],
+)
+def test_an_inviting_job_waits_for_slow_loaders_only_on_request(desk, keys, start_early):
+    job = inviting_job(load_job(desk.job(), keys), keys)
+    resumed = inviting_job(job, [])
+    assert job.agents.start_early is resumed.agents.start_early is start_early
+
+
 def test_a_split_model_waits_for_one_agent_per_stage():
     task = {**JOB["task"], "blocks": "layers", "stages": 3}
     job = parse_job({**JOB, "task": task, "agents": 1, "strategy": "auto"})

@@ -56,7 +56,8 @@ def inviting_job(
         agents |= {"local": 0, "speeds": None, "spares": 0}
     num_local = max(1, len(visible_gpus())) if agents["local"] == "auto" else agents["local"]
     num_stages = getattr(job.task, "stages", None) or 1
-    agents.setdefault("start_early", not agents["remote"])
+    if not agents["remote"]:
+        agents.setdefault("start_early", True)
     agents.setdefault("share_evaluation", True)
     agents["remote"] = max(1, agents["remote"], num_stages - num_local)
     if offers_files and not is_overridden("agents.ship", overrides):
