@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+import psutil
 import pytest
 
 from coterie.agents.files.models import ModelReceiver
@@ -17,7 +18,7 @@ from coterie.data.pretrained import model_cache
 from coterie.transport.fetch import peers
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import BLOCK_BYTES, block_hash
-from coterie.transport.fetch.messages import MODEL_BLOCKS
+from coterie.transport.fetch.messages import MODEL_BLOCKS, MODEL_HOLDERS, ChainPlace
 from tests.support.fetch_channel import FetchChannel
 
 pytestmark = pytest.mark.long
@@ -57,6 +58,11 @@ class Machines(FetchChannel):
         received = (receiver.find("base", None, True) / "model.safetensors").read_bytes()
         assert block_hash(received) == block_hash(self.weights)
         return receiver
+
+
+def listening():
+    connections = psutil.Process().net_connections()
+    return {each.laddr for each in connections if each.status == psutil.CONN_LISTEN}
 
 
 @pytest.fixture
@@ -138,3 +144,44 @@ def test_a_machine_behind_a_tunnel_is_not_named_to_others(machines, monkeypatch,
         machines.join(name)
     assert machines.num_copies == pytest.approx(2, abs=0.01)
     assert "sends the rest" not in capsys.readouterr().err
+
+
+def test_a_holder_listens_on_loopback_if_its_run_does_and_only_until_it_leaves(machines):
+    before = listening()
+    receiver = machines.join("ann")
+    assert {address.ip for address in listening() - before} == {"127.0.0.1"}
+    receiver.close()
+    assert ("127.0.0.1", machines.holders[0].port) not in listening()
+    late = peers.ModelChain(machines.client("bob"), machines.folder, {})
+    before = listening()
+    late.close()  # Its download may still be waiting for the folder's lock.
+    with closing(late):
+        assert not list(late.receive([]))
+        assert listening() <= before
+
+
+def test_the_run_names_no_holder_of_a_model_that_it_has_not_offered(machines):
+    machines.join("ann")
+    for port in (1, 2):
+        holder = machines.holders[0].model_copy(update={"model": "other", "port": port})
+        response = machines.client("bob").request(MODEL_HOLDERS, holder.encode())
+        assert ChainPlace.decode(response.result()).previous is None
+
+
+def test_an_outage_of_the_run_does_not_extend_the_deadline_of_a_holder(machines, monkeypatch):
+    (chain,) = machines.join("ann")._chains
+    is_over = threading.Event()
+    machines.callback(is_over.set)
+
+    def stall(agent, body):
+        is_over.wait(20)
+        is_over.set()
+        return chain._respond(agent, body)
+
+    chain._broker.provide(MODEL_BLOCKS, stall)
+    monkeypatch.setattr(peers, "MAX_LAG_S", 0.0)
+    monkeypatch.setattr(peers, "MAX_BLOCK_S", 0.0)
+    after_outage = property(lambda _: 600.0, lambda *_: None)
+    monkeypatch.setattr(peers.ModelChain, "_run_block_s", after_outage, raising=False)
+    machines.join("bob")
+    assert not is_over.is_set()

@@ -40,6 +40,7 @@ class ModelReceiver:
         self._pid = os.getpid()
         self._models: dict[ModelRequest, Future[Path | None]] = {}
         self._chains: list[ModelChain] = []
+        self._is_closed = False
         source = os.environ.get(SOURCE_VARIABLE) or "run"
         if source not in ("run", "hub"):
             raise JobError(f"{SOURCE_VARIABLE} is {source!r}. Set it to `run` or `hub`.")
@@ -47,6 +48,7 @@ class ModelReceiver:
 
     def close(self) -> None:
         """Stop passing on models."""
+        self._is_closed = True
         if os.getpid() == self._pid:
             for chain in self._chains:
                 chain.close()
@@ -139,7 +141,7 @@ class ModelReceiver:
         request_block = functools.partial(self._client.request, messages.MODEL_BLOCKS)
         chain = None
         num_bytes = sum(info.num_bytes for info in files.values())
-        if request.with_weights and num_bytes >= MIN_PASSED_ON_BYTES:
+        if request.with_weights and num_bytes >= MIN_PASSED_ON_BYTES and not self._is_closed:
             chain = ModelChain(self._client, folder, files)
             self._chains.append(chain)
         remedy = model_cache.DISK_REMEDY

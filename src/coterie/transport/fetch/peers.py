@@ -2,6 +2,7 @@
 
 The run gives each machine the address and the key of the one that asked before it. A machine serves
 each block as soon as it has verified it, so the whole chain receives the files at the same time.
+Like the port for its updates, its port is open only on the interface that leads to the run.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from coterie.transport.fetch.messages import MODEL_BLOCKS, MODEL_HOLDERS, ChainP
 CONNECT_S = 2.0
 # A holder may take this many times as long for a block as the run does. Any more time is its lag.
 MAX_SLOWDOWN = 3.0
+MAX_BLOCK_S = 30.0  # The time that the run took may include an outage.
 MAX_LAG_S = 3.0
 # A bad holder delays all machines behind it. The nearest gives up first, and then serves the rest.
 LAG_PER_POSITION_S = 1.0
@@ -100,7 +102,10 @@ class ModelChain:
             host = dialable_host(address_towards(current_endpoint(self._run.endpoint)))
             keys = CoordinatorKeys.make()
             admission = Admission(frozenset(), own_key=keys.join_key.agent_public)
-            self._broker = FetchBroker(host, keys, admission)
+            with self._changed:
+                if self._is_closed:  # Nothing would close the port.
+                    return ChainPlace()
+                self._broker = FetchBroker(host, keys, admission)
             self._broker.provide(MODEL_BLOCKS, self._respond)
             own = Holder(
                 model=self._folder.name,
@@ -127,7 +132,8 @@ class ModelChain:
         lag_s = 0.0
         for block, response in zip(blocks, request_ahead(request, blocks), strict=True):
             if block not in timed:
-                due_s = time.monotonic() + MAX_SLOWDOWN * self._run_block_s - lag_s
+                allowed_s = min(MAX_SLOWDOWN * self._run_block_s, MAX_BLOCK_S)
+                due_s = time.monotonic() + allowed_s - lag_s
                 data = response.result(due_s + max_lag_s - time.monotonic())
                 lag_s = max(0.0, time.monotonic() - due_s)
                 if block_hash(data) != block.sha256:
