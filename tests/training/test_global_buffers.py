@@ -86,3 +86,10 @@ def test_a_replaced_buffer_is_followed_unless_its_shape_has_changed(norm):
     assert buffers.changed().keys() == {MEAN}
     buffers.commit({VARIANCE: torch.zeros(2)}, {})
     assert norm.running_var.tolist() == [1, 1, 1]
+
+
+def test_a_buffer_may_be_cleared(norm):
+    buffers = GlobalBuffers(norm)
+    norm.running_mean = None
+    assert buffers.changed() == {}
+    assert len([*buffers.tensors()]) == 2

@@ -9,7 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from coterie.machine.compute.host_copies import all_to_host, copy_from_host
-from coterie.training.checksums import Checksums
+from coterie.training.checksums import checksums_by_key
+from coterie.training.learned_buffers import current_buffer
 
 MAX_COUNTER_VALUES = 1 << 18  # Sending quantised weights or masks in every round would be slow.
 
@@ -38,7 +39,7 @@ class GlobalBuffers:
     def tensors(self) -> Iterator[Tensor]:
         """Yield the model's buffers that have global values."""
         for index, (module, name) in enumerate(self._places):
-            if (buffer := getattr(module, name)).shape == self.values[index].shape:
+            if (buffer := current_buffer(module, name)).shape == self.values[index].shape:
                 yield buffer
 
     def changed(self) -> dict[int, Tensor]:
@@ -87,14 +88,11 @@ class GlobalBuffers:
                     copy_from_host(self._tensor(index), values)
 
     def _tensor(self, index: int) -> Tensor:
-        module, name = self._places[index]
-        buffer: Tensor = getattr(module, name)  # by name, since a model may replace it
-        return buffer.detach()
+        return current_buffer(*self._places[index]).detach()
 
     def _copy(self, indices: list[int]) -> dict[int, Tensor]:
         on_host = all_to_host([self._tensor(index) for index in indices])
         return {index: each.clone() for index, each in zip(indices, on_host, strict=True)}
 
     def _checksums(self, indices: list[int]) -> dict[int, bytes]:
-        checksums = Checksums([self._tensor(index) for index in indices]).read()
-        return dict(zip(indices, checksums, strict=True))
+        return checksums_by_key({index: self._tensor(index) for index in indices})

@@ -1,16 +1,20 @@
 """The state that a model learns outside its parameters, such as codebooks and batch statistics.
 
-Shape suffixes: B buffers, L those that training changes, N their values as one vector.
+Shape suffixes: L buffers that training changes, N their values as one vector.
 """
 
 from __future__ import annotations
+
+import math
+from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
 
 from coterie.machine.compute.host_copies import all_to_host, copy_from_host
-from coterie.machine.compute.torch_device import has_float64
-from coterie.machine.dependencies.torch_internals import foreach_norm
+from coterie.training.checksums import checksums_by_key
+
+SIZE_MODULUS = 1_000_003  # This prime keeps a sum of squared sizes exact in float64.
 
 
 class LearnedBuffers:
@@ -25,7 +29,10 @@ class LearnedBuffers:
         ]
         self.learned: list[int] = []  # those that any agent has changed in this group
         self.first_round = 0  # the last round before the group was formed
-        self._norms_B: Tensor = torch.empty(0)
+        self._sizes: list[int] = []  # of the learned buffers
+        # A buffer is compared with its last mean, which is cheaper, or else with its checksum.
+        self._means: dict[int, Tensor] = {}
+        self._checksums: dict[int, bytes] = {}
 
     def __len__(self) -> int:
         return len(self._places)
@@ -34,53 +41,70 @@ class LearnedBuffers:
         """Forget which buffers change, because a new group determines that together."""
         self.learned = []
         self.first_round = committed_round
-        self._norms_B = self._measure()
+        self._means = {}
+        self._checksums = checksums_by_key(self._tensors(range(len(self))))
 
-    def have_changed(self) -> Tensor:
-        """Return 1 for each buffer that has changed since it was last averaged, and 0 otherwise."""
-        return self._differ(self._measure()).cpu().double()
+    def describe_changes(self) -> Tensor:
+        """Return whether each buffer has changed since it was last averaged, and its size."""
+        self._checksums |= checksums_by_key(self._means)
+        self._means = {}
+        buffers = self._tensors(range(len(self)))
+        rows = []
+        for index, checksum in checksums_by_key(buffers).items():
+            size = buffers[index].numel() % SIZE_MODULUS
+            rows.append((checksum != self._checksums[index], size, size**2))
+        return torch.tensor(rows, dtype=torch.float64).flatten()
+
+    def choose_learned(self, total: Tensor, num_agents: int) -> None:
+        """Choose the buffers to average, given the sum of all `describe_changes` vectors.
+
+        A buffer whose size has a variance among the agents is a cache, and is left alone.
+        """
+        self.learned = [
+            index
+            for index, (num_changed, sizes, squares) in enumerate(total.view(-1, 3).long().tolist())
+            if num_changed and sizes**2 == num_agents * squares
+        ]
+        self._sizes = [buffer.numel() for buffer in self._tensors(self.learned).values()]
 
     def weighted(self, weight: float) -> Tensor:
         """Return the weight of each learned buffer, followed by all values times their weights.
 
-        A buffer that is unchanged or not finite has a weight of 0. The vector is float64, so the
-        mean of equal float32 values is exactly that value.
+        A buffer that is unchanged, resized or not finite has a weight of 0. The vector is float64,
+        so the mean of equal float32 values is exactly that value.
         """
-        norms_B = self._measure()
-        buffers = [self._tensor(index).detach() for index in self.learned]
-        counts_B = (self._differ(norms_B) & norms_B.isfinite()).to(buffers[0].dtype)
-        counts_B, *buffers = all_to_host([counts_B, *buffers])
-        weights_L = weight * counts_B[self.learned].double()
-        values_N = torch.cat([buffer.reshape(-1).double() for buffer in buffers])
-        weights_N = weights_L.repeat_interleave(torch.tensor([b.numel() for b in buffers]))
-        return torch.cat([weights_L, torch.where(weights_N > 0, weights_N * values_N, 0.0)])
+        on_host = all_to_host([*self._tensors(self.learned).values()])
+        buffers = dict(zip(self.learned, on_host, strict=True))
+        checksums = checksums_by_key({k: v for k, v in buffers.items() if k not in self._means})
+        weights = []
+        parts = []
+        for (index, buffer), size in zip(buffers.items(), self._sizes, strict=True):
+            if index in checksums:
+                has_changed = checksums[index] != self._checksums[index]
+            else:
+                has_changed = not buffer.equal(self._means[index])
+            values = buffer.reshape(-1).double()
+            counts = has_changed and len(values) == size and math.isfinite(values.sum())
+            weights.append(weight if counts else 0.0)
+            parts.append(values if counts else values.new_zeros(size))
+        return torch.cat([torch.tensor(weights, dtype=torch.float64), weight * torch.cat(parts)])
 
     def load_means(self, total: Tensor) -> None:
         """Set the learned buffers to their means, given the sum of all `weighted` vectors."""
-        num = len(self.learned)
-        buffers = [self._tensor(index) for index in self.learned]
-        parts = torch.split(total[num:], [buffer.numel() for buffer in buffers])
-        for buffer, weight, sum_N in zip(buffers, total[:num].tolist(), parts, strict=True):
-            if weight > 0:
-                copy_from_host(buffer, (sum_N / weight).view(buffer.shape).to(buffer.dtype))
-        self._norms_B = self._measure()
+        weights_L, *parts = torch.split(total, [len(self.learned), *self._sizes])
+        buffers = self._tensors(self.learned).items()
+        for (index, buffer), weight, sum_N in zip(buffers, weights_L.tolist(), parts, strict=True):
+            if weight > 0 and buffer.numel() == len(sum_N):
+                self._means[index] = (sum_N / weight).view(buffer.shape).to(buffer.dtype)
+                copy_from_host(buffer, self._means[index])
 
-    def _differ(self, norms_B: Tensor) -> Tensor:
-        return norms_B != self._norms_B.to(norms_B.device)  # A script may have moved its model.
-
-    def _tensor(self, index: int) -> Tensor:
-        module, name = self._places[index]
-        buffer: Tensor = getattr(module, name)  # by name, since a model may replace it
-        return buffer
-
-    def _measure(self) -> Tensor:
-        return norms_of([self._tensor(index).detach() for index in range(len(self))])
+    def _tensors(self, indices: Iterable[int]) -> dict[int, Tensor]:
+        return {index: current_buffer(*self._places[index]).detach() for index in indices}
 
 
-def norms_of(buffers: list[Tensor]) -> Tensor:
-    """Return the norm of each floating-point buffer, which reveals whether it has changed."""
-    if not buffers:
+def current_buffer(module: nn.Module, name: str) -> Tensor:
+    """Look up a buffer, which the model may have replaced. Without dense values, it is empty."""
+    buffer: Tensor | None = getattr(module, name, None)
+    if buffer is None or buffer.is_meta or buffer.layout != torch.strided:
         return torch.empty(0)
-    if not has_float64(buffers[0].device):
-        buffers = all_to_host(buffers)
-    return torch.stack(foreach_norm(buffers, 2, torch.float64))
+    return buffer

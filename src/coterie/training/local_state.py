@@ -9,27 +9,30 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
+from dataclasses import dataclass
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any
 
 from torch import Tensor, nn
 
 from coterie.errors import TrainingError
 from coterie.machine.compute.host_copies import copy_from_host
 from coterie.machine.dependencies.torch_internals import tree_leaves
-from coterie.training.checksums import Checksums
+from coterie.training.checksums import checksums_by_key
 from coterie.training.serialization import is_plain
 
 # More than this is usually a constant base model, so a tensor is copied only once it has changed.
 MAX_COPIED_BYTES = 128 << 20
 
 
-class LocalValues(NamedTuple):
+@dataclass
+class LocalValues:
     """The state at one moment."""
 
     checksums: dict[str, bytes]
     tensors: dict[str, Tensor]  # in main memory
     extra: list[Any]
+    was_loaded: bool = False  # for an evaluation, a checkpoint or a newcomer
 
 
 class LocalState:
@@ -42,7 +45,7 @@ class LocalState:
         tensors = self._candidates()
         self._first_names = set(tensors)
         is_large = sum(each.nbytes for each in tensors.values()) > MAX_COPIED_BYTES
-        self._uncopied = _checksums(tensors) if is_large else {}
+        self._uncopied = checksums_by_key(tensors) if is_large else {}
         self._num_rounds = 0
         self.committed = LocalValues({}, {}, [])
         self.committed = self._copy(self._tensors())
@@ -57,28 +60,35 @@ class LocalState:
 
     def discard_steps(self) -> None:
         """Load the committed values for good, or raise TrainingError if some have no copy."""
+        tensors = self._tensors()
         # Before the first round, no score can belong to the lost values.
-        if self._num_rounds and (names := self._changed_without_copy()):
+        if self._num_rounds and (names := self._changed_without_copy() or self._late(tensors)):
             raise TrainingError(
                 f"Timed rounds cannot undo the last steps in `{names[0]}`, because it began to "
                 "change late in the run. Resume with fixed rounds, such as `diloco(32)`."
             )
-        tensors = self._tensors()
-        self._load(tensors, self.committed, _checksums(tensors))
+        self._load(self.committed, checksums_by_key(tensors))
 
     @contextmanager
     def loaded(self) -> Iterator[None]:
         """Give the model the committed values temporarily."""
-        tensors = self._tensors()
-        local = self._copy(tensors)
-        self._load(tensors, self.committed, local.checksums)
+        kept = {k: v for k, v in self._plain_tensors().items() if k in self.committed.tensors}
+        local = self._copy(self._tensors() | kept)  # A buffer may have its first shape again.
+        self._load(self.committed, local.checksums)
         try:
             yield
         finally:
-            self._load(self._tensors(), local, self.committed.checksums)
+            # A score may now belong to the tensors that have appeared since the round.
+            new = {k: v for k, v in self._tensors().items() if k not in self.committed.tensors}
+            if new:
+                values = self._copy(new)
+                self.committed.checksums.update(values.checksums)
+                self.committed.tensors.update(values.tensors)
+            self.committed.was_loaded = True
+            self._load(local, self.committed.checksums)
 
     def _copy(self, tensors: dict[str, Tensor]) -> LocalValues:
-        checksums = _checksums(tensors)
+        checksums = checksums_by_key(tensors)
         copies = {}
         for name, tensor in tensors.items():
             if checksums[name] == self.committed.checksums.get(name):
@@ -90,18 +100,25 @@ class LocalState:
         clones = {id(each): each.detach().clone() for each in leaves}  # They may have a graph.
         return LocalValues(checksums, copies, deepcopy(extra, memo=clones))
 
-    def _load(
-        self, tensors: dict[str, Tensor], values: LocalValues, current: dict[str, bytes]
-    ) -> None:
+    def _load(self, values: LocalValues, current: dict[str, bytes]) -> None:
+        tensors = self._plain_tensors()
         for name, saved in values.tensors.items():
-            has_changed = name in tensors and values.checksums[name] != current.get(name)
-            if has_changed and tensors[name].shape == saved.shape:
+            if name not in tensors or values.checksums[name] == current.get(name):
+                continue
+            if tensors[name].shape == saved.shape:
                 copy_from_host(tensors[name], saved)
+            elif name in self._model.state_dict(keep_vars=True):
+                tensors[name].data = saved.to(tensors[name].device, copy=True)
         for module, state in zip(self._modules, deepcopy(values.extra), strict=True):
             module.set_extra_state(state)
 
+    def _late(self, names: Iterable[str]) -> list[str]:
+        """Return the tensors that were created or first resized after a possible evaluation."""
+        committed = self.committed
+        return [name for name in names if committed.was_loaded and name not in committed.tensors]
+
     def _changed_without_copy(self) -> list[str]:
-        now = _checksums({k: v for k, v in self._candidates().items() if k in self._uncopied})
+        now = checksums_by_key({k: v for k, v in self._candidates().items() if k in self._uncopied})
         return [name for name in now if now[name] != self._uncopied[name]]
 
     def _tensors(self) -> dict[str, Tensor]:
@@ -113,15 +130,13 @@ class LocalState:
 
     def _candidates(self) -> dict[str, Tensor]:
         excluded = set(map(id, self._get_excluded()))
+        return {k: v for k, v in self._plain_tensors().items() if id(v) not in excluded}
+
+    def _plain_tensors(self) -> dict[str, Tensor]:
         named = chain(self._model.named_parameters(), self._model.named_buffers())
-        return {name: each for name, each in named if id(each) not in excluded and is_plain(each)}
+        return {name: each for name, each in named if is_plain(each)}
 
 
 def _has_extra_state(module: nn.Module) -> bool:
     names = "get_extra_state", "set_extra_state"
     return all(getattr(type(module), name) is not getattr(nn.Module, name) for name in names)
-
-
-def _checksums(tensors: dict[str, Tensor]) -> dict[str, bytes]:
-    pairs = zip(tensors.items(), Checksums([*tensors.values()]).read(), strict=True)
-    return {name: f"{each.shape}".encode() + checksum for (name, each), checksum in pairs}

@@ -113,6 +113,26 @@ def test_a_codebook_is_that_of_one_machine(env: Any, strategy: str, hands_out: b
         assert torch.equal(found["constant"], expected["constant"])
 
 
+class MovingMask(nn.Linear):
+    """Changes its buffer without changing that buffer's norm."""
+
+    def __init__(self) -> None:
+        super().__init__(3, 2)
+        self.register_buffer("mask", torch.eye(50)[0].clone())
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.mask = self.mask.roll(int(1000 * x.sum()))
+        return super().forward(x)
+
+
+def test_a_buffer_with_a_constant_norm_is_equal_on_all_members(env: Any) -> None:
+    made = setup(env, MovingMask)
+    group = env.group("a", "b", setup=lambda _: made)
+    group.send(env.membership(1, "a", "b"))
+    group.send(env.block(1, 1, 32))
+    assert torch.equal(*(buffers(worker.learner)["mask"] for worker in group.workers.values()))
+
+
 def test_statistics_of_batches_are_equal_on_all_members(env: Any) -> None:
     made = setup(env, lambda: nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)))
     group = env.group("a", "b", setup=lambda _: made)

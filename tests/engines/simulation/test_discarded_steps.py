@@ -120,6 +120,21 @@ class ResizedCounter(LargeCounter):
         return super().count()
 
 
+class GrowingBank(LargeCounter):
+    """Appends a value to its buffer in each step."""
+
+    def create(self):
+        self.register_buffer("seen", torch.zeros(0))
+
+    def count(self):
+        self.seen = torch.zeros(len(self.seen) + self.training)
+        return len(self.seen)
+
+    def _load_from_state_dict(self, state, *args):
+        self.seen = state["seen"].clone()
+        super()._load_from_state_dict(state, *args)
+
+
 class MovingMask(LargeCounter):
     """Changes its buffer without changing that buffer's norm."""
 

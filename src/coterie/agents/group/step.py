@@ -712,8 +712,8 @@ def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGener
         return
     num_rounds = work.round - buffers.first_round
     if num_rounds & (num_rounds - 1) == 0:  # rounds 1, 2, 4, ..., so constant buffers cost little
-        counts_B = yield effects.AllReduce(buffers.have_changed())
-        buffers.learned = counts_B.nonzero().flatten().tolist()
+        changes = yield effects.AllReduce(buffers.describe_changes())
+        buffers.choose_learned(changes, len(member.membership.members))
     if buffers.learned:
         weight = work.shares.sample_weights.get(member.name, 0.0)
         if not member.repeats_aborted_steps:
