@@ -1,7 +1,7 @@
 """Measures how much sooner several simulated hosts reach the held-out loss of one host.
 
 Tiny models compute real gradients in the virtual time of `coterie simulate`. One host needs 30
-minutes, and an exchange costs as many steps as that of a real shape on the given link.
+minutes, and an exchange takes as long as that of a real shape on the given link.
 
 `gap_percent` compares the final held-out losses after equal epochs. A run that misses the final
 loss of one host is repeated with more epochs, over which the learning rate decays. `to_loss_s` is
@@ -55,7 +55,7 @@ class Task:
 
 
 TASKS = {
-    "cnn": Task("cnn", "clothes", "resnet", 32, "SGD", {"lr": 0.04, "momentum": 0.9}),
+    "cnn": Task("cnn", "clothes", "resnet", 32, "SGD", {"lr": 0.02, "momentum": 0.9}, epochs=16),
     "transformer": Task("Transformer", "plays", "texts", 8, "Adam", {"lr": 0.015}, TEXT_LOSS),
     "lora": Task("lora", "problems", "lora", 8, "Adam", {"lr": 0.04}, TEXT_LOSS),
 }
@@ -88,7 +88,7 @@ def make_cluster(task: Task, hosts: int, mbit: float) -> Cluster:
     step_s = ONE_HOST_S / (task.epochs * task.steps_per_epoch)
     model = getattr(real_tasks, task.model)()
     num_parameters = sum(each.numel() for each in model.parameters() if each.requires_grad)
-    link = {"mbit_per_s": mbit * num_parameters / sum(shape.tensors) * shape.step_s / step_s}
+    link = {"mbit_per_s": mbit * num_parameters / sum(shape.tensors)}
     machine = {
         "name": "host",
         "count": hosts,

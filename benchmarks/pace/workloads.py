@@ -185,11 +185,11 @@ def _count_positions() -> None:
     BertModel.forward = counted
 
 
-class SparseAdam(torch.optim.Optimizer):
+class SparseAdam(torch.optim.Adam):
     """Has the state and the device time of Adam, but changes only one value in 4,096."""
 
     def __init__(self, params: Iterable[Any], lr: float = 1e-4) -> None:
-        super().__init__(params, {"lr": lr})
+        super().__init__(params, lr)
         self._viewed: Tensor | None = None
 
     @torch.no_grad()
@@ -208,7 +208,7 @@ class SparseAdam(torch.optim.Optimizer):
         self._views = []
         for each in params:
             if not (state := self.state[each]):
-                state.update(exp_avg=each + 1, exp_avg_sq=each + 2)
+                state.update(exp_avg=each + 1, exp_avg_sq=each + 2, step=torch.zeros(()))
             self._views += [values.detach().view(-1)[::4096] for values in (each, *state.values())]
         self._viewed = self.state[params[-1]]["exp_avg"]
         moved_bytes = (

@@ -151,6 +151,8 @@ class World:
     num_whole_parts: int = 0  # the micro-batches in a step, if they must not be cut
     share_slack: float = 0.0  # the fraction by which a batch's shortest sample is below average
     num_steps: float = 0.0  # of the whole run on one machine, or 0 if that is unknown
+    can_limit_momentum: bool = False  # whether outer momentum can replace that of the optimizer
+    has_only_gpus: bool = False  # whether work on the CPU runs beside the steps
 
     @cached_property
     def min_spare_bytes(self) -> float:

@@ -17,7 +17,7 @@ from itertools import islice, product
 
 from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.planner.cost.goodput import solo_samples_per_s
-from coterie.planner.cost.local_progress import outer_step
+from coterie.planner.cost.local_progress import outer_gain, outer_step
 from coterie.planner.cost.timed_rounds import max_total_batch
 from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
 from coterie.sync import recipes
@@ -36,6 +36,7 @@ UNEQUAL_SPEED_RATIO = 2.0  # DyLU is offered above this ratio of fastest to slow
 MIN_SERVER_GAIN_S = 0.1  # per synchronisation
 MIN_GOSSIP_MEMBERS = 16  # from here on, gossip is much cheaper than an all-reduce
 TIMED_STEP_COUNTS = (512, 256, 128, 64, 32, 16, 8)
+SHORTEST_TIMED_STEPS = 4  # if the optimizer's momentum can be limited
 NUM_FRAGMENTS = 4
 CODECS = (ErrorFeedback(Int8()), ErrorFeedback(Int4()))
 SPARSE_CODEC = ErrorFeedback(ChunkTopK())
@@ -87,25 +88,29 @@ def _strategies_for(world: World, step_counts: tuple[int, ...]) -> tuple[Strateg
         needs_server=bool(world.cut_off) or _server_saves_time(world),
     )
     if world.allows_timed and len(world.devices) > 1:
-        return fixed + _timed_strategies(_own_batches(world))
+        return fixed + _timed_strategies(_own_batches(world), world.can_limit_momentum)
     return fixed
 
 
 def _own_batches(world: World) -> tuple[int, ...]:
     """Return some fractions of the job's batch, and the largest size that all agents can have."""
     for_all = int(min(world.batch, max_total_batch(world) / len(world.devices)))
-    sizes = {world.batch // 4, world.batch // 2, world.batch, for_all}
+    sizes = {world.batch // 4, 3 * world.batch // 4, world.batch, for_all}
     return tuple(size for size in sorted(sizes) if size >= MIN_MEMBER_SAMPLES)
 
 
 @lru_cache(maxsize=16)
-def _timed_strategies(own_batches: tuple[int, ...]) -> tuple[Strategy, ...]:
+def _timed_strategies(own_batches: tuple[int, ...], limits_momentum: bool) -> tuple[Strategy, ...]:
     """List timed rounds, longest first: an exchange may stretch short ones to the same length."""
     packs: list[tuple[Transform, ...]] = [(), *((codec,) for codec in CODECS), (SPARSE_CODEC,)]
     strategies = []
-    for num_steps, pack in product(TIMED_STEP_COUNTS, packs):
-        strategies.append(chain(Timed(num_steps), *pack, Reduce(), LOW_MOMENTUM))
-        outer = outer_step(math.inf, num_steps)  # The coordinator uses at most this momentum.
+    for num_steps, pack in product((*TIMED_STEP_COUNTS, SHORTEST_TIMED_STEPS), packs):
+        if num_steps > SHORTEST_TIMED_STEPS:
+            strategies.append(chain(Timed(num_steps), *pack, Reduce(), LOW_MOMENTUM))
+        elif not limits_momentum:
+            continue
+        # The coordinator uses at most this momentum.
+        outer = outer_step(outer_gain(math.inf, num_steps, math.inf, limits_momentum))
         for own_batch in own_batches:
             strategies.append(chain(Timed(num_steps, batch=own_batch), *pack, Reduce(), outer))
     return tuple(strategies)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -54,6 +55,7 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
+from coterie.training.local_momentum import can_limit_momentum, limited_momentum
 from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_state import (
     check_optimizer_kind,
@@ -187,6 +189,7 @@ class ModelLearner:
             num_train=self.sample_order.num_train,
             needs_closure=self.needs_closure,
             rates_fall=getattr(self.optimizer, "rates_fall", False),
+            can_limit_momentum=can_limit_momentum(self.optimizer),
             schedule_follows=followed_by(self.scheduler),
             order_digest=self.order_digest,
             batch=self.setup.user_loop.batch_size if self.setup.user_loop else None,
@@ -293,17 +296,19 @@ class ModelLearner:
         global_params_N: Tensor | None = None,
         gradient_scales: Mapping[str, float] | None = None,
         is_counted: bool = True,
+        max_momentum: float = 1.0,
     ) -> float:
         """Take one optimizer step on some samples, and return the loss before it.
 
         With `proximal_mu`, FedProx's proximal term is added (Li et al. 2020). The gradients of the
         parameters in `gradient_scales` are multiplied by the given factors. Without `is_counted`,
-        the caller is responsible for `count_step`.
+        the caller is responsible for `count_step`. `max_momentum` limits Adam's first beta.
 
         Raises:
             NonFiniteError: If the loss is NaN or infinite.
         """
         losses: list[float] = []
+        updating = ExitStack()
 
         def closure(batch: Batch) -> float:
             try:
@@ -315,11 +320,14 @@ class ModelLearner:
             if global_params_N is not None:
                 self.trained.add_proximal_gradient(proximal_mu, global_params_N)
             self.is_updating = True
+            # A script steps its scheduler and saves while the gradient is requested.
+            updating.enter_context(limited_momentum(self.optimizer, max_momentum))
             return losses[-1]
 
         with self.random_state:
             for batch in self._batches(indices):
-                step_with_closure(self.optimizer, functools.partial(closure, batch))
+                with updating:
+                    step_with_closure(self.optimizer, functools.partial(closure, batch))
                 self.is_updating = False
         self._add_stated_weight()
         if is_counted:

@@ -76,7 +76,14 @@ def _take_step(member: GroupMember, queue: StepQueue) -> EffectGenerator[None]:
     member.batch_in_progress = size = len(indices)
     mu = member.active_strategy.proximal_mu
     global_params_N = member.global_params().to(learner.trained.device) if mu else None
-    run = partial(learner.step, indices, mu, global_params_N, is_counted=False)
+    run = partial(
+        learner.step,
+        indices,
+        mu,
+        global_params_N,
+        is_counted=False,
+        max_momentum=lease.max_momentum,
+    )
     computing_since_s = yield effects.Now(awaits_device=False)
     queue.has_unfinished_step = True
     try:

@@ -191,6 +191,7 @@ def _send_lease(run: Run, name: str, epoch: int, spans: tuple[Span, ...]) -> Non
         epoch_loss=run.progress.epoch_loss,
         epoch_scores=run.epoch_scores,
         anchor_epoch=ledger.anchor_epoch,
+        max_momentum=queues.max_momentum,
     )
     queues.add(name, lease)
     run.outbox.send(name, lease)

@@ -24,7 +24,12 @@ from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
 from coterie.leases import MIN_MEMBER_SAMPLES, count_positions
-from coterie.planner.cost.local_progress import momentum_ramp, outer_step
+from coterie.planner.cost.local_progress import (
+    local_momentum,
+    momentum_ramp,
+    outer_gain,
+    outer_step,
+)
 from coterie.planner.cost.timed_rounds import MIN_ROUND_DELAYS, MIN_ROUND_S
 from coterie.runs.log import events
 from coterie.sync.parser import parse
@@ -49,6 +54,9 @@ def open_queues(run: Run, shares: Mapping[str, int]) -> Steps:
         queues.round_began_s = run.now_s
     queues.shares = shares
     queues.strategy = run.progress.issued_strategy = repr(strategy)
+    queues.max_momentum = 1.0
+    if _limits_momentum(run):
+        queues.max_momentum = local_momentum(strategy.steps_per_sync)
     membership.has_equal_optimizers = False
     announce_approximation(run, strategy, len(shares))
     version = membership.group.version
@@ -61,6 +69,13 @@ def open_queues(run: Run, shares: Mapping[str, int]) -> Steps:
     forget_transfers(run, membership.members)
     assign_kept_chunks(run)
     fill_queues(run)
+
+
+def _limits_momentum(run: Run) -> bool:
+    """Return whether `auto` replaces the momentum of the agents' optimizers with outer momentum."""
+    if run.planning.requested_strategy or sum(run.progress.queues.shares.values()) <= run.job.batch:
+        return False
+    return run.planning.decisions[-1].world.can_limit_momentum
 
 
 def train_timed_round(
@@ -140,7 +155,10 @@ def _round_strategy(run: Run, is_last: bool) -> str:
         run_steps = script_steps
         left_fraction = min(1 - run.fraction(), 1 - num_steps / run_steps)
     ramp = momentum_ramp(num_steps / run_steps, 0.0 if is_last else left_fraction)
-    outer = outer_step(batch / run.job.batch, min(fresh_steps, strategy.steps_per_sync), ramp)
+    fresh_steps = min(fresh_steps, strategy.steps_per_sync)
+    num_rounds = run_steps * run.job.batch / max(1, queues.num_trained)
+    gain = outer_gain(batch / run.job.batch, fresh_steps, num_rounds, _limits_momentum(run))
+    outer = outer_step(1 + (gain - 1) * ramp)
     return repr(chain(*strategy.transforms[:-1], outer))
 
 

@@ -58,6 +58,7 @@ class Queues:
         self.by_agent: dict[str, AgentQueue] = {}
         self.shares: Mapping[str, int] = {}  # the agents' batch sizes
         self.strategy = ""
+        self.max_momentum = 1.0  # of the agents' optimizers
         self.num_opened = 0
         self.is_closing = False  # while their last round is exchanged
         self.round_began_s = 0.0

@@ -96,20 +96,24 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
         isinstance(transform, Only) for transform in strategy.transforms
     )
     allows_timed = job.script is None
+    can_limit_momentum = False
     if known.parameters is not None and known.samples is not None and not selects_parameters:
         layout = approximate_layout(int(known.parameters))
         num_train = known.samples
     else:
         learner = build_learner(job)
         layout, num_train = learner.layout, learner.task.num_train
-        allows_timed &= not (learner.needs_closure or learner.ready().fixed_rounds)
+        ready = learner.ready()
+        allows_timed &= not (ready.needs_closure or ready.fixed_rounds)
+        can_limit_momentum = ready.can_limit_momentum
     check_batch(job.batch, num_train)
     chain = load.chain if load else measure_stages(job)
 
     def world_of(other: Cluster, on: Sequence[str] | None = None) -> World:
         world = other.for_job(job.name).world(job.batch, num_train, layout.size, load, on)
         world = with_run_length(world, job.until, job.has_patience)
-        return replace(world, chain=chain, use_all=job.agents.use_all, allows_timed=allows_timed)
+        world = replace(world, allows_timed=allows_timed, can_limit_momentum=can_limit_momentum)
+        return replace(world, chain=chain, use_all=job.agents.use_all)
 
     claim = cluster.tasks.get(job.name, PrioritizedJob())
     return JobRequest(

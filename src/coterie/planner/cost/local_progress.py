@@ -7,6 +7,7 @@ late, and a run of S steps on one machine, the *dilution* is
 
 and the group reaches one machine's loss in k times its epochs, where k = 1 + x · k^−0.75. These
 formulas were fitted to 42 runs of a CNN, an MLP and a LoRA fine-tuning, with an error of about 30%.
+If the optimizer's own momentum is limited, a delay of one step costs nothing.
 """
 
 from __future__ import annotations
@@ -19,9 +20,12 @@ from coterie.sync.outer_optimizers import Outer
 DILUTION_FACTOR, DELAY_WEIGHT, EXPONENT = 10.6, 8.0, 0.75
 GAP_FACTORS = 0.04, 0.11  # of the fine-tuning, and of the classifiers
 ASSUMED_EPOCHS = 10.0  # of a run that a metric may end
-MAX_OUTER_GAIN = 5.0
-STEPS_PER_GAIN = 3.0  # Training diverged with more momentum in short rounds.
-RISING_FRACTION, FALLING_FRACTION = 0.5, 0.2  # of the run, in which the momentum changes
+MAX_OUTER_GAIN = 8.0
+MIN_OUTER_LR = 0.85  # High momentum has diverged with an outer learning rate of 1.2.
+STEPS_PER_GAIN = 3.0  # An optimizer that keeps its momentum diverged with more in short rounds.
+ROUNDS_PER_GAIN = 6.0  # The momentum must take effect long before the run ends.
+MOMENTUM_LEFT = 0.01  # of the optimizer's own, after a round
+RISING_FRACTION, FALLING_FRACTION = 0.2, 0.1  # of the run, in which the momentum changes
 
 
 def planned_steps(
@@ -75,26 +79,50 @@ def loss_gap(efficiency: float) -> tuple[float, float]:
     return GAP_FACTORS[0] * log_dilution, GAP_FACTORS[1] * log_dilution
 
 
-def outer_step(num_batches: float, fresh_steps: float, ramp: float = 1.0) -> Outer:
-    """Return the outer step that makes up for the steps which larger batches save.
+def local_momentum(round_steps: float) -> float:
+    """Return the highest momentum of an optimizer that dies out within a round.
+
+    >>> local_momentum(4), local_momentum(64)
+    (0.32, 0.93)
+    """
+    return round(math.pow(MOMENTUM_LEFT, 1 / round_steps), 2)
+
+
+def outer_gain(
+    num_batches: float, fresh_steps: float, num_rounds: float, limits_momentum: bool
+) -> float:
+    """Return the factor of the mean update that makes up for the steps which larger batches save.
 
     Args:
         num_batches: The sum of the agents' batch sizes, divided by the job's.
         fresh_steps: The steps of a round after the previous result has arrived.
-        ramp: How much of that momentum to use, from 0 to 1.
+        num_rounds: The rounds of the whole run.
+        limits_momentum: Whether the agents' optimizers follow `local_momentum`.
 
-    >>> outer_step(4.0, 24), outer_step(4.0, 6), outer_step(1.0, 24)
-    (Outer(1.0, 0.75, nesterov=True), Outer(1.0, 0.5, nesterov=True), Outer(1.0))
+    >>> outer_gain(4.0, 6, 99, True), outer_gain(4.0, 6, 99, False), outer_gain(4.0, 6, 9, True)
+    (4.0, 2.0, 1.5)
     """
-    peak_gain = max(1.0, min(num_batches, fresh_steps / STEPS_PER_GAIN, MAX_OUTER_GAIN))
-    momentum = round(1 - 1 / (1 + (peak_gain - 1) * ramp), 2)
-    return Outer(1.0, momentum, nesterov=momentum > 0)
+    gain = min(num_batches, num_rounds / ROUNDS_PER_GAIN, MAX_OUTER_GAIN)
+    if not limits_momentum:
+        gain = min(gain, fresh_steps / STEPS_PER_GAIN)
+    return max(1.0, gain)
+
+
+def outer_step(gain: float) -> Outer:
+    """Return the outer step that multiplies a steady update by `gain`, and stays stable.
+
+    >>> outer_step(4.0), outer_step(1.0)
+    (Outer(0.85, 0.79, nesterov=True), Outer(1.0))
+    """
+    lr = round(max(MIN_OUTER_LR, 1 / gain), 2)
+    momentum = round(1 - lr / gain, 2)
+    return Outer(lr, momentum, nesterov=momentum > 0)
 
 
 def momentum_ramp(done_fraction: float, left_fraction: float) -> float:
     """Let the momentum rise slowly, since early updates overshoot, and fall again at the end.
 
-    >>> momentum_ramp(0.1, 0.9), momentum_ramp(0.6, 0.4), momentum_ramp(0.9, 0.1)
-    (0.2, 1.0, 0.5)
+    >>> momentum_ramp(0.1, 0.9), momentum_ramp(0.6, 0.4), momentum_ramp(0.95, 0.05)
+    (0.5, 1.0, 0.5)
     """
     return max(0.0, min(1.0, done_fraction / RISING_FRACTION, left_fraction / FALLING_FRACTION))

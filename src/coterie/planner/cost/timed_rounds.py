@@ -2,9 +2,10 @@
 
     samples_per_s = Σ bᵢ / (aᵢ + cᵢ · bᵢ)
     delay_s       = exchange_s + the wait for the end of the longest step
-    round_s       = max(num_steps · Σ bᵢ / samples_per_s, 3 · delay_s) + the exchange's CPU time
+    round_s       = max(num_steps · Σ bᵢ / samples_per_s, 3 · exchange_s + a step) + CPU time
 
 A slow link therefore costs no samples per second. It lengthens the rounds, which costs progress.
+The exchange's CPU time counts only if an agent also trains on its CPU.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from coterie.planner.cost.local_progress import (
     ASSUMED_EPOCHS,
     dilution,
     epochs_factor,
+    outer_gain,
     planned_steps,
 )
 from coterie.planner.cost.round_errors import round_kind, time_factor
@@ -54,6 +56,7 @@ class _Round(NamedTuple):
     delay_s: float
     num_effective_members: float
     dilution: float
+    lost_gain: float  # the factor by which outer momentum falls short of the larger batches
     num_in_run: float
 
 
@@ -106,7 +109,8 @@ def is_long_run(world: World) -> bool:
 
 def max_total_batch(world: World) -> float:
     """Return the largest sum of the agents' batch sizes that `auto` considers."""
-    return world.batch * _run_steps(world) / MIN_LOCAL_STEPS
+    min_steps = MIN_LOCAL_STEPS / 2 if world.can_limit_momentum else MIN_LOCAL_STEPS
+    return world.batch * _run_steps(world) / min_steps
 
 
 def _run_steps(world: World) -> float:
@@ -122,12 +126,22 @@ def _predict_round(profile: StrategyProfile, cohort: Cohort) -> _Round:
     transfer_s = mean_s(transfer_times_s(profile, cohort))
     transfer_s += NUM_TALLIES * cohort.link_speed.latency_s
     delay_s = cpu_s + transfer_s + cohort.step_s
-    compute_s = max(profile.steps_per_sync * step_s, MIN_ROUND_DELAYS * delay_s, MIN_ROUND_S)
+    shortest_s = MIN_ROUND_DELAYS * (cpu_s + transfer_s) + cohort.step_s
+    compute_s = max(profile.steps_per_sync * step_s, shortest_s, MIN_ROUND_S)
+    if world.has_only_gpus:
+        transfer_s += cpu_s - FIRST_SYNC_OVERHEAD_S
+        cpu_s = FIRST_SYNC_OVERHEAD_S
+    delay_steps = delay_s / step_s
+    if world.can_limit_momentum and profile.strategy.own_batch:
+        delay_steps = max(0.0, delay_steps - 1)
     num_samples = compute_s * samples_per_s
     run_steps = _run_steps(world)
     fractions = (speed / samples_per_s for speed in cohort.own_speeds_per_s)
     num_members = max(1.0, num_effective_members(fractions))
     num_batches = cohort.batch / world.batch
+    num_in_run = run_steps * world.batch / num_samples
+    fresh_steps = min(profile.steps_per_sync, (compute_s - transfer_s) / step_s)
+    gain = outer_gain(num_batches, fresh_steps, num_in_run, world.can_limit_momentum)
     return _Round(
         num_samples=num_samples,
         compute_s=compute_s,
@@ -135,10 +149,9 @@ def _predict_round(profile: StrategyProfile, cohort: Cohort) -> _Round:
         transfer_s=transfer_s,
         delay_s=delay_s,
         num_effective_members=num_members,
-        dilution=dilution(
-            num_members, num_batches, compute_s / step_s, delay_s / step_s, run_steps
-        ),
-        num_in_run=run_steps * world.batch / num_samples,
+        dilution=dilution(num_members, num_batches, compute_s / step_s, delay_steps, run_steps),
+        lost_gain=num_batches / gain if profile.strategy.own_batch else 1.0,
+        num_in_run=num_in_run,
     )
 
 
@@ -156,4 +169,5 @@ def _efficiency(profile: StrategyProfile, cohort: Cohort, one: _Round) -> float:
     divided = max(prior * math.exp(-uncertainty_of(prior)), 1 / divided_factor)
     pack = profile.strategy.pack
     compression = pack.efficiency() if pack else 1.0
-    return compression * divided * divided_factor / epochs_factor(one.dilution)
+    factor = max(epochs_factor(one.dilution), math.sqrt(one.lost_gain))
+    return compression * divided * divided_factor / factor

@@ -146,6 +146,7 @@ class TaskReady(WireMessage):
     # For each of several data sources, the tasks that share it and its number of samples.
     sources: tuple[tuple[tuple[str, ...], Count], ...] = ()
     rates_fall: bool = False  # learning rates decay, so later steps cannot undo an overshoot
+    can_limit_momentum: bool = False  # see `QueuedLease.max_momentum`
     schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # per epoch
     signature: Signature = Signature()  # stored for prediction, export and serving
     data: DataFingerprint | None = None  # set for a script's training data

@@ -33,6 +33,7 @@ class QueuedLease(WireMessage):
     epoch_loss: float | None = None  # this and the next two are as in `Block`
     epoch_scores: dict[str, float] = Field(default_factory=dict)
     anchor_epoch: int | None = None
+    max_momentum: float = 1.0  # limits Adam's first beta in these steps
 
 
 class KeepChunks(WireMessage):
