@@ -9,6 +9,7 @@ import functools
 import json
 import math
 import os
+import time
 from pathlib import Path
 
 import torch
@@ -19,6 +20,7 @@ from torch.utils.data import TensorDataset
 from benchmarks import ROOT
 from benchmarks.common import images, shakespeare
 from benchmarks.common.data import GSM8K, data_file
+from benchmarks.pace.device import FIXED_FRACTION
 
 WIDTH = 32
 NUM_BLOCKS = 2
@@ -105,6 +107,18 @@ def lora() -> nn.Module:
             if isinstance(child, nn.Linear):
                 setattr(parent, name, LoraLinear(child))
     return model
+
+
+def paced(model: str, step_s: float, batch: int) -> nn.Module:
+    """Return a model of this module that sleeps for as long as an accelerator would train."""
+
+    def sleep(module: nn.Module, inputs: tuple[Tensor]) -> None:
+        if module.training:
+            time.sleep(step_s * (FIXED_FRACTION + (1 - FIXED_FRACTION) * len(inputs[0]) / batch))
+
+    built: nn.Module = globals()[model]()
+    built.register_forward_pre_hook(sleep)
+    return built
 
 
 def _pretrained_file() -> Path:

@@ -7,13 +7,20 @@ minutes, and an exchange takes as long as that of a real shape on the given link
 loss of one host is repeated with more epochs, over which the learning rate decays. `to_loss_s` is
 then interpolated between the ends of the last two runs, and is missing if all runs miss the loss.
 Times exclude the final evaluation.
+
+The side `processes` times a whole command, whose agents sleep in each step and run on this machine.
+The side `torchft` runs its DiLoCo with whole batches, and computes the time from the same costs.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import math
+import subprocess
+import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,11 +35,13 @@ from benchmarks.pace import real_tasks
 from benchmarks.pace.device import FIXED_FRACTION
 from benchmarks.pace.shapes import SHAPES
 from coterie.config.cluster import Cluster, validate_cluster
-from coterie.config.job import Job, parse_job
+from coterie.config.job import parse_job
 from coterie.engines.simulation.plan_and_simulate import simulate
+from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import Event
 
 ONE_HOST_S = 1800.0
+SIDES = ("simulated", "processes", "torchft")
 TEXT_LOSS = "benchmarks.common.shakespeare:loss"
 
 
@@ -53,6 +62,10 @@ class Task:
     def steps_per_epoch(self) -> int:
         return math.ceil(len(getattr(real_tasks, self.data)("train")) / self.batch)
 
+    @property
+    def step_s(self) -> float:
+        return ONE_HOST_S / (self.epochs * self.steps_per_epoch)
+
 
 TASKS = {
     "cnn": Task("cnn", "clothes", "resnet", 32, "SGD", {"lr": 0.02, "momentum": 0.9}, epochs=16),
@@ -61,48 +74,46 @@ TASKS = {
 }
 
 
-def make_job(task: Task, epochs: int, seed: int, strategy: str) -> Job:
-    def call(name: str, **arguments: Any) -> dict[str, Any]:
-        return {"call": f"{real_tasks.__name__}:{name}", "with": arguments}
+def call(name: str, **arguments: Any) -> dict[str, Any]:
+    return {"call": f"{real_tasks.__name__}:{name}", "with": arguments}
 
+
+def make_job(task: Task, epochs: int, seed: int, strategy: str) -> dict[str, Any]:
     data = {part: call(task.data, part=part) for part in ("train", "test")}
     scheduler = call("warmup_cosine", num_steps=epochs * task.steps_per_epoch)
-    return parse_job(
-        {
-            "name": "same-loss",
-            "root": str(ROOT),
-            "task": {"kind": "supervised", "model": call(task.model), "loss": task.loss, **data},
-            "optimizer": {"call": f"torch.optim:{task.optimizer}", "with": task.options},
-            "scheduler": {**scheduler, "every": "step"},
-            "batch": task.batch,
-            "seed": seed,
-            "strategy": strategy,
-            "until": {"epochs": epochs},
-            "score_every": epochs,
-        }
-    )
+    return {
+        "name": "same-loss",
+        "root": str(ROOT),
+        "task": {"kind": "supervised", "model": call(task.model), "loss": task.loss, **data},
+        "optimizer": {"call": f"torch.optim:{task.optimizer}", "with": task.options},
+        "scheduler": {**scheduler, "every": "step"},
+        "batch": task.batch,
+        "seed": seed,
+        "strategy": strategy,
+        "until": {"epochs": epochs},
+        "score_every": epochs,
+    }
 
 
 def make_cluster(task: Task, hosts: int, mbit: float) -> Cluster:
     shape = SHAPES[task.shape]
-    step_s = ONE_HOST_S / (task.epochs * task.steps_per_epoch)
     model = getattr(real_tasks, task.model)()
     num_parameters = sum(each.numel() for each in model.parameters() if each.requires_grad)
     link = {"mbit_per_s": mbit * num_parameters / sum(shape.tensors)}
     machine = {
         "name": "host",
         "count": hosts,
-        "overhead_ms": 1000 * step_s * FIXED_FRACTION,
-        "per_sample_ms": 1000 * step_s * (1 - FIXED_FRACTION) / task.batch,
+        "overhead_ms": 1000 * task.step_s * FIXED_FRACTION,
+        "per_sample_ms": 1000 * task.step_s * (1 - FIXED_FRACTION) / task.batch,
     }
     return validate_cluster({"machines": [machine], "links": {"default": link}}, "the benchmark")
 
 
-def train(job: Job, cluster: Cluster) -> Row:
+def train(job: dict[str, Any], cluster: Cluster) -> Row:
     """Simulate a job, and return its final loss, its duration and its curve of (seconds, loss)."""
     events: list[Event] = []
     with tempfile.TemporaryDirectory() as runs:
-        exit_code, summary = simulate(job, cluster, Path(runs), events.append)
+        exit_code, summary = simulate(parse_job(job), cluster, Path(runs), events.append)
     if exit_code:
         raise SystemExit(summary.get("error") or "The simulation was stopped. Run it again.")
     scores = select(events, kind="scores")
@@ -110,6 +121,44 @@ def train(job: Job, cluster: Cluster) -> Row:
     run_s, loss = curve[-1]
     progress(f"{summary['strategy']} reached a loss of {loss:.4f} after {run_s:.0f} s.")
     return {"loss": loss, "run_s": run_s, "chosen": summary["strategy"], "curve": curve}
+
+
+def train_in_processes(task: Task, job: dict[str, Any], hosts: int) -> Row:
+    """Run `coterie train` with an agent for each host, and return what `train` returns."""
+    job["task"]["model"] = call("paced", model=task.model, step_s=task.step_s, batch=task.batch)
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "job.yaml").write_text(json.dumps(job))
+        command = [sys.executable, "-m", "coterie.cli", "train", "job.yaml", f"--agents={hosts}"]
+        began_s = time.monotonic()
+        subprocess.run([*command, "--runs=."], cwd=folder, stdout=sys.stderr, check=True)
+        run_s = time.monotonic() - began_s
+        events = StoredEvents(next(Path(folder).glob("*/events.jsonl")), frozenset())
+        summary = select(events, kind="summary")[-1]
+    loss = summary["metrics"]["test_loss"]
+    return {"loss": loss, "run_s": run_s, "chosen": summary["strategy"], "curve": [(run_s, loss)]}
+
+
+def train_with_torchft(args: argparse.Namespace, alone: Row, epochs: int, hosts: int) -> Row:
+    """Train whole rounds of torchft's DiLoCo, and return what `train` returns."""
+    task = TASKS[alone["task"]]
+    num_rounds = math.ceil(epochs * task.steps_per_epoch / hosts / args.sync_every)
+    num_steps = num_rounds * args.sync_every
+    launch = ["-m", "torch.distributed.run", f"--nproc-per-node={hosts}", "--master-port=29531"]
+    rank = [
+        "benchmarks.pace.torchft_rank",
+        alone["task"],
+        num_steps,
+        args.sync_every,
+        alone["seed"],
+    ]
+    # Its lighthouse listens on all interfaces, so it gets a network of its own.
+    isolated = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    command = [*isolated, args.peers_python, *launch, "-m", *map(str, rank)]
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+    loss = float(output.rpartition("loss=")[2].split()[0])
+    sent_mbit = 2 * (1 - 1 / hosts) * 32e-6 * sum(SHAPES[task.shape].tensors)
+    run_s = num_steps * task.step_s + num_rounds * sent_mbit / args.mbit
+    return {"loss": loss, "run_s": run_s, "chosen": "DiLoCo", "curve": [(run_s, loss)]}
 
 
 def compare(args: argparse.Namespace, alone: Row, hosts: int) -> Row:
@@ -120,7 +169,13 @@ def compare(args: argparse.Namespace, alone: Row, hosts: int) -> Row:
     to_loss_s = None
     for factor in (1, *sorted(args.epoch_factors)):
         epochs = math.ceil(factor * task.epochs)
-        runs.append(train(make_job(task, epochs, alone["seed"], args.strategy), cluster))
+        job = make_job(task, epochs, alone["seed"], args.strategy)
+        if args.side == "torchft":
+            runs.append(train_with_torchft(args, alone, epochs, hosts))
+        elif args.side == "processes":
+            runs.append(train_in_processes(task, job, hosts))
+        else:
+            runs.append(train(job, cluster))
         if runs[-1]["loss"] <= alone["loss"]:
             line = [run["curve"][-1] for run in runs] if len(runs) > 1 else runs[0]["curve"]
             to_loss_s = crossing([line[0], *line], alone["loss"])
@@ -143,11 +198,12 @@ def measure(args: argparse.Namespace, measured: list[Row], name: str, seed: int)
     if alone is None:
         progress(f"Training {name} with seed {seed} on one host.")
         job = make_job(task, task.epochs, seed, "auto")
-        alone = {**key, "strategy": None, "mbit": None}
+        alone = {**key, "side": "simulated", "strategy": None, "mbit": None}
         alone |= train(job, make_cluster(task, 1, args.mbit))
         yield alone
     for hosts in args.hosts:
-        key |= {"hosts": hosts, "strategy": args.strategy, "mbit": args.mbit}
+        strategy = f"diloco({args.sync_every})" if args.side == "torchft" else args.strategy
+        key |= {"hosts": hosts, "side": args.side, "strategy": strategy, "mbit": args.mbit}
         if hosts > 1 and not select(measured, **key):
             progress(f"Training {name} with seed {seed} on {hosts} hosts.")
             yield {**key, **compare(args, alone, hosts)}
@@ -159,6 +215,9 @@ def main() -> None:
     parser.add_argument("--hosts", nargs="+", type=int, default=[1, 4, 8])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--strategy", default="auto", help="the strategy of several hosts")
+    parser.add_argument("--side", choices=SIDES, default=SIDES[0], help="what runs several hosts")
+    parser.add_argument("--sync-every", type=int, default=25, help="the local steps of torchft")
+    parser.add_argument("--peers-python", default=sys.executable, help="a Python with torchft")
     parser.add_argument("--mbit", type=float, default=1000.0, help="the link of the real shapes")
     parser.add_argument(
         "--epoch-factors",
@@ -169,13 +228,14 @@ def main() -> None:
     )
     args = parser.parse_args()
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
     results = Results(args, [])
     for name in () if args.show else args.tasks:
         for seed in args.seeds:
             results.add(measure(args, results.measured, name, seed))
     columns = ("loss", "gap_percent", "run_s", "throughput_gain", "to_loss_s", "speedup", "chosen")
     title = "Time to the held-out loss of one host"
-    print_table(title, results.measured, "task hosts strategy mbit", columns)
+    print_table(title, results.measured, "task hosts side strategy mbit", columns)
 
 
 if __name__ == "__main__":

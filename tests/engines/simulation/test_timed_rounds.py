@@ -284,7 +284,7 @@ def test_auto_raises_its_outer_momentum_and_ends_with_a_plain_average(monkeypatc
     result = simulate(timed_job(strategy="auto", until={"epochs": 8}), counting(), gpus)
     assert result.summary["shares"] == {"a": BATCH, "b": BATCH}
     momenta = [parse(event["strategy"]).momentum for event in of_kind(result, "block")]
-    assert momenta[-1] == 0 < momenta[0] < 0.2 < max(momenta) <= 0.5
+    assert momenta[-1] == 0 < momenta[0] < 0.4 < max(momenta) <= 0.6
     assert len({each.digest() for each in final_workers(result)}) == 1
     assert "held-out loss" in of_kind(result, "note")[0]["text"]
 
@@ -517,3 +517,21 @@ def test_large_integers_in_buffers_stay_exact():
     result = simulate(timed_job(until={"epochs": 1}), setup, world())
     saved = Snapshot.from_files(result.checkpoints[-1].files, "a").weights
     assert saved["hashes"].tolist() == hashes
+
+
+@pytest.mark.parametrize("strategy", ["auto", "chain(Timed(3, batch=12), Reduce(), Outer(1.0))"])
+def test_only_auto_lowers_the_momentum_of_adam_and_only_during_its_steps(strategy, monkeypatch):
+    monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
+    used, seen = [], []
+
+    def adam(parameters):
+        optimizer = torch.optim.AdamW(parameters, betas=(0.8, 0.99))
+        optimizer.register_step_post_hook(lambda o, *_: used.append(o.param_groups[0]["betas"]))
+        parameters[0].register_hook(lambda _: seen.append(optimizer.param_groups[0]["betas"]))
+        return optimizer
+
+    gpus = replace(world("ab", 0.02), devices=tuple(Device(name, 0.5, 0.001) for name in "ab"))
+    result = simulate(timed_job(strategy=strategy), replace(counting(), optimizer=adam), gpus)
+    assert set(used[-100:]) == {(0.22 if strategy == "auto" else 0.8, 0.99)}
+    seen += [each.learner.optimizer.param_groups[0]["betas"] for each in final_workers(result)]
+    assert set(seen) == {(0.8, 0.99)}

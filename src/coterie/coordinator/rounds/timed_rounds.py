@@ -151,10 +151,12 @@ def _round_strategy(run: Run, is_last: bool) -> str:
     num_steps = run.progress.ledger.num_steps + queues.num_trained / run.job.batch
     run_steps = run.planning.decisions[-1].world.num_steps
     left_fraction = min(1 - run.fraction(), num_unleased(run) / run.job.batch / run_steps)
-    if script_steps := known_script_steps(run):  # Its leases end at the next barrier.
+    if script_steps := known_script_steps(run):  # It keeps the momentum across its barriers.
         run_steps = script_steps
         left_fraction = min(1 - run.fraction(), 1 - num_steps / run_steps)
-    ramp = momentum_ramp(num_steps / run_steps, 0.0 if is_last else left_fraction)
+    elif is_last:
+        left_fraction = 0.0
+    ramp = momentum_ramp(num_steps / run_steps, left_fraction)
     fresh_steps = min(fresh_steps, strategy.steps_per_sync)
     num_rounds = run_steps * run.job.batch / max(1, queues.num_trained)
     gain = outer_gain(batch / run.job.batch, fresh_steps, num_rounds, _limits_momentum(run))
