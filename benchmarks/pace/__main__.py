@@ -16,12 +16,15 @@ import signal
 import subprocess
 import sys
 from dataclasses import asdict, replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 
+import coterie
 from benchmarks import ROOT
 from benchmarks.common.report import Results, Row, make_parser, progress, select
-from benchmarks.pace.runs import RunFailed, Setup, measure
+from benchmarks.pace.forked_hosts import ForkedJoiners, prepare_forks
+from benchmarks.pace.runs import Cluster, RunFailed, Setup, measure
 from benchmarks.pace.shapes import SHAPES, SIDES, Cell
 from benchmarks.pace.tables import GOALS, goal_cells, label, print_tables
 
@@ -68,9 +71,12 @@ def parse_arguments() -> argparse.Namespace:
     add("--cells", nargs="+", type=parse_cells, metavar="CELL")
     add("--samples", type=int, help="in the training set; the default depends on the shape")
     add("--speeds", type=float, nargs="+", default=[1.0], help="of the accelerators in turn")
-    add("--shrink", type=int, default=1, help="divide the parameters and the links' rate by this")
+    add("--shrink", type=int, default=1, help="divide parameters, pixels and link rates by this")
     add("--round-trip-ms", type=float, default=0.0, help="between two hosts")
+    add("--fork", action="store_true", help="let joining hosts sleep instead of importing")
     args = parser.parse_args()
+    if args.fork and (args.round_trip_ms or not Path(coterie.__file__).is_relative_to(args.source)):
+        parser.error("--fork supports neither latency nor another checkout. Leave it out.")
     if "memory" in args.rows and args.images < (least := 10 * SHAPES["photos"].batch):
         parser.error(f"A tenth of the images must fill a batch. Pass --images {least} or more.")
     return args
@@ -99,6 +105,8 @@ def describe_source(source: Path) -> str:
 def main() -> None:
     args = parse_arguments()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # This also removes the hosts.
+    import_s = prepare_forks() if args.fork else None
+    kind = Cluster if import_s is None else partial(ForkedJoiners, import_s=import_s)
     results = Results(args, [])
     source = describe_source(args.source)
     paths = args.source.resolve(), args.store.resolve(), args.libraries_python.absolute()
@@ -108,13 +116,13 @@ def main() -> None:
         for role, cell in chosen_cells(args)[:: (-1) ** seed]:
             settings = (*cell.settings, *args.set) if cell.is_coterie else ()
             cell = replace(cell, seed=seed, settings=settings)
-            row: Row = {"role": role, "source": source, **asdict(cell)}
+            row: Row = {"role": role, "source": source, "import_s": import_s, **asdict(cell)}
             earlier = select(results.measured, role=role, source=source, seed=seed)
             if any("shares" in each and label(each) == label(row) for each in earlier):
                 continue
             progress(f"{label(row)}, turn {seed}")
             try:
-                row = {**row, **measure(cell, setup)}
+                row = {**row, **measure(cell, setup, kind)}
             except (RunFailed, ValueError) as error:  # The other runs are still of use.
                 progress(str(error))
                 has_failed = True

@@ -10,6 +10,7 @@ import os
 import runpy
 import signal
 import sys
+import time
 from typing import Any
 
 from benchmarks.pace.runs import WORKLOADS, Cluster
@@ -17,28 +18,36 @@ from coterie.machine.processes import fork_safety
 from tests.support import warm_start
 
 
-def prepare_forks() -> None:
-    """Import the libraries, after a restart that makes room for the copies' command lines."""
+def prepare_forks() -> float:
+    """Import the libraries, and return the seconds that this has taken.
+
+    The process first restarts itself, to make room for the copies' command lines.
+    """
     padding = "-Xpadding=" + " " * warm_start.COMMAND_LINE_BYTES
     if padding not in sys.orig_argv:
         os.execv(sys.executable, [sys.executable, padding, *sys.orig_argv[1:]])
     os.environ["OMP_WAIT_POLICY"] = "PASSIVE"  # as the command chooses on a busy machine
     os.environ["OMP_NUM_THREADS"] = "1"
+    began_s = time.monotonic() - time.process_time()  # Some modules are imported already.
     for name in (*warm_start.PRELOADED, WORKLOADS):
         if name.startswith(("coterie", "torch", WORKLOADS)):
             importlib.import_module(name)
     gc.freeze()
     fork_safety.stop_thread_pools()
+    return time.monotonic() - began_s
 
 
 class _Command(multiprocessing.context.ForkProcess):
+    def poll(self) -> int | None:
+        return self.exitcode
+
     def wait(self) -> int | None:
         self.join()
         return self.exitcode
 
 
 class ForkedCluster(Cluster):
-    """Its programs are outside the testbed's control groups, so end them with `signal_programs`."""
+    """All hosts start at once, without the time of their imports."""
 
     def start(self, name: str, *words: str, **variables: str) -> Any:
         command = _Command(target=self._run, args=(name, words, variables))
@@ -46,6 +55,7 @@ class ForkedCluster(Cluster):
         return command
 
     def _run(self, name: str, words: tuple[str, ...], variables: dict[str, str]) -> None:
+        self.bed.move_in(name)
         network = self.bed.links.enter(name)[1].removeprefix("--net=")
         holder = self._machines[name].enter()[1].removeprefix("--target=")
         for path in (network, f"/proc/{holder}/ns/uts", f"/proc/{holder}/ns/mnt"):
@@ -64,3 +74,20 @@ class ForkedCluster(Cluster):
         sys.orig_argv = [sys.executable, *words]
         sys.argv = list(words[1:])
         runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+
+
+class ForkedJoiners(ForkedCluster):
+    """The first host really imports the libraries, and the others sleep for the time of that."""
+
+    def __init__(self, *arguments: Any, import_s: float) -> None:
+        super().__init__(*arguments)
+        self._import_s = import_s
+
+    def start(self, name: str, *words: str, **variables: str) -> Any:
+        if name == self._cell.names[0]:
+            return Cluster.start(self, name, *words, **variables)
+        return super().start(name, *words, **variables)
+
+    def _run(self, name: str, words: tuple[str, ...], variables: dict[str, str]) -> None:
+        time.sleep(self._import_s)
+        super()._run(name, words, variables)

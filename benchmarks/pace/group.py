@@ -108,8 +108,6 @@ def live_run(cell: Cell, args: argparse.Namespace) -> Iterator[LiveRun]:
     with ExitStack() as stack:
         folder = stack.enter_context(runs.run_folder(cell, setup))
         hosts = stack.enter_context(runs.cluster(cell, setup, folder, ForkedCluster))
-        for name in reversed(cell.names):
-            stack.callback(hosts.signal_programs, name, signal.SIGKILL)
         runs.install(hosts, cell, runs.data_folder(cell, setup))
         yield LiveRun(hosts, cell, args.timeout_s)
 
@@ -193,7 +191,12 @@ def measure_coordinator(args: argparse.Namespace, seed: int) -> Iterator[Row]:
             time.sleep(seconds)
             cpu_s = sum(process.cpu_times()[:2])
             cores = (cpu_s - before_s) / (time.time() - since_s)
-            yield {"case": case, "cores": cores, "rounds": len(run.events("committed"))}
+            yield {
+                "case": case,
+                "cores": cores,
+                "rounds": len(run.events("committed")),
+                "suspected": len(run.events("agent", state="suspected")),
+            }
             since_s = time.time()
             before_s = cpu_s
 
@@ -207,7 +210,7 @@ def main() -> None:
     add("row", choices=ROWS)
     add("--runs", type=int, help="by default 20 starts, and one run of the other rows")
     add("--shape", choices=("lora", "resnet"), default="lora")
-    add("--shrink", type=int, default=8, help="divide the parameters and the links' rate by this")
+    add("--shrink", type=int, default=8, help="divide parameters, pixels and link rates by this")
     add("--seconds", type=float, default=30.0, help="of training in the row `coordinator`")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a key of Coterie's job")
     add("--timeout-s", type=float, default=90.0, help="of each wait")

@@ -112,7 +112,7 @@ class Batches:
 
 def loader(shape: Shape, part: str, rank: int) -> Iterable[Any]:
     if shape.data == "photos":
-        data = Photos(Path("data", part), shape.side_pixels)
+        data = Photos(Path("data", part), this_cell().side_pixels)
     else:
         data = read_texts(part) if shape.data == "texts" else workloads.dataset(part)
     batches = Batches(len(data), shape.batch, rank)

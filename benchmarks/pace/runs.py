@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import re
 import shutil
@@ -11,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -69,7 +70,7 @@ def task(cell: Cell) -> dict[str, Any]:
     shape = SHAPES[cell.shape]
     if shape.data == "photos":
         keys = {"kind": "images", "train": "data/train", "test": "data/test", "classes": CLASSES}
-        return keys | {"model": f"{WORKLOADS}:photo_model", "size": [shape.side_pixels] * 2}
+        return keys | {"model": f"{WORKLOADS}:photo_model", "size": [cell.side_pixels] * 2}
     if shape.data == "texts":
         keys = {"kind": "table", "train": "data/train.csv", "test": "data/test.csv"}
         keys |= {"label": "label", "classes": CLASSES, "pretrained": "./encoder"}
@@ -155,7 +156,7 @@ class Cluster:
 
 @contextmanager
 def cluster(
-    cell: Cell, setup: Setup, folder: Path, kind: type[Cluster] = Cluster
+    cell: Cell, setup: Setup, folder: Path, kind: Callable[..., Cluster] = Cluster
 ) -> Iterator[Cluster]:
     """Use the isolated testbed only for latency, because its switch costs much CPU time."""
     if why := why_not_isolated():
@@ -170,7 +171,13 @@ def cluster(
         for name in () if delay_s else cell.names:
             machines[name] = Machine(bed.name, name)
             after.callback(machines[name].await_end)
-        yield kind(bed, machines, cell, setup, folder)
+        try:
+            yield kind(bed, machines, cell, setup, folder)
+        finally:  # Forked commands hold the pipes whose closing would remove the testbed.
+            for command in multiprocessing.active_children():
+                command.kill()
+            for machine in machines.values():
+                machine.signal_programs(signal.SIGKILL)
 
 
 def install(hosts: Cluster, cell: Cell, source: Path) -> None:
@@ -254,7 +261,7 @@ def watch(hosts: Cluster, commands: Sequence[subprocess.Popen[str]], timeout_s: 
                 raise RunFailed(_last_output(hosts, name))
         if time.monotonic() > deadline_s:
             raise RunFailed(f"The run took over {timeout_s:g} s. Raise --timeout-s.")
-        if time.monotonic() > sampled_s + MEMORY_EVERY_S:
+        if time.monotonic() > sampled_s + MEMORY_EVERY_S * len(commands):
             peak_bytes = max(peak_bytes, private_bytes(commands[0].pid))
             sampled_s = time.monotonic()
         time.sleep(POLL_S)
@@ -270,10 +277,10 @@ def read_lines(*paths: Path) -> list[Row]:
     return [json.loads(line) for text in texts for line in text.split("\n")[:-1]]
 
 
-def _run(cell: Cell, setup: Setup, folder: Path) -> Row:
+def _run(cell: Cell, setup: Setup, folder: Path, kind: Callable[..., Cluster]) -> Row:
     source = data_folder(cell, setup)
     files_bytes = sum(len(path.read_bytes()) for path in source.glob("train/*/*.jpg"))
-    with cluster(cell, setup, folder) as hosts:
+    with cluster(cell, setup, folder, kind) as hosts:
         install(hosts, cell, source)
         began_s = time.time()
         commands = (start_coterie if cell.is_coterie else start_plain)(hosts, cell)
@@ -294,10 +301,10 @@ def _run(cell: Cell, setup: Setup, folder: Path) -> Row:
     }
 
 
-def measure(cell: Cell, setup: Setup) -> Row:
+def measure(cell: Cell, setup: Setup, kind: Callable[..., Cluster] = Cluster) -> Row:
     """Run a cell with empty caches. Its files were just read, so they are in the page cache."""
     with run_folder(cell, setup) as folder:
-        return _run(cell, setup, folder)
+        return _run(cell, setup, folder, kind)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import dataclass
 
 CLASSES = tuple(f"class{number}" for number in range(10))
@@ -78,7 +79,7 @@ class Cell:
     has_emulated_gpu: bool = False
     is_prepared: bool = False  # whether hosts with the photos have decoded them in an earlier run
     seed: int = 0
-    shrink: int = 1  # divides the parameters and the links' rate, so an exchange needs less CPU
+    shrink: int = 1  # divides parameters, pixels and link rates, so that transfers need less CPU
 
     @classmethod
     def from_json(cls, text: str) -> Cell:
@@ -88,6 +89,11 @@ class Cell:
     @property
     def names(self) -> list[str]:
         return [f"host{number}" for number in range(self.hosts)]
+
+    @property
+    def side_pixels(self) -> int:
+        shape = SHAPES[self.shape]
+        return math.ceil(shape.side_pixels / (1 if shape.is_real else math.sqrt(self.shrink)))
 
     @property
     def is_coterie(self) -> bool:

@@ -123,6 +123,8 @@ def label(row: Row) -> str:
         parts.append(f"slowed {row['slowdown']:g} times")
     if row.get("shrink", 1) != 1:
         parts.append(f"shrunk {row['shrink']} times")
+    if row.get("import_s"):
+        parts.append("forked")
     return ", ".join([*parts, *row["settings"]])
 
 

@@ -100,7 +100,8 @@ class Paced(nn.Module):
         step_s = device.step_s(self.shape.step_s, size / self.shape.batch)
         is_training = self.training and torch.is_grad_enabled()
         if self.copies_inputs:
-            this_device().enqueue("input", inputs.nbytes / device.COPY_BYTES_PER_S)
+            num_bytes = inputs.nbytes * _pixel_ratio() if inputs.ndim == 4 else inputs.nbytes
+            this_device().enqueue("input", num_bytes / device.COPY_BYTES_PER_S)
         kind = "forward" if is_training else "evaluation"
         start_s, stop_s = this_device().enqueue(kind, step_s / 3, **counts)
         logits_BK = self.network(inputs) if self.network else self._fake_logits(inputs, is_training)
@@ -131,11 +132,17 @@ def _small_network() -> nn.Module:
     )
 
 
+def _pixel_ratio() -> float:
+    """Return how many pixels the device is charged for each pixel of a shrunk image."""
+    return (SHAPES[this_cell().shape].side_pixels / this_cell().side_pixels) ** 2
+
+
 def price_images(pixels_BCHW: Tensor, augments: bool, compute: Callable[[], Tensor]) -> Tensor:
     """Charge the device for copying, normalising and augmenting a batch of bytes."""
     moved_bytes = pixels_BCHW.numel() * (device.NORMALIZE_BYTES + augments * device.AUGMENT_BYTES)
+    kernels_s = moved_bytes / device.MEMORY_BYTES_PER_S
     copy_s = pixels_BCHW.nbytes / device.COPY_BYTES_PER_S
-    this_device().enqueue("input", copy_s + moved_bytes / device.MEMORY_BYTES_PER_S)
+    this_device().enqueue("input", _pixel_ratio() * (copy_s + kernels_s))
     if SHAPES[this_cell().shape].is_real:
         return compute()
     return (pixels_BCHW[:, :1, :1, :1] / 255).expand(pixels_BCHW.shape)
@@ -228,13 +235,15 @@ class _Pixels:
 
     def __init__(self, num: int, random: torch.Generator) -> None:
         self._num = num
-        self._bytes = torch.randint(256, (num + 3 * 224**2,), generator=random, dtype=torch.uint8)
+        self._shape = 3, this_cell().side_pixels, this_cell().side_pixels
+        self._size = math.prod(self._shape)
+        self._bytes = torch.randint(256, (num + self._size,), generator=random, dtype=torch.uint8)
 
     def __len__(self) -> int:
         return self._num
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        return self._bytes[index : index + 3 * 224**2].view(3, 224, 224), index % len(CLASSES)
+        return self._bytes[index : index + self._size].view(self._shape), index % len(CLASSES)
 
 
 def dataset(part: str) -> Any:

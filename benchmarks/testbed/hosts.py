@@ -36,7 +36,7 @@ from benchmarks.testbed.links import (
     subnet,
     why_unshaped,
 )
-from benchmarks.testbed.shares import Share, group_parents, make_shares
+from benchmarks.testbed.shares import GroupShare, Share, group_parents, make_shares
 from coterie.machine.limits.throttle import can_throttle
 
 Target = int | IO[Any] | None
@@ -144,6 +144,11 @@ class Bed:
         self._shares[host].started(program.pid)
         self._running.append(program)
         return program
+
+    def move_in(self, host: str) -> None:
+        """Move this process into a host's control group, if the host has one."""
+        if isinstance(share := self._shares[host], GroupShare):
+            share.move_in()
 
     def change(self, host: str, *, mbit: float | None = None, cores: float | None = None) -> None:
         """Change a host's link rate or cores, including for running programs."""

@@ -7,6 +7,7 @@ them, a program gets its fraction in COTERIE_DUTY, and must pause itself with a 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -81,6 +82,10 @@ class GroupShare:
 
     def started(self, pid: int) -> None:
         """Do nothing, because the group tracks its processes."""
+
+    def move_in(self) -> None:
+        for group in (self.group, self._account):
+            (group / "cgroup.procs").write_text(str(os.getpid()))
 
     def change(self, cores: float | None) -> None:
         # An existing group of this name gets the new limit.
