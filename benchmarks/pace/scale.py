@@ -33,8 +33,8 @@ BATCH = 8
 STEPS_PER_HOST = 40  # in an epoch, whose whole order each simulated host stores
 COUNTS = ("calls", "messages", "message_bytes", "group_bytes", "log_bytes")
 LEGEND = """
-`group_bytes` are those of the announcements of a group, which give each host the addresses of all
-others. `message_bytes` are those of all other messages."""
+`group_bytes` are those of the announcements of a group. A host's first one has the addresses of all
+others, and later ones have only the changes. `message_bytes` are those of all other messages."""
 
 
 class MeteredRun(ClusterSimulation):

@@ -15,4 +15,6 @@ def test_no_phase_grows_with_the_square_of_the_hosts():
         for phase in few
         for count in ("calls", "messages", "message_bytes", "log_bytes")
     }
+    for phase in ("recovery", "return"):
+        growth[phase, "group_bytes"] = many[phase]["group_bytes"] / few[phase]["group_bytes"]
     assert not {key: factor for key, factor in growth.items() if factor > 3 * 1.2}

@@ -107,6 +107,20 @@ def test_the_others_keep_their_queues_when_an_agent_leaves():
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
+@pytest.mark.parametrize(("silence_s", "num_suspected"), [(4.0, 0), (9.0, 1)])
+def test_a_silent_agent_keeps_its_work_for_a_while_if_the_others_train(silence_s, num_suspected):
+    made = simulation([Fault("b", 3.0, silence_s, "stop")], names="ab")
+    result = made.run(limit_s=60)
+    assert made.coordinator.run.membership.num_suspected == num_suspected
+    assert_weights_match_the_log(result.events, final_workers(result))
+
+
+def test_only_the_first_agents_repeat_timed_reports_when_they_reconnect(monkeypatch):
+    monkeypatch.setattr(messages, "NUM_FULL_HISTORIES", 2)
+    workers = simulation().run(limit_s=5).workers
+    assert [name for name in "abcd" if workers[name].reconnect_message().reports] == ["a", "b"]
+
+
 def test_a_round_counts_if_all_agents_that_list_its_samples_are_lost():
     made = simulation(names="abcde")
     send = made._send_to_coordinator
@@ -126,6 +140,7 @@ def test_a_round_counts_if_all_agents_that_list_its_samples_are_lost():
 @pytest.mark.parametrize("seed", range(12))
 def test_brief_reports_and_batched_messages_lose_no_sample(monkeypatch, seed):
     monkeypatch.setattr(messages, "NUM_FULL_REPORTS", 1)
+    monkeypatch.setattr(messages, "NUM_FULL_HISTORIES", 1)
     monkeypatch.setattr(GroupMembership, "is_large", bool(seed % 2))
     rng = random.Random(seed)
     faults = [Fault("", rng.uniform(3, 10), 0.4, "coordinator")]

@@ -32,10 +32,12 @@ from coterie.transport.control.channel import (
     check_join_key,
 )
 from coterie.transport.control.encoding import MAX_FRAME_BYTES, BadMessage, encode
+from coterie.transport.control.group_changes import as_change
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import (
     Goodbye,
     Heartbeat,
+    Membership,
     RunFailed,
     SharedValue,
     StateChunk,
@@ -119,6 +121,18 @@ def receive(wakeup: socket.socket) -> Receive:
         return received_messages
 
     return messages
+
+
+def test_a_change_counts_only_after_the_group_that_it_builds_on(server, dial, receive):
+    first, second, lost, last = (
+        Membership(version=version, members=names, contacts=names[::-1], agreeing=names[:2])
+        for version, names in enumerate(map(tuple, ("abcd", "dabe", "dab", "da")), start=1)
+    )
+    client = dial(server.endpoint)
+    ((identity, _),) = receive(server, 1, Heartbeat)
+    for message in (first, as_change(second, first), as_change(last, lost), WhoAreYou(), last):
+        server.send(identity, message)
+    assert [client.inbox.get(DEADLINE_S) for _ in range(4)] == [first, second, WhoAreYou(), last]
 
 
 def numbered(num: int) -> list[RunFailed]:

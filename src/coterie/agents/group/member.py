@@ -56,6 +56,7 @@ from coterie.transport.control.messages import (
     Reconnected,
     RoundReport,
     StateChunk,
+    reports_to_repeat,
 )
 from coterie.types import Layout, StepContext
 
@@ -455,7 +456,7 @@ class GroupMember:
             ready=self.learner.ready(),
             group_version=self.membership.version,
             round=self.committed_round,
-            reports=(*self.sent_reports, *([unsent] if unsent else [])),
+            reports=reports_to_repeat(self.name, (*self.sent_reports, *filter(None, [unsent]))),
         )
 
     def cancel_round(self) -> None:

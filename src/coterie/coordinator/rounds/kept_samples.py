@@ -246,7 +246,9 @@ def positions_for(
         if is_arriving or queues.by_agent[name].num_waiting > queues.shares[name]:
             return first, ()
 
-    keepers = list(filter(is_keeper, queues.by_agent))
+    # An epoch has a fixed number of chunks, which bounds this search for any number of agents.
+    owners = (agent for agent, chunks in ledger.kept_chunks.items() if chunks)
+    keepers = [agent for agent in owners if agent in queues.by_agent and is_keeper(agent)]
     kept = {keeper: positions_of(ledger.kept_chunks[keeper], first) for keeper in keepers}
     positions = subtract_spans(unleased[first], [s for spans in kept.values() for s in spans])
     keepers.sort(key=lambda n: -count_positions(kept[n]) / queues.by_agent[n].samples_per_s)

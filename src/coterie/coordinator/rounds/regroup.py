@@ -36,6 +36,7 @@ from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, TrainingError
 from coterie.runs.log import events
 from coterie.transport.control import messages
+from coterie.transport.control.group_changes import as_change
 from coterie.transport.control.messages import SERVER
 
 SERVER_TIMEOUT_S = 60.0  # limit for a replacement server to start
@@ -59,7 +60,9 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
         run.progress.late_members |= set(present) - set(membership.group.members)
     warn_of_nccl(run, [membership.members[name].hello for name in present])
     membership.checks.begin_group(membership.up_to_date & {*present} & {*membership.group.members})
+    previous = membership.group
     membership.group = _next_group(run, present, at_once, must_sync)
+    _announce_group(run, previous)
     membership.is_aborted = False
     membership.abort_reported_at_s = None
     membership.broken_pairs.clear()
@@ -68,8 +71,6 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
     version = membership.group.version
     membership.recovered_version = version if at_once else membership.recovered_version
     run.outbox.log(events.Group(number=version, members=present, by_star=membership.server.is_used))
-    for name in membership.connected_names:
-        run.outbox.send(name, membership.group_message_for(name))
     awaited = {SERVER} if run.planning.is_asynchronous else set(present)
     yield Wait(
         lambda: membership.is_aborted or membership.group_acks.keys() >= awaited,
@@ -81,6 +82,17 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
     if not membership.is_aborted:
         fetch_frozen_nearby(run)
         follow_group(run)
+
+
+def _announce_group(run: Run, previous: messages.Membership) -> None:
+    """Send the new group to all agents. Members of a large one get only what has changed."""
+    membership = run.membership
+    informed = membership.up_to_date & membership.group_acks.keys()
+    change = as_change(membership.group, previous) if membership.is_large else membership.group
+    for name in membership.connected_names:
+        message = membership.group_message_for(name)
+        is_enough = name in informed and message is membership.group
+        run.outbox.send(name, change if is_enough else message)
 
 
 def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:
@@ -385,12 +397,19 @@ def _fits_plan(run: Run, is_idle: bool) -> bool:
 def is_silence_harmless(run: Run, name: str, silence_s: float) -> bool:
     """Return whether a silent agent may keep its work, because nobody is waiting for it.
 
-    This holds for one cycle of fragments if a server merges them and all other agents have work.
     Suspecting the agent would discard its rounds and force it to download the parameters again.
+    Under timed rounds, the others train from their queues meanwhile. If a server merges fragments,
+    they have work for one cycle.
     """
     plan = run.planning.plan
     strategy = run.planning.strategy
     membership = run.membership
+    if run.planning.is_timed:
+        queues = run.progress.queues
+        num_own = queues.by_agent[name].num_waiting if name in queues.by_agent else 0
+        do_others_train = queues.num_waiting > num_own and not queues.is_closing
+        has_broken_link = membership.abort_reported_at_s is not None
+        return do_others_train and not has_broken_link and silence_s <= MAX_HARMLESS_SILENCE_S
     if plan is None or strategy is None or not strategy.exchange.merges_fragments:
         return False
     if silence_s > min(MAX_HARMLESS_SILENCE_S, strategy.num_fragments * plan.round_s):

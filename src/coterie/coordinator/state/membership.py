@@ -162,6 +162,7 @@ class GroupMembership(AgentRegistry):
 
         self.group = Membership(version=0, members=())
         self.group_acks: dict[str, GroupFormed] = {}  # by member that has joined the group
+        self._num_repeats = 0  # of the group's message
         self.up_to_date: set[str] = set()  # members that hold the newest parameters
         self.is_aborted = False  # a member was lost, or a synchronisation was aborted
         self.abort_reason = ""  # set if the abort was not caused by a lost agent
@@ -243,9 +244,12 @@ class GroupMembership(AgentRegistry):
         return replace(device, failures_per_s=rate, cores=cores if cores > 0 else 1.0)
 
     def unacknowledged(self) -> list[tuple[str, Membership]]:
-        """Return the group's message for each agent that has not joined it yet."""
-        missing_acks = (name for name in self.group.members if name not in self.group_acks)
-        return [(name, self.group_message_for(name)) for name in missing_acks]
+        """Return the group's message for agents that have not joined it yet. Many take turns."""
+        missing = [name for name in self.group.members if name not in self.group_acks]
+        self._num_repeats += 1
+        num_turns = 1 + len(missing) // MAX_FULL_MESH
+        due = missing[self._num_repeats % num_turns :: num_turns]
+        return [(name, self.group_message_for(name)) for name in due]
 
     def group_message_for(self, name: str) -> Membership:
         """Return the group's message. An outdated agent must discard its work at once."""

@@ -15,6 +15,7 @@ from coterie.engines.simulation.faults import Fault
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.log.events import Checkpoint, Record
 from coterie.transport.control import messages
+from coterie.transport.control.group_changes import apply_change
 
 MESSAGE_LATENCY_S = 0.001  # for control messages
 DEATH_DETECTION_S = 0.01  # until the engine reports a death
@@ -131,6 +132,7 @@ class VirtualTimeEngine(ABC):
         self._num_scheduled = 0
         self._now_s = 0.0
         self._batch_due_s = 0.0
+        self._groups: dict[str, messages.Membership] = {}  # the last one sent to each agent
         self._transferring_until_s = 0.0  # when the last transfer that has begun ends
         self._broken_pairs: list[frozenset[str]] = []
 
@@ -222,6 +224,10 @@ class VirtualTimeEngine(ABC):
 
     def _send_to_agent(self, name: str, message: messages.WireMessage) -> None:
         incarnation = self._driver.incarnation
+        if isinstance(message, messages.Membership):
+            group = apply_change(message, self._groups.get(name))
+            assert group is not None
+            message = self._groups[name] = group
 
         def arrive() -> None:
             if self._driver.incarnation == incarnation and not self._is_offline(name):

@@ -45,6 +45,7 @@ from coterie.transport.control.encoding import (
     incompatibility,
     version_refusal,
 )
+from coterie.transport.control.group_changes import apply_change
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import (
     HEARTBEAT_S,
@@ -164,7 +165,7 @@ class ControlClient:
         self.stop_reason = ""  # why this agent has to leave at once
         self.should_rejoin = False  # whether it then has to join again
         self._is_closed = False
-        self._newest_membership = (0, False)  # its version, and whether it was urgent
+        self._group = Membership(version=0, members=())  # the newest one
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -325,10 +326,11 @@ class ControlClient:
             self._give_up(str(error))
             return
         if isinstance(message, Membership):
-            newest = (message.version, message.at_once)
-            if newest <= self._newest_membership:
+            if (message.version, message.at_once) <= (self._group.version, self._group.at_once):
                 return  # the coordinator repeats it in case a broken connection lost it
-            self._newest_membership = newest
+            if (group := apply_change(message, self._group)) is None:
+                return  # Its repetition will be complete.
+            message = self._group = group
         # This bypasses the inbox, because the worker may be waiting for the thread that needs it.
         if isinstance(message, SharedValue):
             with self._has_shared_value:

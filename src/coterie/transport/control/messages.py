@@ -45,6 +45,7 @@ from coterie.transport.control.timed_messages import TrainedEpoch
 CHUNK_BYTES = 1 << 16  # small enough for a slow link to send between two heartbeats
 MAX_CHUNK_BYTES = 1 << 20
 NUM_FULL_REPORTS = 3  # of a timed round; see `RoundReport.as_sent_by`
+NUM_FULL_HISTORIES = 16  # for a restarted coordinator; see `reports_to_repeat`
 ChunkBytes = Annotated[int, Field(gt=0, le=MAX_CHUNK_BYTES)]
 
 SERVER = "hub"  # the parameter server's name, as stored in event logs
@@ -307,6 +308,21 @@ class RoundReport(WireMessage):
         )
 
 
+def reports_to_repeat(name: str, reports: Sequence[RoundReport]) -> tuple[RoundReport, ...]:
+    """Return those of an agent's reports that it sends when it reconnects.
+
+    The reports of a timed round list the samples of all agents, so a few agents speak for a large
+    group. If all of them are lost, `Membership.needs_report` asks the others for the last round.
+    """
+    repeated = list(reports)
+    while repeated and repeated[-1].trained is not None:
+        cohort = repeated[-1].cohort
+        if len(cohort) <= NUM_FULL_HISTORIES or name in cohort[:NUM_FULL_HISTORIES]:
+            break
+        repeated.pop()
+    return tuple(repeated)
+
+
 class Reconnected(WireMessage):
     """An agent introduces itself to a restarted coordinator, with its state and reports."""
 
@@ -517,6 +533,7 @@ class Membership(WireMessage):
     discards_work: bool = False  # whether the receiver discards its unfinished rounds
     agreeing: tuple[str, ...] = ()  # agents whose parameters differed at most by rounding
     needs_report: bool = False  # whether the samples of the last timed round are still unknown
+    changes: dict[str, tuple[str | Span, ...]] = Field(default_factory=dict)  # see `group_changes`
 
 
 class SetAside(WireMessage):
