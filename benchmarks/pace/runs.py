@@ -310,14 +310,16 @@ def measure(cell: Cell, setup: Setup, kind: Callable[..., Cluster] = Cluster) ->
 @contextmanager
 def run_folder(cell: Cell, setup: Setup) -> Iterator[Path]:
     """Yield a temporary folder for the hosts, and keep its logs if the setup asks for that."""
-    with tempfile.TemporaryDirectory(prefix="pace-") as name:
-        try:
-            yield Path(name)
-        finally:
-            if setup.keep:
-                label = f"{cell.shape}-{cell.side}-{cell.hosts}-{cell.num_train}-{cell.seed}-"
-                setup.keep.mkdir(parents=True, exist_ok=True)
-                kept = Path(tempfile.mkdtemp(prefix=label, dir=setup.keep))
-                for pattern in ("*.log", "*.jsonl", "host0/work/runs/*/events.jsonl"):
-                    for path in Path(name).glob(pattern):
-                        shutil.copy(path, kept)
+    # The exit handlers of a forked command would delete a `TemporaryDirectory`.
+    name = tempfile.mkdtemp(prefix="pace-")
+    try:
+        yield Path(name)
+    finally:
+        if setup.keep:
+            label = f"{cell.shape}-{cell.side}-{cell.hosts}-{cell.num_train}-{cell.seed}-"
+            setup.keep.mkdir(parents=True, exist_ok=True)
+            kept = Path(tempfile.mkdtemp(prefix=label, dir=setup.keep))
+            for pattern in ("*.log", "*.jsonl", "host0/work/runs/*/events.jsonl"):
+                for path in Path(name).glob(pattern):
+                    shutil.copy(path, kept)
+        shutil.rmtree(name)
