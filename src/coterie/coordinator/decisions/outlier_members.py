@@ -110,12 +110,17 @@ def reprobe_left_out(run: Run) -> None:
 
 
 def _slow_links(run: Run, names: set[str]) -> set[frozenset[str]]:
-    """Return those links of idle agents that are clearly slower than all links of the group."""
+    """Return those links of idle agents that are clearly slower than all links of the group.
+
+    If one agent trains alone, all of its links count, and the fastest link is the standard.
+    """
     links = run.measurements.links
     members = set(run.membership.group.members)
     rates = (link.bytes_per_s for pair, link in links.items() if pair <= members)
-    limit_bytes_per_s = min(rates, default=math.inf) / 2
-    return {p for p, link in links.items() if p & names and link.bytes_per_s < limit_bytes_per_s}
+    best_bytes_per_s = max((link.bytes_per_s for link in links.values()), default=math.inf)
+    limit_bytes_per_s = min(rates, default=best_bytes_per_s) / 2
+    slow = {pair for pair, link in links.items() if link.bytes_per_s < limit_bytes_per_s}
+    return {pair for pair in links if pair & names and (pair in slow or members < pair)}
 
 
 def _try_exclude(run: Run, name: str, trust: float, reason: str) -> bool:

@@ -50,7 +50,9 @@ def record_prediction_error(run: Run) -> None:
     measurements.compared_throughput = {number: replace(now)}
     world = run.world.subset(tuple(plan.shares))
     errors = measurements.prediction_errors
-    ratio = errors.step_ratio(world)
+    # Reports leave out the waits for samples, which the planner's devices include.
+    own = tuple(run.membership.members[each.name].device or each for each in world.devices)
+    ratio = errors.step_ratio(replace(world, devices=own))
     errors.begin_interval()
     devices = tuple(
         replace(each, overhead_s=ratio * each.overhead_s, per_sample_s=ratio * each.per_sample_s)

@@ -54,6 +54,7 @@ EVALUATION_INTERVAL_S = 60.0  # between evaluations within an epoch
 # Skip such an evaluation if the epoch ends within this part of the interval.
 NEAR_END_FRACTION = 0.25
 MAX_SENDING_FRACTION = 0.25  # the largest share of time in which checkpoints occupy the links
+MAX_UPLOAD_S = 2.0  # for all agents' states, which the end of a run waits for
 MAX_DIVIDED_BATCHES = 100_000  # Their bounds have to fit into one message.
 COMPARISON_S = 2.5  # baselines are measured briefly and repeatedly, because speeds vary
 
@@ -337,8 +338,8 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
 def _saving_members(run: Run, sender: str) -> list[str]:
     """Return the agents whose states a checkpoint holds.
 
-    Under the local steps that `auto` has chosen, each agent's optimizer differs, and uploading a
-    large one takes long. An agent without a saved state resumes from another's, as a newcomer does.
+    Under the local steps that `auto` has chosen, each agent's optimizer differs, and uploading them
+    can take long. An agent without a saved state resumes from another's, as a newcomer does.
     """
     members = run.membership.group.members
     strategy = run.planning.strategy
@@ -347,7 +348,8 @@ def _saving_members(run: Run, sender: str) -> list[str]:
     is_free = run.job.strategy == "auto" and not (run.job.script or run.planning.is_asynchronous)
     differs = strategy and strategy.has_local_steps and strategy.worker_grouping is None
     is_shared = differs and strategy and strategy.exchange.has_consensus
-    if is_plain and is_free and is_shared and has_large_state(run):
+    is_costly = has_large_state(run) or estimate_copy_cost(run).send_s > MAX_UPLOAD_S
+    if is_plain and is_free and is_shared and is_costly:
         return [name for name in members if name == sender or run.is_local(name)]
     return [*members]
 
