@@ -190,3 +190,10 @@ def test_the_part_of_a_batch_that_fits_follows_from_shapes() -> None:
     fitting = fitting_fraction(learner(), batch=10_000, free_bytes=400_000)
     assert 0.1 < fitting < 0.5
     assert fitting_fraction(learner(), batch=10_000, free_bytes=1e9) == 0, "it should have fitted"
+
+
+def test_a_probe_awaits_received_samples_outside_of_its_clock():
+    mine, awaited = learner(), []
+    mine.inputs.await_samples = awaited.append
+    probe(mine, (2, 16), seconds=20.0)
+    assert {len(indices) for indices in awaited} == {2, 16}

@@ -7,11 +7,14 @@ from dataclasses import replace
 
 import pytest
 
+from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.log.audit import audit
 from coterie.transport.control import messages
+from coterie.world import Link
+from tests.support.received_samples import paced_world, receiving_run
 from tests.support.timed_rounds import (
     assert_weights_match_the_log,
     counting,
@@ -149,3 +152,22 @@ def test_brief_reports_and_batched_messages_lose_no_sample(monkeypatch, seed):
         faults.append(Fault(name, rng.uniform(2.5, 10), rng.choice([0.3, 1.0, 6.0]), kind))
     result = simulation(faults).run(limit_s=200)
     assert_weights_match_the_log(result.events, final_workers(result))
+
+
+def test_the_cost_of_receiving_samples_is_not_taken_for_an_error_of_step_times():
+    machines = paced_world("abc", batch=16, num_train=256, bytes_per_s=1e7)
+    strategy = "chain(Timed(8, batch=16), Reduce(), Outer(1.0))"
+    made = receiving_run(machines, samples_per_s=40, until={"epochs": 50}, strategy=strategy)
+    assert dict(made.coordinator.run.world.time_factors)["steps"] == 1
+
+
+def test_a_small_state_is_saved_from_one_agent_if_the_links_are_slow():
+    made = simulation(names="abc")
+    made.run(limit_s=4)
+    run = made.coordinator.run
+    run.job = timed_job(strategy="auto")
+    run.own_agents = ("a",)
+    for bytes_per_s, savers in ((1e9, ["a", "b", "c"]), (1e3, ["a"])):
+        run.set_link(Link("a", "b", 0.005, bytes_per_s), is_assumed=False)
+        request_checkpoint(run)
+        assert run.results.partial_checkpoint.meta["members"] == savers

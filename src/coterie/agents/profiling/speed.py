@@ -168,8 +168,8 @@ class _Trial:
         """Compute the gradient of a small batch unless that is done, and return its seconds."""
         if not self.saved:
             self._scratch = self._learner.scratch_copy()
-            # Otherwise the transfer of the samples would count as a part of the step.
-            self._scratch.inputs.await_samples = self._learner.inputs.await_samples
+            if wait := self._learner.inputs.await_samples:  # The clock stands still in this wait.
+                self._scratch.inputs.await_samples = wait
             measure = partial(_measure_saved, self._scratch, self._draw(self.small), self._count)
             self.saved[self.small], self._warm_up_s = yield from _timed(measure, self.small)
         return self._warm_up_s
