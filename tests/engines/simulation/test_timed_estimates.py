@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
+from coterie.coordinator.rounds.survey_links import handle_links
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
@@ -171,3 +172,14 @@ def test_a_small_state_is_saved_from_one_agent_if_the_links_are_slow():
         run.set_link(Link("a", "b", 0.005, bytes_per_s), is_assumed=False)
         request_checkpoint(run)
         assert run.results.partial_checkpoint.meta["members"] == savers
+
+
+def test_a_link_that_shares_its_machine_with_a_download_is_not_rated_as_slow():
+    made = simulation(share_data=True)
+    made.run(limit_s=3)
+    run = made.coordinator.run
+    run.own_agents = ("a",)
+    run.membership.members["d"].device = None
+    handle_links(run, "a", messages.LinkMeasurements(peer="b", links=(("b", 0.005, 3e8),)))
+    assert run.measurements.links[frozenset("ab")].bytes_per_s == 1e9
+    assert run.membership.survey.contended == {frozenset("ab"): {"d"}}

@@ -199,13 +199,14 @@ def send_chunks(run: Run, name: str) -> None:
     ledger = run.progress.ledger
     queue = run.progress.queues.by_agent[name]
     is_due = run.now_s >= queue.chunks_sent_s + CHUNKS_INTERVAL_S
-    if is_due and ledger.anchor_epoch is not None and _lacks_chunks(run, name):
+    if is_due and ledger.anchor_epoch is not None and lacks_chunks(run, name):
         queue.chunks_sent_s = run.now_s
         order = KeepChunks(anchor_epoch=ledger.anchor_epoch, chunks=ledger.kept_chunks[name])
         run.outbox.send(name, order)
 
 
-def _lacks_chunks(run: Run, name: str) -> bool:
+def lacks_chunks(run: Run, name: str) -> bool:
+    """Return whether an agent is still fetching the samples that it should keep."""
     own = run.progress.ledger.kept_chunks.get(name, ())
     return run.keeps_samples(name) and not run.membership.members[name].arrival.held.issuperset(own)
 
@@ -238,7 +239,7 @@ def positions_for(
 
     if is_keeper(name):
         has_source = not all(map(is_keeper, queues.by_agent))  # It trains what the others leave.
-        is_arriving = has_source and _lacks_chunks(run, name)
+        is_arriving = has_source and lacks_chunks(run, name)
         for epoch in (first, first + 1) if has_source else (first,):
             positions = positions_of(arrived_at(name), epoch)
             if count_positions(positions) >= queues.shares[name]:

@@ -22,6 +22,7 @@ from itertools import combinations
 from typing import Any
 
 from coterie.coordinator.decisions.short_probes import expects_timed_rounds
+from coterie.coordinator.rounds.kept_samples import lacks_chunks
 from coterie.coordinator.set_aside import set_aside
 from coterie.coordinator.state.agents import Liveness
 from coterie.coordinator.state.membership import MAX_FULL_MESH, pairs_to_dial
@@ -291,9 +292,23 @@ def _dialed_latency_s(run: Run, a: str, b: str) -> float:
 
 
 def _loading(run: Run) -> set[str]:
-    """Return the remote agents that may still be downloading the model from this machine."""
+    """Return the remote agents that may still be downloading the model or their samples."""
     members = run.membership.members
-    return {name for name in members if members[name].ready is None and run.is_remote(name)}
+    loading = {name for name in members if members[name].ready is None}
+    if run.job.share_data:  # Timing a step needs samples too.
+        loading |= {name for name in members if members[name].device is None}
+        loading |= {name for name in run.progress.queues.by_agent if lacks_chunks(run, name)}
+    return set(filter(run.is_remote, loading))
+
+
+def _without_contention(run: Run, link: Link) -> Link:
+    """Guess the bandwidth of a link that downloads have shared, until it is measured again."""
+    members = run.membership.members
+    host_of = run.membership.host_of
+    known = (each for pair, each in run.measurements.links.items() if pair <= members.keys())
+    rates = [each.bytes_per_s for each in known if host_of(each.a) != host_of(each.b)]
+    fastest_bytes_per_s = max([link.bytes_per_s, *rates])
+    return replace(link, bytes_per_s=min(fastest_bytes_per_s, len(members) * link.bytes_per_s))
 
 
 def _queue_again(run: Run, pairs: Iterable[frozenset[str]]) -> set[frozenset[str]]:
@@ -353,9 +368,10 @@ def handle_links(run: Run, name: str, message: messages.LinkMeasurements) -> Non
         if peer == SERVER:
             survey.server_links[name] = link
         elif peer != name:
-            _record_link(run, link)
             if run.is_remote(name) != run.is_remote(peer) and (loading := _loading(run)):
                 survey.contended[frozenset((name, peer))] = loading
+                link = _without_contention(run, link) if expects_timed_rounds(run) else link
+            _record_link(run, link)
     if survey.partners.get(name) == message.peer:
         survey.release(name)
         if not message.links and message.peer != SERVER and _is_alive(run, message.peer):
