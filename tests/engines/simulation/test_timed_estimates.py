@@ -183,3 +183,11 @@ def test_a_link_that_shares_its_machine_with_a_download_is_not_rated_as_slow():
     handle_links(run, "a", messages.LinkMeasurements(peer="b", links=(("b", 0.005, 3e8),)))
     assert run.measurements.links[frozenset("ab")].bytes_per_s == 1e9
     assert run.membership.survey.contended == {frozenset("ab"): {"d"}}
+
+
+def test_an_agent_trains_its_last_kept_samples_before_it_borrows_any():
+    machines = paced_world("abcd", batch=16, num_train=160, bytes_per_s=1e7)
+    strategy = "chain(Timed(8, batch=16), Reduce(), Outer(1.0))"
+    made = receiving_run(machines, 400, until={"epochs": 30}, strategy=strategy)
+    assert set(made.counts().values()) == {30}
+    assert made.num_copies < 1.6

@@ -125,6 +125,8 @@ def _lease_to(run: Run, name: str) -> bool:
         num_available = min(num_available, num_within_steps(math.ceil(num_steps), *sizes))
     if not (positions and num_available):
         return False
+    if MIN_MEMBER_SAMPLES <= count_positions(positions) < min(batch, num_available):
+        batch = count_positions(positions)  # These are the last samples that the agent keeps.
     size = lease_size(min(num_wanted, count_positions(positions)), num_available, batch)
     spans = split_spans(positions, size)[0]
     if num_missing := size - count_positions(spans):

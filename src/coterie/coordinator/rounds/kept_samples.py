@@ -31,6 +31,7 @@ from coterie.world import Device
 
 MIN_TRANSFER_S, MAX_TRANSFER_S = 1e-6, 1e3  # of a sample
 CHUNKS_INTERVAL_S = 1.0  # An agent plans only a part of its transfer at a time.
+MIN_BATCH_FRACTION = 0.25  # Such a short batch costs less than waiting for borrowed samples.
 RATE_MARGIN = 0.9  # Leasing too few samples costs less than making all agents wait.
 
 
@@ -246,6 +247,9 @@ def positions_for(
                 return epoch, tuple(sorted(positions))
         if is_arriving or queues.by_agent[name].num_waiting > queues.shares[name]:
             return first, ()
+        rest = positions_of(arrived_at(name), first)
+        if count_positions(rest) >= MIN_BATCH_FRACTION * queues.shares[name]:
+            return first, tuple(sorted(rest))
 
     # An epoch has a fixed number of chunks, which bounds this search for any number of agents.
     owners = (agent for agent, chunks in ledger.kept_chunks.items() if chunks)
