@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from coterie.coordinator.decisions.outlier_members import record_norms, update_trust
 from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
 from coterie.coordinator.rounds.survey_links import handle_links
 from coterie.coordinator.state.membership import GroupMembership
@@ -191,3 +192,16 @@ def test_an_agent_trains_its_last_kept_samples_before_it_borrows_any():
     made = receiving_run(machines, 400, until={"epochs": 30}, strategy=strategy)
     assert set(made.counts().values()) == {30}
     assert made.num_copies < 1.6
+
+
+@pytest.mark.parametrize(("num_steps", "trust"), [(10, 1.0), (1, 1 / 16)])
+def test_a_large_update_is_trusted_if_it_has_that_many_more_steps(num_steps, trust):
+    made = simulation(names="abc")
+    report = made.run(limit_s=4).workers["a"].sent_reports[-1]
+    run = made.coordinator.run
+    run.measurements.update_stats.clear()
+    for name, norm, steps in 3 * [("a", 10.0, num_steps), ("b", 1.0, 1), ("c", 1.0, 1)]:
+        fields = {"norms": (norm**2, 1.0, norm, 4 * steps, 0.0), "num_steps": steps}
+        record_norms(run, name, report.model_copy(update=fields))
+    update_trust(run)
+    assert run.planning.trust.get("a", 1.0) == trust

@@ -41,7 +41,11 @@ def record_norms(run: Run, name: str, report: RoundReport) -> None:
         return
     if min(values[0], values[1], values[3]) < 0:
         return
-    measurements.update_stats.setdefault(name, UpdateStats()).add(UpdateNorms(*values))
+    # The agents of a timed round take different numbers of steps, so their mean steps are compared.
+    divisor = 1 if report.trained is None else max(1, report.num_steps) ** 2
+    own_sq, agreed_sq, dot_product = (value / divisor for value in values[:3])
+    norms = UpdateNorms(own_sq, agreed_sq, dot_product, *values[3:])
+    measurements.update_stats.setdefault(name, UpdateStats()).add(norms)
 
 
 def update_trust(run: Run) -> str:
