@@ -14,6 +14,7 @@ from coterie.tasks.datasets.samples import gather
 from coterie.tasks.inputs import idle_clock
 from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.inputs.starvation import starvation_warning
+from coterie.tasks.inputs.workers import ThreadWorkers
 from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
@@ -126,6 +127,26 @@ def test_an_evaluation_reads_each_sample_once_in_workers():
         dataset.reads.clear()
         assert sum(size for size, _ in task.score_batches(task.build(), bounds)) == 30
         assert sorted(dataset.reads) == [(index, False) for index in range(30)]
+
+
+@pytest.mark.parametrize("bounds", [(), range(0, 31, 2)])
+@pytest.mark.parametrize(("limit_bytes", "num_ahead"), [(1, 1), (48, 2), (1000, 3)])
+def test_an_evaluation_reads_fewer_large_batches_ahead(bounds, limit_bytes, num_ahead, monkeypatch):
+    submitted = []
+    plain = ThreadWorkers.submit
+
+    def submit(workers, indices):
+        submitted.append(indices)
+        return plain(workers, indices)
+
+    monkeypatch.setattr(ThreadWorkers, "submit", submit)
+    monkeypatch.setattr("coterie.tasks.datasets.samples.SCORE_AHEAD_BYTES", limit_bytes)
+    task = Supervised("t", partial(nn.Linear, 1, 2), Watched(), Watched()).with_small_test_batches()
+    scored = task.score_batches(task.build(), bounds)  # A batch has 24 bytes.
+    ahead = [len(submitted) - num_scored for num_scored, _ in enumerate(scored, 1)]
+    assert ahead[0] <= 1
+    assert set(ahead[1:-3]) == {num_ahead}
+    assert len(submitted) == 15
 
 
 def test_tasks_that_share_a_trunk_are_each_read_ahead():

@@ -26,6 +26,7 @@ from coterie.tasks.keras import keep_mask, wrap_keras_model
 SCORE_BATCH_SIZE = 512
 FIRST_SCORE_BATCH_SIZE = 8
 MAX_OUTPUT_BYTES = 1 << 26  # of an evaluation batch; token losses need a few times as much
+SCORE_AHEAD_BYTES = 1 << 24  # The next training batches stay in memory during an evaluation.
 
 Collate = Callable[[list[Any]], Any]
 
@@ -105,7 +106,7 @@ def batches_between(
     [(2, ['b', 'c']), (1, ['d'])]
     """
     ranges = list(starmap(range, pairwise(bounds)))
-    with contextlib.closing(InputPipeline(device)) as inputs:
+    with contextlib.closing(InputPipeline(device, SCORE_AHEAD_BYTES)) as inputs:
         inputs.expect(ranges)
         for indices in ranges:
             with inputs.reading(indices):
@@ -136,7 +137,7 @@ class ScoreBatches:
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         start = 0
-        with contextlib.closing(InputPipeline(self.device)) as inputs:
+        with contextlib.closing(InputPipeline(self.device, SCORE_AHEAD_BYTES)) as inputs:
             while start < len(self.dataset):
                 indices = next(self._ranges_from(start))
                 max_size = self._max_size

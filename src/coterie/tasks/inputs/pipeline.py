@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch.utils.data import default_collate
 
+from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.machine.limits.input_workers import num_input_workers
 from coterie.tasks.inputs.idle_clock import IdleClock
 from coterie.tasks.inputs.starvation import (
@@ -55,6 +56,8 @@ NUM_TIMED_STACKS = 16
 class InputPipeline:
     """Prepares the batches that one loop reads, for a model on `device`.
 
+    With `max_ahead_bytes`, threads read only as many batches ahead as fit, but at least one.
+
     >>> pipeline = InputPipeline()
     >>> pipeline.expect([[2, 0], [1]])
     >>> with pipeline.reading([2, 0]):
@@ -62,8 +65,9 @@ class InputPipeline:
     ['c', 'a']
     """
 
-    def __init__(self, device: torch.device | str = CPU) -> None:
+    def __init__(self, device: torch.device | str = CPU, max_ahead_bytes: int = 0) -> None:
         self.device = torch.device(device)
+        self._max_ahead_bytes = max_ahead_bytes
         self.waited_s = 0.0  # the time in which the device has waited for its batches
         self.await_samples: Callable[[Indices], None] | None = None  # if they come from elsewhere
         self._clock = IdleClock(self.device)
@@ -141,7 +145,7 @@ class InputPipeline:
             return reader
         if reader is not None:
             reader.close()
-        self._readers[id(dataset)] = _Reader(dataset, collate)
+        self._readers[id(dataset)] = _Reader(dataset, collate, self._max_ahead_bytes)
         return self._readers[id(dataset)]
 
 
@@ -213,12 +217,20 @@ def read_batch(dataset: Any, indices: Indices, collate: Collate) -> Any:
         return read.pipeline._reader_of(dataset, collate).read(indices, read.following())
 
 
+def _dense_bytes(data: Any) -> int:
+    tensors = (part for part in tree_leaves(data) if isinstance(part, torch.Tensor))
+    return sum(each.numel() * each.element_size() for each in tensors)
+
+
 class _Reader:
     """Keeps the next batches of one dataset in flight."""
 
-    def __init__(self, dataset: Any, collate: Collate) -> None:
+    def __init__(self, dataset: Any, collate: Collate, max_ahead_bytes: int) -> None:
         self.dataset = dataset
         self.collate = collate
+        # Each process reads whole batches, so fewer batches would leave some processes idle.
+        self._max_ahead_bytes = max_ahead_bytes if reads_in_threads(dataset) else 0
+        self._sample_bytes = max_ahead_bytes  # until the first batch shows their size
         self._workers: Workers | None = None
         self._has_chosen = False
         self._pending: dict[tuple[int, ...], Pending] = {}
@@ -245,6 +257,8 @@ class _Reader:
         self.waited_s += time.perf_counter() - began_s
         self._num_reads += 1
         self._num_samples += len(indices)
+        if self._max_ahead_bytes and self._num_reads == 1:
+            self._sample_bytes = _dense_bytes(data) // len(indices)
         return data
 
     def _read(self, indices: Indices, following: Iterable[Indices]) -> Any:
@@ -276,7 +290,10 @@ class _Reader:
     def _advance(self, workers: Workers, indices: Indices, following: Iterable[Indices]) -> Pending:
         """Return this batch, and plan the next ones. They begin at once if this one is late."""
         batch = tuple(indices)
-        self._wanted = [batch, *map(tuple, islice(following, workers.depth))]
+        depth = workers.depth
+        if self._max_ahead_bytes and (batch_bytes := self._sample_bytes * len(batch)):
+            depth = min(depth, max(1, self._max_ahead_bytes // batch_bytes))
+        self._wanted = [batch, *map(tuple, islice(following, depth))]
         for outdated in self._pending.keys() - set(self._wanted):
             self._pending.pop(outdated).cancel()
         if batch not in self._pending:
