@@ -44,6 +44,7 @@ class Runs:
         words = ["--listen", "127.0.0.1:0", "--json", "--runs", self.desk.runs]
         words += ["--set", f"agents={agents}", *(flags or ["--exact"])]
         up = self.desk.start("up", *words, SCRIPTS / script, self.shared, json.dumps(options))
+        (self.desk.folder / "command.pid").write_text(str(up.pid))
         join = shlex.split(next(line for line in up.stderr if "coterie join" in line))[1:5]
 
         def start(name: str) -> Any:

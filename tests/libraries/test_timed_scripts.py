@@ -51,7 +51,7 @@ def train(runs: Runs, options: dict[str, Any], *flags: str, **group: int) -> Non
 
 def assert_common_evaluations(runs: Runs) -> None:
     evaluations = {(row["step"], row["loss"]) for row in rows(runs.shared, "evaluated")}
-    expected = [row["step"] for row in rows(runs.plain, "evaluated")]
+    expected = sorted({row["step"] for row in rows(runs.plain, "evaluated")})
     assert sorted(step for step, _ in evaluations) == expected
 
 
@@ -102,9 +102,77 @@ def test_an_agent_joins_between_two_barriers(runs: Runs, loop: str):
     assert len({row["pid"] for row in rows(runs.shared, "trained")}) == 3
 
 
-def test_a_loop_that_breaks_within_an_epoch_saves_the_delivered_weights(runs: Runs):
-    train(runs, {"loop": "accelerate", "max_steps": 60}, WHOLE)
-    assert "left its loop" not in str(runs.events())
+def assert_plain_samples(runs: Runs) -> None:
+    assert counts(rows(runs.shared, "trained")) == counts(rows(runs.plain, "trained"))
+
+
+def last_strategy(runs: Runs) -> str:
+    return [each["strategy"] for each in runs.events() if each["kind"] == "block"][-1]
+
+
+def stop_in_timed_rounds(runs: Runs, options: dict[str, Any]) -> None:
+    """Leave a checkpoint, from which even a short script continues in timed rounds under `auto`."""
+    stopped = runs.together(SCRIPT, options, WHOLE, "--set=until.steps=10", num_agents=2)
+    assert stopped.code == 0, stopped.err
+
+
+@pytest.mark.parametrize("own_loss", [False, True])
+def test_a_loop_evaluates_saves_and_breaks_within_an_epoch(runs: Runs, own_loss: bool):
+    options = {"loop": "accelerate", "evaluates": [50, 57], "max_steps": 67, "own_loss": own_loss}
+    train(runs, options, WHOLE)
+    assert_common_evaluations(runs)
+    assert_plain_samples(runs)
+    assert "The script left" not in str(runs.events())
+
+
+@pytest.mark.parametrize("own_loss", [False, True])
+def test_a_loop_reads_and_unfreezes_weights_within_an_epoch(runs: Runs, own_loss: bool):
+    options = {"loop": "accelerate", "inspects": [55], "unfreezes": 20, "own_loss": own_loss}
+    train(runs, options, WHOLE)
+    assert_common_evaluations(runs)
+    assert counts(rows(runs.shared, "trained")) >= counts(rows(runs.plain, "trained"))
+
+
+@pytest.mark.parametrize(
+    "change", [{"max_steps": 25}, {"evaluates": [50, 51, 52, 53]}], ids=["break", "often"]
+)
+def test_a_loop_that_no_longer_suits_timed_rounds_continues_in_fixed_ones(runs: Runs, change):
+    options = {"loop": "accelerate", **change}
+    stop_in_timed_rounds(runs, options)
+    (runs.shared / "evaluated.jsonl").unlink()
+    train(runs, options, "--strategy=auto", "--resume", num_agents=2)
+    assert "Timed" not in last_strategy(runs)
+    assert_plain_samples(runs)
+
+
+@pytest.mark.parametrize(
+    ("loop", "flags"),
+    [("trainer", ["--strategy=auto", "--exact"]), ("accelerate", ["--strategy=local-sgd(2)"])],
+)
+def test_a_stopped_run_resumes_in_fixed_rounds(runs: Runs, loop: str, flags: list[str]):
+    options = {"loop": loop, "signals": [[10, "command"]], "step_s": 0.05}
+    runs.together(SCRIPT, options, DIVIDED)
+    train(runs, options, *flags, "--resume", num_agents=2)
+    assert "Timed" not in last_strategy(runs)
+    assert_plain_samples(runs)
+
+
+def test_all_loops_notice_the_flag_of_a_sigterm_handler_in_the_same_step(runs: Runs):
+    options = {"loop": "accelerate", "samples": 3200, "signals": [[100, "command"]], "flags": True}
+    runs.together(SCRIPT, options, WHOLE, num_agents=2)
+    first, second = (row["step"] for row in rows(runs.shared, "left"))
+    assert first == second == counts(rows(runs.shared, "trained")).total() / 8
+    assert rows(runs.shared, "saved")
+
+
+@pytest.mark.parametrize("loop", ["trainer", "accelerate"])
+def test_the_scripts_survive_a_restart_of_the_coordinator(runs: Runs, loop: str):
+    train(runs, {"loop": loop, "signals": [[15, "coordinator"], [55, "coordinator"]]}, WHOLE)
+    assert "the coordinator was restarted" in str(runs.events())
+    assert_common_evaluations(runs)
+    trained = rows(runs.shared, "trained")
+    assert counts(trained) >= counts(rows(runs.plain, "trained"))
+    assert len({row["pid"] for row in trained}) == 3
 
 
 def test_a_run_enters_timed_rounds_within_an_epoch_and_resumes_in_them(runs: Runs):

@@ -56,7 +56,9 @@ from coterie.coordinator.rounds.schedule import (
 from coterie.coordinator.rounds.script_barriers import (
     blocking_scripts,
     dismiss_blocking_scripts,
+    finish_queued_steps,
     pass_barrier,
+    prepare_last_steps,
 )
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
 from coterie.coordinator.rounds.survey_links import survey_all
@@ -384,6 +386,7 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
         return True
     if run.reached_goal():  # The run delivers the model that has reached it.
         close_queues(run, run.progress.queues.by_agent)
+    yield from finish_queued_steps(run)
     yield from commit_and_close(run)
     yield from drain_rounds(run)
     if not (run.is_interrupted or _is_scored(run)):
@@ -410,6 +413,7 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
 
 def call_sigterm_handlers(run: Run) -> Steps:
     """Give SIGTERM to the scripts of a stopped run, and a few more steps in which to notice it."""
+    yield from prepare_last_steps(run)
     plan = run.planning.plan
     progress = run.progress
     if plan is None or progress.script_end_reason or not run.send_sigterm():

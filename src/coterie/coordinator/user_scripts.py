@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_url_secrets
+from coterie.coordinator.decisions.script_steps import may_leave_timed
 from coterie.coordinator.main_process import release_output, resting_agents
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
@@ -74,7 +75,7 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             report_output(run, name, message.traceback)
             raise TrainingError(message.reason)
         case messages.UserEpochStarted():
-            _handle_epoch_started(run, message.data_epoch)
+            _handle_epoch_started(run, name, message.data_epoch)
         case messages.UserLoopEnded():
             _handle_loop_ended(run, name)
 
@@ -221,13 +222,16 @@ def _collect_value(
             run.outbox.send(receiver, message.model_copy(update={"value": values}))
 
 
-def _handle_epoch_started(run: Run, data_epoch: int) -> None:
+def _handle_epoch_started(run: Run, name: str, data_epoch: int) -> None:
     progress = run.progress
-    progress.awaited_scripts.clear()  # the other scripts either start it too or end
+    if run.planning.is_timed and (run.stop_reason or may_leave_timed(run)):
+        progress.awaited_scripts.discard(name)  # Fixed rounds need all loops at the same step.
+    else:
+        progress.awaited_scripts.clear()  # the other scripts either start it too or end
     next_epoch = progress.ledger.num_epochs + len(progress.ledger.free)  # the latest possible one
     progress.num_script_epochs = max(progress.num_script_epochs, min(data_epoch, next_epoch) + 1)
-    for name in sorted(progress.ended_guests):
-        send_away(run, name)
+    for guest in sorted(progress.ended_guests):
+        send_away(run, guest)
     progress.ended_guests.clear()
 
 

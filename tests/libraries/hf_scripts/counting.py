@@ -2,9 +2,11 @@
 
 import json
 import os
+import signal
 import time
 
 import common
+import psutil
 import torch
 import transformers
 from accelerate import Accelerator
@@ -14,6 +16,7 @@ from torch.utils.data import DataLoader
 
 NUM_TRAIN = OPTIONS.pop("samples", 323)  # An epoch's last step has one short batch.
 STEP_S = OPTIONS.pop("step_s", 0.02) * IS_AGENT
+SIGNALS = OPTIONS.pop("signals", [])
 torch.manual_seed(0)
 INPUTS = torch.randn(NUM_TRAIN + 32, 4)
 TARGETS = INPUTS.sum(1) + 0.3 * torch.randn(len(INPUTS))
@@ -40,6 +43,22 @@ class Model(torch.nn.Linear):
             for step in common.KILLS:
                 if scheduler.last_epoch >= step and is_main():
                     common.die_once(step)
+            for step, target in SIGNALS:
+                if scheduler.last_epoch >= step and is_main():
+                    signal_once(step, target)
+
+
+def signal_once(step, target):
+    """Stop the test's command, or kill the coordinator that it has started."""
+    marker = OUT.parent / f"signalled {step}"
+    if IS_AGENT and not marker.exists():
+        marker.touch()
+        command = psutil.Process(int((OUT.parent / "command.pid").read_text()))
+        if target == "command":
+            command.terminate()
+        else:
+            (coordinator,) = (p for p in command.children() if "coordinator" in str(p.cmdline()))
+            coordinator.kill()
 
 
 def held_out_loss(weights):
@@ -76,6 +95,14 @@ def with_trainer():
     trainer.save_state()
 
 
+@torch.no_grad()
+def evaluate(net, loader, step):
+    for batch in loader:
+        loss = float(net(**batch)["loss"])
+        if not common.IS_RESTARTED:
+            write("evaluated", step=step, loss=loss)
+
+
 def with_accelerate():
     global is_main
     accelerator = Accelerator(gradient_accumulation_steps=2)
@@ -83,27 +110,39 @@ def with_accelerate():
     loaders = DataLoader(ROWS[:NUM_TRAIN], 4, shuffle=True), DataLoader(ROWS[NUM_TRAIN:], 32)
     net, steps, schedule, train, test = accelerator.prepare(model, optimizer, scheduler, *loaders)
     step = 0
+    flags = []
+    if OPTIONS.get("flags"):
+        signal.signal(signal.SIGTERM, lambda *_: flags.append(step))
     for _ in range(epochs):
         for batch in train:
+            if step in OPTIONS.get("inspects", ()):
+                write("evaluated", step=step, loss=held_out_loss(model.state_dict()))
             with accelerator.accumulate(net):
                 loss = net(**batch)["loss"]
                 accelerator.backward(loss + 1 if OPTIONS.get("own_loss") else loss)
                 steps.step()
                 schedule.step()
                 steps.zero_grad()
-            step += accelerator.sync_gradients
-            if step == OPTIONS.get("max_steps"):
+            if not accelerator.sync_gradients:
+                continue
+            step += 1
+            if step == OPTIONS.get("unfreezes"):
+                model.bias.requires_grad_()
+            if step in OPTIONS.get("evaluates", ()):
+                evaluate(net, test, step)
+                accelerator.save_state(OUT / f"checkpoint-{step}")
+            if flags or step == OPTIONS.get("max_steps"):
+                write("left", step=step)
                 break
-        with torch.no_grad():
-            for batch in test:
-                loss = float(net(**batch)["loss"])
-                if not common.IS_RESTARTED:
-                    write("evaluated", step=step, loss=loss)
+        evaluate(net, test, step)
+        if flags:
+            break
     accelerator.save_model(net, OUT)
 
 
 epochs = OPTIONS.pop("epochs", 2)
 model = Model(4, 1)
+model.bias.requires_grad_("unfreezes" not in OPTIONS)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.1 ** (8 / NUM_TRAIN / epochs))
 {"trainer": with_trainer, "accelerate": with_accelerate}[OPTIONS.pop("loop")]()

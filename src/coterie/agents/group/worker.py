@@ -87,6 +87,7 @@ class Worker(GroupMember):
 
     profile_steps: Callable[..., effects.EffectGenerator[StepProfile]] = staticmethod(probe_steps)
     prepare_move: Callable[[PrepareMove], MovePrepared]  # A script's agent sets it.
+    barrier = 0, False  # the position at which the scripts last met under timed rounds
 
     def run_loop(self) -> effects.EffectGenerator[str]:
         """Carry out orders until told to stop, and return the reason."""
@@ -232,6 +233,8 @@ class Worker(GroupMember):
 
     def _begin_epoch(self, order: OfferEpoch) -> effects.EffectGenerator[None]:
         """Let the user's own loop finish its epoch, and then either begin the next one or end."""
+        self.close_queue()  # A restarted coordinator does not know it.
+        self.barrier = order.barrier or self.barrier
         yield from finish_sync(self)
         yield from self.send_report()
         yield from pull_latest_params(self)

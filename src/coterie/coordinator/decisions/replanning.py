@@ -124,8 +124,10 @@ def _make_decision(run: Run, cause: str) -> Decision:
     requested = planning.requested_strategy
     current = planning.strategy
     kept = kept_strategy(run)
-    if planning.is_timed and timed_refusal(run):  # A failure came before the first timed round.
+    if planning.is_timed and not kept and (run.job.exact or timed_refusal(run)):
         current = None
+    if kept and requested and not requested.is_timed:
+        requested = kept
     if requested is not None:
         reachable = with_reachable_quorum(requested, len(world.devices))
         _check_optimizer_needs(run, reachable)
@@ -147,7 +149,7 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     """Choose the best option for `auto`.
 
     Only the first plan can choose an asynchronous strategy, and the run then keeps it, because the
-    server holds the parameters and rounds are committed in any order. A script keeps timed rounds.
+    server holds the parameters and rounds are committed in any order. See also `kept_strategy`.
     """
     current = run.planning.strategy if run.planning.is_asynchronous else kept_strategy(run)
     assert run.layout is not None

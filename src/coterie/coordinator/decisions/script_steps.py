@@ -32,10 +32,57 @@ def is_between_steps(run: Run) -> bool:
     return stop == ledger.num_train and start % run.job.batch == 0
 
 
+def reported_barriers(run: Run) -> dict[str, ScriptBarriers]:
+    """Return what the scripts of the group have last reported."""
+    members = run.membership.members
+    ready = {name: members[name].ready for name in run.membership.group.members if name in members}
+    return {name: each.barriers for name, each in ready.items() if each and each.barriers}
+
+
+def furthest_position(run: Run) -> tuple[int, bool]:
+    """Return the earliest position that no loop has passed under timed rounds."""
+    return max((each.position for each in reported_barriers(run).values()), default=(0, False))
+
+
+def late_obstacle(run: Run) -> str:
+    """Return why a script cannot continue in timed rounds, or ""."""
+    reported = reported_barriers(run).values()
+    return next((each.obstacle for each in reported if each.needs_fixed_rounds), "")
+
+
+def requests_fixed_rounds(run: Run) -> bool:
+    """Return whether the job's settings rule out timed rounds."""
+    requested = run.planning.requested_strategy
+    return run.job.exact or (requested is not None and not requested.is_timed)
+
+
+def may_leave_timed(run: Run) -> bool:
+    """Return whether fixed rounds would follow a barrier now."""
+    if late_obstacle(run):
+        return True
+    is_due = requests_fixed_rounds(run) and is_between_steps(run)
+    return is_due and first_free_step(run) >= furthest_position(run)[0]
+
+
+def busy_scripts(run: Run) -> list[str]:
+    """Return the agents that will train more of their queued samples."""
+    paused = {name for name, each in reported_barriers(run).items() if each.is_waiting}
+    paused |= run.progress.ended_guests
+    queues = run.progress.queues.by_agent.items()
+    return [n for n, queue in queues if queue.num_waiting and not (queue.has_failed or n in paused)]
+
+
+def is_any_waiting(run: Run) -> bool:
+    """Return whether a script has asked for a barrier."""
+    return any(each.is_waiting for each in reported_barriers(run).values())
+
+
 def is_at_barrier(run: Run) -> bool:
-    """Return whether the scripts must evaluate or save before any more samples are leased."""
+    """Return whether the scripts must meet before any more samples are leased."""
     if run.job.script is None or (barriers := script_barriers(run)) is None:
         return False
+    if is_any_waiting(run) or may_leave_timed(run):
+        return not busy_scripts(run)
     step = first_free_step(run)
     is_reached = is_between_steps(run) and step == barriers.around(step).start
     return is_reached and step != run.progress.passed_barrier
@@ -46,8 +93,15 @@ def max_leased_steps(run: Run) -> float:
     limit = run.job.until.get("steps", math.inf)
     if run.job.script is None or (barriers := script_barriers(run)) is None:
         return limit
-    steps = barriers.around(first_free_step(run))
-    return min(limit, steps.start if is_at_barrier(run) else steps.stop)
+    if is_any_waiting(run) or may_leave_timed(run) or is_at_barrier(run):
+        return 0
+    if requests_fixed_rounds(run):  # Only the gaps that the queues have left are filled.
+        ledger = run.progress.ledger
+        start, stop = ledger.next_free[-1]
+        num_begun = start if stop == ledger.num_train else ledger.num_train
+        last_step = ledger.next_epoch * barriers.epoch_steps + count_steps(num_begun, run.job.batch)
+        limit = min(limit, max(last_step, furthest_position(run)[0]))
+    return min(limit, barriers.around(first_free_step(run)).stop)
 
 
 def known_script_steps(run: Run) -> float:

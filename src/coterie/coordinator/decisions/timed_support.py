@@ -8,13 +8,14 @@ from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
 from coterie.coordinator.decisions.script_steps import (
     first_free_step,
+    furthest_position,
     is_between_steps,
     known_script_steps,
+    late_obstacle,
     script_barriers,
 )
 from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.state.run_state import Run
-from coterie.errors import StrategyError
 from coterie.planner.cost.timed_rounds import MIN_LONG_RUN_STEPS
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
@@ -48,33 +49,27 @@ def allows_timed(run: Run) -> bool:
 
 
 def kept_strategy(run: Run) -> Strategy | None:
-    """Return the strategy of a script that has taken timed rounds, and so cannot leave them.
+    """Return the strategy of a script in timed rounds, which only `pass_barrier` can end.
 
     Fixed rounds need all loops at the same step, and all earlier samples trained.
-
-    Raises:
-        StrategyError: If the run is resumed with settings that need fixed rounds.
     """
     if run.job.script is None:
         return None
-    text = str(run.resume.meta.get("strategy", "")) if run.resume else ""
-    if not _is_timed(text) and run.has_begun:
-        text = run.progress.issued_strategy
-    if not _is_timed(text):
-        return None
-    requested = run.planning.requested_strategy
-    if run.job.exact or (requested and not requested.is_timed):
-        raise StrategyError(
-            "This script has trained in timed rounds, so it cannot continue with fixed ones. "
-            "Resume it with `--strategy auto` and without `--exact`, or start a new run."
-        )
-    return run.planning.strategy if run.planning.is_timed else parse(text)
+    planning = run.planning
+    if _is_timed(text := run.progress.issued_strategy):
+        return planning.strategy if planning.is_timed else parse(text)
+    # The log that a restarted coordinator reads lacks the first timed round until that has ended.
+    is_ahead = furthest_position(run) > (run.progress.ledger.num_steps, False)
+    is_unlogged = planning.is_timed and is_ahead and run.progress.passed_barrier < 0
+    return planning.strategy if is_unlogged else None
 
 
 def suits_script(run: Run, strategy: Strategy) -> bool:
-    """Return whether a loop that cannot repeat steps has enough of them for its agent's batches."""
+    """Return whether an agent's batches fit into the steps of the script's loop."""
     barriers = script_barriers(run) if strategy.is_timed else None
-    return barriers is None or barriers.can_repeat or strategy.own_batch == run.job.batch
+    if barriers is None or strategy.own_batch == run.job.batch:
+        return True
+    return barriers.can_repeat and strategy.own_batch < run.job.batch
 
 
 def with_fixed_rounds_reason(run: Run, decision: Decision) -> Decision:
@@ -91,8 +86,8 @@ def _is_timed(text: str) -> bool:
 
 
 def _script_obstacle(run: Run, barriers: ScriptBarriers) -> str:
-    if barriers.obstacle:
-        return barriers.obstacle
+    if obstacle := late_obstacle(run) or barriers.obstacle:
+        return obstacle
     if (requested := run.planning.requested_strategy) and requested.own_batch > run.job.batch:
         return f"`batch` exceeds the {run.job.batch:,} samples of the script's own steps"
     if not is_between_steps(run) or first_free_step(run) != run.progress.ledger.num_issued_steps:

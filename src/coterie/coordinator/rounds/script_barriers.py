@@ -2,13 +2,32 @@
 
 from __future__ import annotations
 
-from coterie.coordinator.decisions.script_steps import first_free_step, is_at_barrier
-from coterie.coordinator.rounds.schedule import drain_rounds
+from collections.abc import Callable, Generator
+from dataclasses import replace
+
+from coterie.coordinator.decisions.replanning import decide_plan
+from coterie.coordinator.decisions.script_steps import (
+    busy_scripts,
+    first_free_step,
+    furthest_position,
+    is_any_waiting,
+    is_at_barrier,
+    may_leave_timed,
+    reported_barriers,
+)
+from coterie.coordinator.rounds.regroup import match_group_to_plan
+from coterie.coordinator.rounds.schedule import drain_rounds, expected_round_s
+from coterie.coordinator.rounds.script_shares import note_barriers
 from coterie.coordinator.rounds.timed_rounds import commit_and_close
+from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.user_scripts import send_away
 from coterie.coordinator.waits import Steps, Wait
+from coterie.leases import apportion
+from coterie.sync.parser import parse
 from coterie.transport.control.messages import OfferEpoch
+
+LAST_STEPS_STRATEGY = "local-sgd(2)"  # All-reduce would need equal states of the optimizers.
 
 
 def blocking_scripts(run: Run) -> list[str]:
@@ -29,29 +48,80 @@ def dismiss_blocking_scripts(run: Run) -> Steps:
 
 
 def pass_barrier(run: Run) -> Steps:
-    """Have all scripts run up to the step after a barrier, and wait until one requests a batch."""
+    """Give all scripts the global weights at the same step, and end timed rounds if that is due."""
     progress = run.progress
     yield from commit_and_close(run)
     if not progress.ledger.is_idle:
         yield from drain_rounds(run)
-    if run.is_interrupted or run.reached_limit() or not is_at_barrier(run):
+
+    def is_cut_short() -> bool:
+        return run.is_interrupted or bool(run.reached_limit())
+
+    if is_cut_short() or not is_at_barrier(run):
         return
+    began_s = run.now_s
+    step = yield from _gather_scripts(run, unless=is_cut_short)
+    if not run.membership.is_aborted:
+        run.note_evaluation(run.now_s - began_s)
+    if is_cut_short():
+        return
+    progress.passed_barrier = min(step, first_free_step(run))
+    if may_leave_timed(run):
+        progress.issued_strategy = ""
+        decide_plan(run, "the script needs fixed rounds")
+        yield from match_group_to_plan(run)
+
+
+def _gather_scripts(run: Run, unless: Callable[[], bool]) -> Generator[Wait, None, int]:
+    """Have all loops advance to the same step, and return it once they request batches again."""
+    progress = run.progress
     group = run.membership.group
+    position = furthest_position(run)
+    if not is_any_waiting(run):
+        position = max(position, (progress.ledger.num_steps, False))
+    for name, barriers in reported_barriers(run).items():
+        met = {"position": position, "is_waiting": False}
+        note_barriers(run, name, barriers.model_copy(update=met))
     progress.awaited_scripts = set(group.members)
     run.send_to_group(
         OfferEpoch(
             group_version=group.version,
             data_epoch=progress.ledger.next_epoch,
             epoch_loss=progress.epoch_loss,
+            barrier=position,
         )
     )
-    began_s = run.now_s
     yield Wait(
-        lambda: run.is_interrupted or not progress.awaited_scripts or bool(run.reached_limit()),
+        lambda: unless() or not progress.awaited_scripts,
         "scripts to evaluate and save",
         lambda: progress.awaited_scripts,
     )
-    if not run.membership.is_aborted:
-        run.note_evaluation(run.now_s - began_s)
-    if not (run.is_interrupted or run.reached_limit()):
-        progress.passed_barrier = first_free_step(run)
+    return position[0]
+
+
+def finish_queued_steps(run: Run) -> Steps:
+    """Empty the queues before the run ends, because some loops have counted those steps."""
+    if run.job.script and not run.progress.script_end_reason and busy_scripts(run):
+        yield Wait(
+            lambda: run.membership.is_aborted or not busy_scripts(run),
+            "agents to finish their rounds",
+            lambda: busy_scripts(run),
+            expected_s=STUCK_ROUNDS * expected_round_s(run),
+            is_group_work=True,
+        )
+
+
+def prepare_last_steps(run: Run) -> Steps:
+    """End the timed rounds of a stopped run, so that all loops get SIGTERM in the same step."""
+    membership = run.membership
+    plan = run.planning.plan
+    has_handler = any(each.heartbeat.handles_sigterm for each in membership.members.values())
+    is_due = has_handler and run.stop_reason and not (run.is_suspending or run.reached_limit())
+    if plan is None or not (is_due and run.planning.is_timed):
+        return
+    yield from _gather_scripts(run, unless=lambda: membership.is_aborted)
+    if not membership.is_aborted:
+        planned = {name: plan.shares.get(name, 1) for name in membership.group.members}
+        strategy = repr(parse(LAST_STEPS_STRATEGY))
+        shares = apportion(run.job.batch, planned)
+        run.planning.plan = replace(plan, strategy=strategy, shares=shares)

@@ -66,6 +66,8 @@ def patch(accelerate: ModuleType) -> None:
         ACCELERATE.patch(accelerate, f"PartialState.{name}", _is_main)
     ACCELERATE.patch(accelerate, "PartialState.split_between_processes", _split)
     ACCELERATE.patch(accelerate, "optimizer.AcceleratedOptimizer.step", _step)
+    for name in ("eval", "state_dict"):
+        ACCELERATE.patch(torch.nn.Module, name, _use_weights)
     ACCELERATE.patch(ReduceLROnPlateau, "step", _step_on_plateau)
     ACCELERATE.patch(accelerate, "data_loader.DataLoaderShard.__iter__", _iterate)
     ACCELERATE.patch(accelerate, "data_loader.DataLoaderDispatcher.__iter__", _iterate)
@@ -103,6 +105,16 @@ def _prepare(
 def _note_common_action(script: AdaptedScript, action: str) -> None:
     if isinstance(loop := script.state(AcceleratorUse).training, AccelerateLoop):
         loop.note_common_action(action)
+
+
+def _use_weights(
+    script: AdaptedScript, method: Original, self: Any, *args: Any, **options: Any
+) -> Any:
+    """Notice a script that evaluates or saves its model without Accelerate."""
+    use = script.state(AcceleratorUse)
+    if use.steps is not None and (self is use.steps.loop.model or self in use.models):
+        _note_common_action(script, f"calls `model.{method.__name__}`")
+    return method(self, *args, **options)
 
 
 def _split(script: AdaptedScript, split: Original, *args: Any, **options: Any) -> Any:

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import ast
 import copy
+from collections import deque
 from collections.abc import Callable, Iterator, Sized
+from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, SequentialSampler
 
-from coterie.errors import JobError
+from coterie.errors import CoterieError
 from coterie.scripts.adapters.accelerate_training import (
     NO_BATCH_ERROR,
     AcceleratedTraining,
@@ -23,7 +25,7 @@ from coterie.scripts.adapters.accelerate_training import (
     unwrap_optimizer,
 )
 from coterie.scripts.adapters.model_loss import ModelLoss
-from coterie.scripts.adapters.patching import RealRanksNeeded
+from coterie.scripts.adapters.patching import RealRanksNeeded, adapted_script
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.script_batches import Items, ScriptBatches
 from coterie.scripts.adapters.shared_ddp.call_sites import locate
@@ -45,14 +47,9 @@ PEEK_WARNING = (
     "may hold only this agent's samples, and weights that the script loads afterwards replace the "
     "run's. To look at a batch, write `next(iter(loader))` outside any loop."
 )
-LOCAL_WEIGHTS_WARNING = (
-    "The script {action} within an epoch, where timed rounds give each agent its own weights. Do "
-    "that between epochs, or start a new run with --exact."
-)
-OTHER_STEPS_ERROR = (
-    "The script {action}, which timed rounds do not support. Start a new run with --exact or "
-    "--strategy 'local-sgd(8)'."
-)
+# A loop that asks for this many barriers within so few steps is faster in fixed rounds.
+NUM_CLOSE_BARRIERS = 4
+CLOSE_STEPS = 16
 REGISTER_REMEDY = "keep it in an object that you pass to accelerator.register_for_checkpointing"
 
 
@@ -99,7 +96,8 @@ class AccelerateLoop(AcceleratedTraining):
         self._is_trained = self._trains_in_train_mode = False
         self.has_partial_batches = False  # since the script last iterated over another loader
         self._saved_buffers: list[tuple[Tensor, Tensor]] = []
-        self._has_left_epoch = False  # between two barriers of timed rounds
+        self._has_left_epoch = False
+        self._barrier_steps = deque[int](maxlen=NUM_CLOSE_BARRIERS)
         self._numbers = ChangedNumbers()
         self._numbers_at = {"step": 0}  # a peer may have noted its numbers a step before its state
         self._peek_warning = _peek_warning()  # until the script trains on its first batch
@@ -123,8 +121,12 @@ class AccelerateLoop(AcceleratedTraining):
                 yield from self._give(loader, self.steps.divide(group))
             loader.iteration += 1
             self.me.update_barriers(is_complete=True, can_repeat=self.steps.can_repeat)
-        except GeneratorExit:  # An exception also gets here, so it is too early to end the run.
-            self._has_left_epoch = self._is_trained and self._is_within_timed_epoch()
+        except GeneratorExit:
+            self._has_left_epoch = True
+            # Within a step, the cause may be an exception, which the worker must receive instead.
+            if not self.steps.is_open and adapted_script():
+                with suppress(SystemExit, CoterieError):  # A closing generator cannot raise them.
+                    self.steps.leave_epoch()
             raise
         finally:
             loader.end()
@@ -133,21 +135,25 @@ class AccelerateLoop(AcceleratedTraining):
         """Note something that all agents should do at the same step, with the same weights."""
         if not self.has_begun or self._peek_warning or self.me.should_stop:
             return
-        if self._has_left_epoch:
-            self.me.end_training()
-        elif self.steps.is_open or self.steps.batches.peek(1):
-            self.me.update_barriers(obstacle=f"the script {action} within an epoch")
-            if self.steps.is_between_barriers:
-                self.me.warn(LOCAL_WEIGHTS_WARNING.format(action=action))
+        steps = self.steps
+        if not (steps.is_open or steps.batches.peek(1)):
+            return
+        reason = f"the script {action} within an epoch"
+        if not self.me.is_timed:
+            assert self.me.barriers is not None
+            self.me.update_barriers(obstacle=self.me.barriers.obstacle or reason)
+        elif self._has_left_epoch:
+            steps.leave_epoch()
+        elif not steps.is_behind:
+            steps.meet()
+            if self._meets_often() and not (steps.can_repeat and abs(steps.num_untrained) > 1):
+                steps.require_fixed_rounds(reason)
 
-    def _is_within_timed_epoch(self) -> bool:
-        return self.steps.is_between_barriers and bool(self.steps.batches.peek(1))
-
-    def _note_other_steps(self, action: str) -> None:
-        """Note that the script's steps no longer match the positions of the run's samples."""
-        if self._has_left_epoch or (self.me.is_timed and not self.me.should_stop):
-            raise JobError(OTHER_STEPS_ERROR.format(action=action))
-        self.me.update_barriers(obstacle=f"the script {action}")
+    def _meets_often(self) -> bool:
+        recent = self._barrier_steps
+        if self.steps.number not in recent:
+            recent.append(self.steps.number)
+        return len(recent) == NUM_CLOSE_BARRIERS and recent[-1] - recent[0] < CLOSE_STEPS
 
     def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         self._is_trained = True
@@ -214,17 +220,15 @@ class AccelerateLoop(AcceleratedTraining):
 
     def _begin_epoch(self, num_skipped: int) -> None:
         if self.has_begun:
+            if self._has_left_epoch and not self._peek_warning:
+                self.steps.leave_epoch()
+            self._has_left_epoch = False
             if self.steps.is_open and not self._is_trained:  # the script only looked at a batch
                 self.steps.cancel_step()
                 self._groups = []
                 if self._peek_warning:
                     self.me.warn(self._peek_warning)
             self.steps.begin_epoch(num_skipped)
-            assert self.me.barriers is not None
-            is_resized = self.steps.batches.num_samples != self.steps.loop.num_positions
-            is_shifted = num_skipped or self.steps.number % self.me.barriers.epoch_steps
-            if (is_resized or is_shifted) and (self.me.is_timed or not self.me.barriers.obstacle):
-                self._note_other_steps("changes the length of an epoch")
             return
         (optimizer,), first_step = self._use.optimizers, self._use.first_step
         batches = ScriptBatches(self.loader)
@@ -253,12 +257,14 @@ class AccelerateLoop(AcceleratedTraining):
                 scheduler.load_state_dict(state)
         if not (self._repeated or steps.batches.peek(1)):
             return []
+        if accumulate != steps.loop.accumulate:
+            steps.require_fixed_rounds("the script changes its number of accumulated batches")
         if not steps.is_open:
             if not steps.begin_step():
                 return []
             self._follow_numbers()
         else:
-            self._note_other_steps("accumulates gradients without `accelerator.accumulate`")
+            steps.require_fixed_rounds("the script accumulates without `accelerator.accumulate`")
         self.accelerator.sync_gradients = True  # until `accumulate` decides otherwise
         num = accumulate - self.accelerator.step % accumulate
         self._groups.append(self._repeated.pop(0) if self._repeated else steps.batches.take(num))

@@ -21,6 +21,7 @@ from coterie.scripts.adapters.step_shares import RoundSteps, Share, round_shares
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.thread_handoff import EpochRequest, StepRequest
 from coterie.training.parameter_vector import named_parameters
+from coterie.training.user_loop import LoopEnded
 
 LOST_SAMPLES_WARNING = (
     "An agent was lost between two synchronisations of local steps. The script has already counted "
@@ -82,6 +83,7 @@ class CountedLoop(ScriptLoop):
         """Assign the framework's next steps to a round that begins."""
         self._abort = None
         shares = [replace(s, keeps_whole=self.keeps_whole) for s in round_shares(leases, agent)]
+        follows_barrier = self.round_steps.start == self.round_steps.stop
         self.round_steps = self.round_steps.followed_by(number, len(shares))
         steps = list(enumerate(shares, self.round_steps.start))
         self._unrequested = deque([step for step in steps if step[1].fraction] or steps[-1:])
@@ -90,7 +92,7 @@ class CountedLoop(ScriptLoop):
         num_left = sum(lease.num_samples for lease in leases.values()) - self.batch_size * (
             len(shares) - 1
         )
-        if self.round_plan is not None and num_left not in whole_sizes:
+        if self.round_plan is not None and num_left not in whole_sizes and not follows_barrier:
             self._warn(LOST_SAMPLES_WARNING)
 
     # -- called by the script ---------------------------------------------------------------------
@@ -113,6 +115,15 @@ class CountedLoop(ScriptLoop):
         while isinstance(self._request, EpochRequest) and not unless():
             self._request = self.handoff.answer(True)
             self._parameters = [p for _, p in named_parameters(self.model, self.optimizer)]
+        self._end_script_if_stopped()
+
+    def decline(self) -> None:
+        """Respond to the worker without training, and wait for its next request."""
+        self.is_computing = False
+        if isinstance(self._request, StepRequest):
+            self._answer_request(LoopEnded("the loop waits for a barrier"))
+        else:
+            self._request = self.handoff.answer(True)
         self._end_script_if_stopped()
 
     def begin_step(self) -> None:

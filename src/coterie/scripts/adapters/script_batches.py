@@ -112,9 +112,9 @@ class ScriptBatches:
         return [items[position] for position in positions]
 
     @property
-    def num_samples(self) -> int:
-        """The number of samples in this epoch, or 0 for an iterable dataset."""
-        return sum(map(len, self._order))
+    def epoch_size(self) -> tuple[int, int]:
+        """The numbers of batches and samples in this epoch, which are 0 for an iterable dataset."""
+        return len(self._order), sum(map(len, self._order))
 
     @property
     def timed_obstacle(self) -> str:
@@ -176,7 +176,7 @@ class ScriptBatches:
         """Return a loader with one batch for each step, from which the run is planned."""
         samples: Any = self._loader.dataset
         step_size = self.batch_size * accumulate
-        num = self.num_samples
+        _, num = self.epoch_size
         if self._is_stream:
             num = len(samples) if isinstance(samples, Sized) else STREAM_EPOCH_STEPS * step_size
             samples = list(chain(*self.peek(accumulate)))

@@ -49,9 +49,9 @@ AHEAD_ERROR = (
     "The script has reached step {own:,}, but the run continues from step {requested:,}. Resume "
     "either the run with --resume, or the script from its own checkpoint in a new run."
 )
-UNFROZEN_ERROR = (
-    "The script unfreezes parameters within an epoch, which timed rounds do not support. Unfreeze "
-    "them between epochs, or start a new run with --exact or --strategy 'local-sgd(8)'."
+OTHER_STEPS_WARNING = (
+    "The script left timed rounds after {own:,} steps, but the agents had trained the samples of "
+    "{trained:,} steps. Use --exact to avoid this."
 )
 PLAIN_BACKWARD_ERROR = (
     "The script calls loss.backward() itself instead of leaving that to its framework, which "
@@ -88,6 +88,8 @@ class SharedSteps:
         self.share: Share | None = None  # of the open step, if the worker waits for it
         self.is_open = False
         self._is_repeated = False  # whether the script's loop has already given this step's batches
+        self._met_at: tuple[int, bool] | None = None  # the last barrier that the script asked for
+        self._epoch_size = batches.epoch_size
         self._order: EpochOrder | None = None  # as it was when the step began
         self._arrived: dict[str, Any] | None = None  # a peer's state that is not yet adopted
         self._is_order_checked = self._is_in_backward = self._is_writing = False
@@ -111,6 +113,7 @@ class SharedSteps:
         self.gradient = StepGradient(model, sizes, self._fetch_here, self.check)
         self.can_repeat = True  # whether a step can be computed again without the script's loop
         me.use_loop(self.loop, prepared, self.loop.count_round)
+        me.leave_loop = self.leave_epoch
         me.register_state(shared_steps=self)
         wrap_backward(self._checking_backward)
 
@@ -119,9 +122,13 @@ class SharedSteps:
     def begin_epoch(self, num_skipped: int = 0) -> None:
         """Begin another iteration over the loader."""
         self.loop.enter_epoch(self._me.start_worker)
+        if (barriers := self._me.barriers) and (num_skipped or self.number % barriers.epoch_steps):
+            self.require_fixed_rounds("the script leaves out a part of an epoch")
         self.batches.num_other_draws = self.agree("draws", self.batches.num_other_draws)
         self.batches.begin_epoch(self.number, num_skipped)
         self._is_order_checked = False
+        if barriers and self.batches.epoch_size != self._epoch_size:
+            self.require_fixed_rounds("the script changes the length of its epochs")
 
     def begin_step(self) -> bool:
         """Open the next step, or an interrupted one again. Return False if the run has ended."""
@@ -132,8 +139,7 @@ class SharedSteps:
         if isinstance(self.loop.request, EpochRequest) and not self._is_before_barrier():
             self.catch_up()
             self._check_order_and_rates()  # The agents next meet at the following barrier.
-            with self._keeping_rates():
-                self.loop.accept_epochs(unless=self._is_before_barrier)
+            self._pass_barrier()
         self.loop.begin_step()
         if not self._me.is_timed:  # A step that is passed over logs the last norm.
             self.loop.gradient_norm = None
@@ -206,7 +212,8 @@ class SharedSteps:
 
     def end_step(self, is_finite: bool = True) -> bool:
         """Take the step with all agents. Return False if it has to be computed again."""
-        has_cut = self.gradient.has_cut
+        # A run that is resumed with --exact first completes the steps of its timed rounds.
+        has_cut = self.gradient.has_cut and not (self._me.is_timed and self.check.settings.is_exact)
         self.check.read_edits(self.loop.edits, 0 < (self.share or Share()).fraction < 1)
         if self.share and not self.check.end_step(self._accumulate, has_cut, self.can_repeat):
             self.loop.abort()
@@ -216,6 +223,8 @@ class SharedSteps:
             self.loop.submit(float(self.gradient.loss), self.gradient.weight)
         elif self.share is not None:
             self.loop.skip()
+        if self._me.is_timed:
+            self._pass_barrier()
         self.is_open = False
         self.share = None
         self._first = ""
@@ -235,6 +244,8 @@ class SharedSteps:
 
     def cancel_step(self) -> None:
         """Forget the batches of the open step, on which the script has not trained."""
+        if (member := self._me.member) and member.barrier == self._position:
+            member.barrier = self._met_at = self.number, False
         self.is_open = False
         self._order = None
 
@@ -272,15 +283,101 @@ class SharedSteps:
     @property
     def is_between_barriers(self) -> bool:
         """Whether timed rounds let the other agents be at other steps, with other weights."""
-        is_training = self._me.is_timed and isinstance(self.loop.request, StepRequest)
-        return is_training or self._is_before_barrier()
+        if not self._me.is_timed:
+            return False
+        if not isinstance(self.loop.request, EpochRequest):
+            return not self.loop.is_over or self._is_before_barrier()
+        if self._is_at_planned_barrier():
+            return self._is_before_barrier()
+        return self._met_at != self._position
+
+    def meet(self) -> None:
+        """Ask for a barrier here, and wait until the model holds the global weights."""
+        if (
+            self._met_at != self._position
+            and self._may_meet()
+            and not self._is_at_planned_barrier()
+        ):
+            self._wait_for_barrier()
+
+    def leave_epoch(self) -> None:
+        """Have the other agents train the steps that the loop has passed over before it ended."""
+        if not self._may_meet():
+            return
+        assert self._me.member is not None
+        self.meet()
+        self._warn_of_other_steps()
+        # Loops that end by their own clocks still need the same keys for common decisions.
+        self.number = max(self.number, self._me.member.barrier[0])
+        self._met_at = self._position
+
+    def require_fixed_rounds(self, reason: str) -> None:
+        """Rule out timed rounds, and end them at this step if they have begun."""
+        barriers = self._me.barriers
+        if barriers and not (barriers.needs_fixed_rounds or self.loop.is_over):
+            self.meet()
+            self._warn_of_other_steps()
+            self._me.update_barriers(obstacle=barriers.obstacle or reason, needs_fixed_rounds=True)
+
+    def _warn_of_other_steps(self) -> None:
+        if self._may_meet() and self.is_first and abs(self.num_untrained) > 1:
+            trained = self.number - self.num_untrained
+            self._me.warn(OTHER_STEPS_WARNING.format(own=self.number, trained=trained))
+
+    @property
+    def num_untrained(self) -> int:
+        """By how many steps the loop is ahead of the global weights at a barrier."""
+        assert self._me.member is not None
+        return self.number - self._me.member.learner.num_steps
+
+    @property
+    def _position(self) -> tuple[int, bool]:
+        return self.number, self.is_open
+
+    def _is_at_planned_barrier(self) -> bool:
+        assert self._me.barriers is not None
+        return self._position == (self._me.barriers.around(self.number).start, False)
+
+    def _may_meet(self) -> bool:
+        return self._me.is_timed and not (self.is_behind or self.loop.is_over)
+
+    def _wait_for_barrier(self) -> None:
+        member = self._me.member
+        assert member is not None
+        self.share = None  # The samples of an open step are leased again.
+        with self._keeping_rates():
+            while self._me.is_timed and not self.loop.is_over:
+                if isinstance(self.loop.request, EpochRequest) and member.barrier >= self._position:
+                    break
+                self._report_position(self._position, is_waiting=True)
+                self.loop.decline()
+        self._report_position(member.barrier)
+        self._met_at = self._position
+
+    def _report_position(self, position: tuple[int, bool], is_waiting: bool = False) -> None:
+        if barriers := self._me.barriers:
+            position = max(position, barriers.position)
+            self._me.update_barriers(position=position, is_waiting=is_waiting)
+
+    def _pass_barrier(self) -> None:
+        """Let training continue, unless the loop has yet to reach the barrier."""
+
+        def is_early() -> bool:
+            # Fixed rounds may follow any barrier, and then begin with the step of that barrier.
+            self.loop.round_steps = RoundSteps(0, self.number, self.number)
+            return self._is_before_barrier()
+
+        with self._keeping_rates():
+            self.loop.accept_epochs(unless=is_early)
 
     def _is_before_barrier(self) -> bool:
-        """Return whether the worker waits for the loop to pass over steps that are committed."""
+        """Return whether the worker waits for the loop to pass over more steps."""
         member = self._me.member
         if member is None or not self._me.is_timed or isinstance(self.loop.request, StepRequest):
             return False
-        return self.number < member.learner.num_steps
+        if self.loop.is_over:
+            return self.number < member.learner.num_steps
+        return self._position < member.barrier
 
     def _timed_step(self, positions: Sequence[int], data_epoch: int) -> int | None:
         if not self._me.is_timed:
@@ -312,13 +409,13 @@ class SharedSteps:
         shared = set(map(id, self._me.member.learner.trained.parameters))
         trained = (p for group in self.loop.optimizer.param_groups for p in group["params"])
         if any(p.grad is not None and id(p) not in shared for p in trained):
-            raise JobError(UNFROZEN_ERROR)
+            self._wait_for_barrier()  # There, all agents begin to share the unfrozen parameters.
+            return
+        self._report_position(self._position)
         if not is_finite:  # The optimizer then changes nothing, and the samples count as used.
             self.loop.optimizer.zero_grad()
         with self._keeping_rates():
             self.loop.submit(float(self.gradient.loss), weight=None)
-            # A restarted coordinator may repeat a barrier that this loop has passed.
-            self.loop.accept_epochs(unless=self._is_before_barrier)
 
     @contextmanager
     def _keeping_rates(self) -> Iterator[None]:
@@ -429,15 +526,16 @@ class SharedSteps:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Keep a peer's state until the script has reached the peer's step."""
         self._arrived, self.loop.round_steps = state, RoundSteps(*state["round"])
+        is_waiting = bool(self._me.barriers and self._me.barriers.is_waiting)
+        self._report_position((state["number"], state["is_open"]), is_waiting)
 
     def catch_up(self) -> None:
         """Adopt the peer's state if the script has reached its step."""
         if (state := self._arrived) is None or self.number < state["number"]:
             return
         if self.number > state["number"]:
-            if (
-                self._me.is_timed and self.number > self._first_step
-            ):  # Peers may be at earlier steps.
+            # Under timed rounds, a peer may be at an earlier step.
+            if self._me.is_timed and self.number > self._first_step:
                 self._arrived = None
                 return
             raise TrainingError(AHEAD_ERROR.format(own=self.number, requested=state["number"]))

@@ -4,6 +4,9 @@ The loop passes over steps without training until it reaches the step to which t
 samples belong. Its schedule therefore follows the group. It then waits within that step, and
 repeats it for samples of the same or an earlier step, such as those of a lost agent. It leaves the
 last step before a barrier only when all earlier samples are in the global weights.
+
+A loop that evaluates, saves or ends elsewhere asks for another barrier. The other agents then train
+what they have queued, up to the step at which their own loops ask for it.
 """
 
 from __future__ import annotations

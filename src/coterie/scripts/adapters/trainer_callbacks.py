@@ -14,7 +14,7 @@ PROGRESS_FIELDS = (
 )
 _STEP_EVENTS = (
     *("on_step_begin", "on_substep_end", "on_pre_optimizer_step"),
-    *("on_optimizer_step", "on_step_end"),
+    *("on_optimizer_step", "on_step_end", "on_log"),
 )
 _REPORTING_MODULES = ("transformers.integrations", "transformers.utils.notebook")
 _REPORTING_CLASSES = ("ProgressCallback", "PrinterCallback")

@@ -244,7 +244,7 @@ class TrainerLoop(AcceleratedTraining):
         intervals = tuple(int(num) for kind, num in schedules if kind == "steps" and num > 0)
         self.me.update_barriers(interval_steps=intervals, last_step=int(state.max_steps))
         if name := step_callback(self.trainer.callback_handler.callbacks):
-            self.me.update_barriers(obstacle=f"the callback `{name}` runs in every step")
+            self.me.update_barriers(obstacle=f"the callback `{name}` may act in any step")
 
     def _describe(self) -> LoopStatus:
         trainer = self.trainer
@@ -348,6 +348,9 @@ class TrainerLoop(AcceleratedTraining):
         elif may_decide_alone(self.trainer.callback_handler.callbacks, event):
             own = is_first, [bool(getattr(control, name)) for name in DECISIONS]
             vars(control).update(zip(DECISIONS, max(steps.collect(event, own))[1], strict=True))
+        is_ending = control.should_training_stop or control.should_epoch_stop
+        if event == "on_step_end" and (is_ending or control.should_save or control.should_evaluate):
+            steps.meet()
         if steps.is_between_barriers and not self._losses.own:
             control.should_log = False  # Other agents have trained all steps since the last log.
         return control

@@ -171,6 +171,7 @@ class GroupAgent(ScriptAgent):
         self._first_name = "agent-0"  # prints for all before there is a membership
         self.loop_variables: Callable[[], dict[str, Any]] = dict  # that a framework keeps
         self.describe_loop: Callable[[], LoopStatus] = self._describe_own_loop
+        self.leave_loop: Callable[[], None] = lambda: None  # completes the steps of timed rounds
         # An adapter sets this if its refusals leave valid weights. It saves what the checkpoints
         # lack, and returns advice for the user.
         self.on_failure: Callable[[], str] | None = None
@@ -466,14 +467,11 @@ class GroupAgent(ScriptAgent):
             self._loop.raise_if_step_was_missed()
             if self._has_left_model_untrained():
                 raise TrainingError(NO_STEP_ERROR)
+        self.leave_loop()
         if self._has_unshared_steps():
             self.warn(UNSHARED_STEPS_WARNING)
         self._scores.wait()
         self._loop.drain_requests(self._context.send)
-
-    def end_training(self) -> None:
-        """End the run's training, and return once the script has the final weights."""
-        self.loop.await_final_weights(self._context.send)
 
     def _has_left_model_untrained(self) -> bool:
         """Return whether the script read batches but ended before any optimizer step was taken."""
@@ -556,7 +554,7 @@ class GroupAgent(ScriptAgent):
         """Tell the coordinator what the script's loop has shown since it began."""
         assert self.barriers is not None
         before, self.barriers = self.barriers, self.barriers.model_copy(update=observed)
-        if self._worker is not None and self.barriers != before:
+        if self._worker is not None and (self.barriers != before or self.barriers.is_waiting):
             cast(ScriptLearner, self._worker.learner).barriers = self.barriers
             self._context.send(self.barriers)
 

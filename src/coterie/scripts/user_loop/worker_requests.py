@@ -85,22 +85,13 @@ class WorkerRequests:
             send(UserLoopEnded())
         self._refuse_requests()
 
-    def await_final_weights(self, send: Callable[[WireMessage], None]) -> None:
-        """End the loop, and wait until the model holds the weights that the run delivers."""
-        send(UserLoopEnded())
-        while not self.is_over:
-            self._refuse_request()
-        self._end_script_if_stopped()
-
-    def _refuse_request(self) -> None:
-        if isinstance(self._request, StepRequest):
-            self._answer_request(LoopEnded("the loop has ended"))
-        else:
-            self._request = self.handoff.answer(False)
-
     def _refuse_requests(self) -> None:
         while not self.handoff.is_finished:
-            self._refuse_request()
+            match self._request:
+                case StepRequest():
+                    self._answer_request(LoopEnded("the loop has ended"))
+                case _:
+                    self._request = self.handoff.answer(False)
         if isinstance(self._request, EndRequest) and self._request.error is not None:
             raise self._request.error
 

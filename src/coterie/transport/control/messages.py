@@ -632,6 +632,7 @@ class OfferEpoch(WireMessage):
     group_version: int
     data_epoch: int
     epoch_loss: float | None = None
+    barrier: tuple[int, bool] | None = None  # under timed rounds; see `ScriptBarriers.position`
 
 
 MoveTask = Literal["check", "send", "receive"]

@@ -17,6 +17,9 @@ class ScriptBarriers(WireMessage):
     is_complete: bool = True  # False until a whole epoch of a hand-written loop was observed
     can_repeat: bool = True  # whether a step can be computed again without the script's loop
     obstacle: str = ""  # a clause that follows "because"
+    needs_fixed_rounds: bool = False  # whether the obstacle also ends timed rounds that have begun
+    position: tuple[Count, bool] = (0, False)  # the loop's step, and whether it has begun that step
+    is_waiting: bool = False  # for a barrier at that position
 
     def around(self, step: int) -> range:
         """Return all steps between the same two barriers as this one. Steps count from 0.
