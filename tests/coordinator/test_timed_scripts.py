@@ -3,7 +3,8 @@
 import pytest
 
 from coterie.coordinator.decisions.script_steps import max_leased_steps
-from coterie.coordinator.decisions.timed_support import allows_timed
+from coterie.coordinator.decisions.timed_support import allows_timed, suits_script
+from coterie.sync.parser import parse
 from coterie.transport.control.script_barriers import ScriptBarriers
 from tests.support.coordinator_harness import SCRIPT_JOB
 from tests.support.refusals import refusal
@@ -57,3 +58,17 @@ def test_timed_rounds_are_considered_once_the_main_process_has_observed_an_epoch
     h = start(harness, {"epoch_steps": 1000, "is_complete": False})
     h.send(h.run.progress.main_agent, ScriptBarriers(epoch_steps=1000))
     assert allows_timed(h.run)
+
+
+def test_nothing_is_leased_while_a_script_waits_for_a_barrier(harness):
+    h = start(harness, LONG, TIMED)
+    h.run_until(lambda: h.run.progress.queues.num_waiting)
+    h.send(h.names[1], ScriptBarriers(**LONG, position=(1, False), is_waiting=True))
+    assert max_leased_steps(h.run) == 0
+
+
+def test_auto_gives_no_agent_a_larger_batch_than_the_scripts_own(harness):
+    run = start(harness, LONG).run
+    for factor in (1, 2):
+        strategy = parse(f"chain(Timed(4, batch={factor * run.job.batch}), Reduce(), Outer(1.0))")
+        assert suits_script(run, strategy) == (factor == 1)

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.long]
 SCRIPT = "counting.py"
 NUM_TRAIN = 323
 WHOLE = "--strategy=chain(Timed(4, batch=8), Reduce(), Outer(1.0))"
-DIVIDED = "--strategy=chain(Timed(4), Reduce(), Outer(1.0))"
+DIVIDED = "--strategy=chain(Timed(2, batch=6), Reduce(), Outer(1.0))"
 
 
 @pytest.fixture

@@ -56,12 +56,17 @@ def kept_strategy(run: Run) -> Strategy | None:
     if run.job.script is None:
         return None
     planning = run.planning
-    if _is_timed(text := run.progress.issued_strategy):
+    ledger = run.progress.ledger
+    is_new = run.progress.passed_barrier < 0  # This coordinator has not ended timed rounds.
+    text = run.progress.issued_strategy if run.has_begun else ""
+    saved = run.resume.meta if run.resume and is_new else {}
+    if ledger.next_round <= saved.get("round", -1) + 1 and not _is_timed(text):
+        text = str(saved.get("strategy", ""))
+    if _is_timed(text):
         return planning.strategy if planning.is_timed else parse(text)
     # The log that a restarted coordinator reads lacks the first timed round until that has ended.
-    is_ahead = furthest_position(run) > (run.progress.ledger.num_steps, False)
-    is_unlogged = planning.is_timed and is_ahead and run.progress.passed_barrier < 0
-    return planning.strategy if is_unlogged else None
+    is_ahead = furthest_position(run) > (ledger.num_steps, False)
+    return planning.strategy if is_new and planning.is_timed and is_ahead else None
 
 
 def suits_script(run: Run, strategy: Strategy) -> bool:
