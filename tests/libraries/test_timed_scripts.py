@@ -142,7 +142,9 @@ def test_a_loop_that_no_longer_suits_timed_rounds_continues_in_fixed_ones(runs: 
     (runs.shared / "evaluated.jsonl").unlink()
     train(runs, options, "--strategy=auto", "--resume", num_agents=2)
     assert "Timed" not in last_strategy(runs)
-    assert_plain_samples(runs)
+    shared, plain = (counts(rows(each, "trained")) for each in (runs.shared, runs.plain))
+    assert shared >= plain
+    assert (shared - plain).total() < 8  # A leased batch may reach beyond the barrier.
 
 
 @pytest.mark.parametrize(
@@ -162,6 +164,7 @@ def test_all_loops_notice_the_flag_of_a_sigterm_handler_in_the_same_step(runs: R
     runs.together(SCRIPT, options, WHOLE, num_agents=2)
     first, second = (row["step"] for row in rows(runs.shared, "left"))
     assert first == second == counts(rows(runs.shared, "trained")).total() / 8
+    assert len({row["loss"] for row in rows(runs.shared, "evaluated")}) == 1
     assert rows(runs.shared, "saved")
 
 

@@ -27,7 +27,7 @@ from coterie.leases import apportion
 from coterie.sync.parser import parse
 from coterie.transport.control.messages import OfferEpoch
 
-LAST_STEPS_STRATEGY = "local-sgd(2)"  # All-reduce would need equal states of the optimizers.
+LAST_STEPS_STRATEGY = "local-sgd(1)"  # All-reduce would need equal states of the optimizers.
 
 
 def blocking_scripts(run: Run) -> list[str]:
