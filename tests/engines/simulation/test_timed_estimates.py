@@ -7,11 +7,15 @@ from dataclasses import replace
 
 import pytest
 
+from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
+from coterie.coordinator.rounds.survey_links import handle_links
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.log.audit import audit
 from coterie.transport.control import messages
+from coterie.world import Link
+from tests.support.received_samples import paced_world, receiving_run
 from tests.support.timed_rounds import (
     assert_weights_match_the_log,
     counting,
@@ -107,6 +111,20 @@ def test_the_others_keep_their_queues_when_an_agent_leaves():
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
+@pytest.mark.parametrize(("silence_s", "num_suspected"), [(4.0, 0), (9.0, 1)])
+def test_a_silent_agent_keeps_its_work_for_a_while_if_the_others_train(silence_s, num_suspected):
+    made = simulation([Fault("b", 3.0, silence_s, "stop")], names="ab")
+    result = made.run(limit_s=60)
+    assert made.coordinator.run.membership.num_suspected == num_suspected
+    assert_weights_match_the_log(result.events, final_workers(result))
+
+
+def test_only_the_first_agents_repeat_timed_reports_when_they_reconnect(monkeypatch):
+    monkeypatch.setattr(messages, "NUM_FULL_HISTORIES", 2)
+    workers = simulation().run(limit_s=5).workers
+    assert [name for name in "abcd" if workers[name].reconnect_message().reports] == ["a", "b"]
+
+
 def test_a_round_counts_if_all_agents_that_list_its_samples_are_lost():
     made = simulation(names="abcde")
     send = made._send_to_coordinator
@@ -126,6 +144,7 @@ def test_a_round_counts_if_all_agents_that_list_its_samples_are_lost():
 @pytest.mark.parametrize("seed", range(12))
 def test_brief_reports_and_batched_messages_lose_no_sample(monkeypatch, seed):
     monkeypatch.setattr(messages, "NUM_FULL_REPORTS", 1)
+    monkeypatch.setattr(messages, "NUM_FULL_HISTORIES", 1)
     monkeypatch.setattr(GroupMembership, "is_large", bool(seed % 2))
     rng = random.Random(seed)
     faults = [Fault("", rng.uniform(3, 10), 0.4, "coordinator")]
@@ -134,3 +153,41 @@ def test_brief_reports_and_batched_messages_lose_no_sample(monkeypatch, seed):
         faults.append(Fault(name, rng.uniform(2.5, 10), rng.choice([0.3, 1.0, 6.0]), kind))
     result = simulation(faults).run(limit_s=200)
     assert_weights_match_the_log(result.events, final_workers(result))
+
+
+def test_the_cost_of_receiving_samples_is_not_taken_for_an_error_of_step_times():
+    machines = paced_world("abc", batch=16, num_train=256, bytes_per_s=1e7)
+    strategy = "chain(Timed(8, batch=16), Reduce(), Outer(1.0))"
+    made = receiving_run(machines, samples_per_s=40, until={"epochs": 50}, strategy=strategy)
+    assert dict(made.coordinator.run.world.time_factors)["steps"] == 1
+
+
+def test_a_small_state_is_saved_from_one_agent_if_the_links_are_slow():
+    made = simulation(names="abc")
+    made.run(limit_s=4)
+    run = made.coordinator.run
+    run.job = timed_job(strategy="auto")
+    run.own_agents = ("a",)
+    for bytes_per_s, savers in ((1e9, ["a", "b", "c"]), (1e3, ["a"])):
+        run.set_link(Link("a", "b", 0.005, bytes_per_s), is_assumed=False)
+        request_checkpoint(run)
+        assert run.results.partial_checkpoint.meta["members"] == savers
+
+
+def test_a_link_that_shares_its_machine_with_a_download_is_not_rated_as_slow():
+    made = simulation(share_data=True)
+    made.run(limit_s=3)
+    run = made.coordinator.run
+    run.own_agents = ("a",)
+    run.membership.members["d"].device = None
+    handle_links(run, "a", messages.LinkMeasurements(peer="b", links=(("b", 0.005, 3e8),)))
+    assert run.measurements.links[frozenset("ab")].bytes_per_s == 1e9
+    assert run.membership.survey.contended == {frozenset("ab"): {"d"}}
+
+
+def test_an_agent_trains_its_last_kept_samples_before_it_borrows_any():
+    machines = paced_world("abcd", batch=16, num_train=160, bytes_per_s=1e7)
+    strategy = "chain(Timed(8, batch=16), Reduce(), Outer(1.0))"
+    made = receiving_run(machines, 400, until={"epochs": 30}, strategy=strategy)
+    assert set(made.counts().values()) == {30}
+    assert made.num_copies < 1.6

@@ -31,6 +31,7 @@ from coterie.world import Device
 
 MIN_TRANSFER_S, MAX_TRANSFER_S = 1e-6, 1e3  # of a sample
 CHUNKS_INTERVAL_S = 1.0  # An agent plans only a part of its transfer at a time.
+MIN_BATCH_FRACTION = 0.25  # Such a short batch costs less than waiting for borrowed samples.
 RATE_MARGIN = 0.9  # Leasing too few samples costs less than making all agents wait.
 
 
@@ -199,13 +200,14 @@ def send_chunks(run: Run, name: str) -> None:
     ledger = run.progress.ledger
     queue = run.progress.queues.by_agent[name]
     is_due = run.now_s >= queue.chunks_sent_s + CHUNKS_INTERVAL_S
-    if is_due and ledger.anchor_epoch is not None and _lacks_chunks(run, name):
+    if is_due and ledger.anchor_epoch is not None and lacks_chunks(run, name):
         queue.chunks_sent_s = run.now_s
         order = KeepChunks(anchor_epoch=ledger.anchor_epoch, chunks=ledger.kept_chunks[name])
         run.outbox.send(name, order)
 
 
-def _lacks_chunks(run: Run, name: str) -> bool:
+def lacks_chunks(run: Run, name: str) -> bool:
+    """Return whether an agent is still fetching the samples that it should keep."""
     own = run.progress.ledger.kept_chunks.get(name, ())
     return run.keeps_samples(name) and not run.membership.members[name].arrival.held.issuperset(own)
 
@@ -238,15 +240,20 @@ def positions_for(
 
     if is_keeper(name):
         has_source = not all(map(is_keeper, queues.by_agent))  # It trains what the others leave.
-        is_arriving = has_source and _lacks_chunks(run, name)
+        is_arriving = has_source and lacks_chunks(run, name)
         for epoch in (first, first + 1) if has_source else (first,):
             positions = positions_of(arrived_at(name), epoch)
             if count_positions(positions) >= queues.shares[name]:
                 return epoch, tuple(sorted(positions))
         if is_arriving or queues.by_agent[name].num_waiting > queues.shares[name]:
             return first, ()
+        rest = positions_of(arrived_at(name), first)
+        if count_positions(rest) >= MIN_BATCH_FRACTION * queues.shares[name]:
+            return first, tuple(sorted(rest))
 
-    keepers = list(filter(is_keeper, queues.by_agent))
+    # An epoch has a fixed number of chunks, which bounds this search for any number of agents.
+    owners = (agent for agent, chunks in ledger.kept_chunks.items() if chunks)
+    keepers = [agent for agent in owners if agent in queues.by_agent and is_keeper(agent)]
     kept = {keeper: positions_of(ledger.kept_chunks[keeper], first) for keeper in keepers}
     positions = subtract_spans(unleased[first], [s for spans in kept.values() for s in spans])
     keepers.sort(key=lambda n: -count_positions(kept[n]) / queues.by_agent[n].samples_per_s)
