@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.user_loop.batches.prefetch import (
@@ -115,6 +115,11 @@ class ScriptBatches:
     def epoch_size(self) -> tuple[int, int]:
         """The numbers of batches and samples in this epoch, which are 0 for an iterable dataset."""
         return len(self._order), sum(map(len, self._order))
+
+    @property
+    def is_shuffled(self) -> bool:
+        """Whether the order is random, so that no row continues a row of the previous batch."""
+        return isinstance(getattr(self._loader.batch_sampler, "sampler", None), RandomSampler)
 
     @property
     def timed_obstacle(self) -> str:

@@ -95,7 +95,9 @@ class SharedSteps:
         self._is_order_checked = self._is_in_backward = self._is_writing = False
         self._num_agreed = Counter[str]()  # since the last step
         self._first = ""  # as the coordinator has named it since then
-        prepared = PreparedObjects(model, optimizer, batches.planning_loader(accumulate))
+        loader = batches.planning_loader(accumulate)
+        stable_shares = False if batches.is_shuffled else None  # `loader` itself never shuffles.
+        prepared = PreparedObjects(model, optimizer, loader, stable_shares=stable_shares)
         model, num_train = prepared.uncompiled_model, len(prepared.samples)
         self.has_batch_norm = any(isinstance(part, BatchNorm) for part in model.modules())
         step_size = prepared.loader.batch_size or 1
