@@ -186,3 +186,10 @@ def test_a_run_enters_timed_rounds_within_an_epoch_and_resumes_in_them(runs: Run
         assert stopped.code == 0, stopped.err
     train(runs, options, "--strategy=auto", "--resume", num_agents=2)
     assert counts(rows(runs.shared, "trained")) == counts(rows(runs.plain, "trained"))
+
+
+def test_an_accelerate_loop_with_batch_normalisation_refuses_timed_rounds(runs: Runs):
+    options = {"loop": "accelerate", "batch_norm": True}
+    finished = runs.together(SCRIPT, options, WHOLE, num_agents=2)
+    assert finished.code != 0
+    assert "batch normalisation would distort" in " ".join(finished.err.split())

@@ -142,6 +142,8 @@ def with_accelerate():
 
 epochs = OPTIONS.pop("epochs", 2)
 model = Model(4, 1)
+if OPTIONS.pop("batch_norm", False):
+    model.norm = torch.nn.BatchNorm1d(4, affine=False)
 model.bias.requires_grad_("unfreezes" not in OPTIONS)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.1 ** (8 / NUM_TRAIN / epochs))

@@ -47,6 +47,9 @@ PEEK_WARNING = (
     "may hold only this agent's samples, and weights that the script loads afterwards replace the "
     "run's. To look at a batch, write `next(iter(loader))` outside any loop."
 )
+BATCH_NORM_OBSTACLE = (
+    "batch normalisation would distort the losses of steps that the loop passes over"
+)
 # A loop that asks for this many barriers within so few steps is faster in fixed rounds.
 NUM_CLOSE_BARRIERS = 4
 CLOSE_STEPS = 16
@@ -242,6 +245,8 @@ class AccelerateLoop(AcceleratedTraining):
         self.join(model, optimizer, batches, accumulate, first_step)
         self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])
         self.me.update_barriers(is_complete=False)
+        if self.steps.has_batch_norm:
+            self.me.update_barriers(obstacle=BATCH_NORM_OBSTACLE)
         self._model_loss = ModelLoss(model)
         self.steps.stateful += self._use.registered
         self.me.register_state(changed_numbers=self._numbers, numbers_at=self._numbers_at)
