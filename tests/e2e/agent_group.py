@@ -158,6 +158,8 @@ class AgentGroup:
             assert not is_silent, f"no message since {coordinator.received[-9:]}"
 
     def _handle(self, coordinator: ScriptedCoordinator, identity: bytes, message: Any) -> None:
+        if identity.startswith(b"\0"):
+            return  # ZeroMQ renames the previous run's connection when the agent joins again.
         name = identity.decode().partition(":")[0]
         self._identities[name] = identity
         coordinator.receive(name, message, 0.0)

@@ -27,6 +27,8 @@ NUM_FILES = 2  # of each member's state
 class ScriptedCoordinator:
     """Gives the orders for one strategy, and keeps what the participants send."""
 
+    batch_due_s = None  # It acts on each message at once.
+
     def __init__(self, strategy: str, members: tuple[str, ...], job: Job) -> None:
         self.strategy, self.members = parse(strategy), members
         self.run = BaseRun(job, len(members))

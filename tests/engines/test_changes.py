@@ -91,7 +91,7 @@ def still(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def fixed_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make `auto` plan as it does for a job that cannot use timed rounds."""
-    monkeypatch.setattr(replanning, "timed_refusal", lambda _: "It needs fixed rounds.")
+    monkeypatch.setattr(replanning, "allows_timed", lambda _: False)
 
 
 @dataclass(frozen=True)
