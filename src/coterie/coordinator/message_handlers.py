@@ -239,7 +239,7 @@ def _handle_round_skipped(run: Run, name: str, message: messages.RoundSkipped) -
 
 
 def _is_brief(group: messages.Membership, name: str, report: messages.RoundReport) -> bool:
-    """Return whether a report rightly leaves it to other agents to list the round's samples."""
+    """Return whether a report omits the round's samples, which only the first agents must list."""
     is_first = name in group.members[: messages.NUM_FULL_REPORTS]
     return report.trained == () and not (is_first and report.group_version == group.version)
 

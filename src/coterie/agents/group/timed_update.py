@@ -86,7 +86,7 @@ class TimedUpdate:
         return is_finite
 
     def average(self, weights: Mapping[str, float]) -> Collective[None]:
-        """Compute `next_global_N` and `products`, together with the other agents."""
+        """Average all agents' updates, and store the new global parameters in `next_global_N`."""
         strategy, ctx = self._strategy, self._ctx
         update_N = self.next_global_N
         message = Message(self._name, self._payload, weights[self._name])

@@ -1,4 +1,4 @@
-"""Decides whether a run begins on rough estimates, which its own rounds then correct."""
+"""Decides whether a run may measure its devices and links only briefly before it trains."""
 
 from __future__ import annotations
 

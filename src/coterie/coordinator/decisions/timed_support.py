@@ -70,7 +70,7 @@ def kept_strategy(run: Run) -> Strategy | None:
 
 
 def suits_script(run: Run, strategy: Strategy) -> bool:
-    """Return whether an agent's batches fit into the steps of the script's loop."""
+    """Return whether the script's loop can train with the batch size of this strategy."""
     barriers = script_barriers(run) if strategy.is_timed else None
     if barriers is None or strategy.own_batch == run.job.batch:
         return True

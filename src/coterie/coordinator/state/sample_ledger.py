@@ -135,7 +135,7 @@ class SampleLedger:
     )
 
     def num_free(self, epoch: int) -> int:
-        """Count an epoch's free positions. Each agent leaves a gap, so the count is cached."""
+        """Count an epoch's samples that no round has taken. This is cached for large groups."""
         counted = self._free_counts.get(epoch)
         if counted is None or counted[0] is not self.free[epoch]:
             self._free_counts = {e: (s, count_positions(s)) for e, s in self.free.items()}

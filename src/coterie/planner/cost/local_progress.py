@@ -80,7 +80,7 @@ def loss_gap(efficiency: float) -> tuple[float, float]:
 
 
 def local_momentum(round_steps: float) -> float:
-    """Return the highest momentum of an optimizer that dies out within a round.
+    """Return the momentum factor with which a gradient's weight decays to 1% within a round.
 
     >>> local_momentum(4), local_momentum(64)
     (0.32, 0.93)

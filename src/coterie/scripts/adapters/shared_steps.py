@@ -373,7 +373,7 @@ class SharedSteps:
             self.loop.accept_epochs(unless=is_early)
 
     def _is_before_barrier(self) -> bool:
-        """Return whether the worker waits for the loop to pass over more steps."""
+        """Return whether the script's loop must skip more steps to reach the other agents."""
         member = self._me.member
         if member is None or not self._me.is_timed or isinstance(self.loop.request, StepRequest):
             return False
