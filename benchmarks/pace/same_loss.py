@@ -6,7 +6,7 @@ minutes, and an exchange takes as long as that of a real shape on the given link
 `gap_percent` compares the final held-out losses after equal epochs. A run that misses the final
 loss of one host is repeated with more epochs, over which the learning rate decays. `to_loss_s` is
 then interpolated between the ends of the last two runs, and is missing if all runs miss the loss.
-Times exclude the final evaluation.
+Times include the start of a command, as `benchmarks.pace` measures it, but not the last evaluation.
 
 The side `processes` times a whole command, whose agents sleep in each step and run on this machine.
 The side `torchft` runs its DiLoCo with whole batches, and computes the time from the same costs.
@@ -41,6 +41,7 @@ from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import Event
 
 ONE_HOST_S = 1800.0
+START_S = 13.0  # until the first step on eight paced hosts
 SIDES = ("simulated", "processes", "torchft")
 TEXT_LOSS = "benchmarks.common.shakespeare:loss"
 
@@ -117,7 +118,7 @@ def train(job: dict[str, Any], cluster: Cluster) -> Row:
     if exit_code:
         raise SystemExit(summary.get("error") or "The simulation was stopped. Run it again.")
     scores = select(events, kind="scores")
-    curve = [(e["time_s"] - e["seconds"], e["metrics"]["test_loss"]) for e in scores]
+    curve = [(START_S + e["time_s"] - e["seconds"], e["metrics"]["test_loss"]) for e in scores]
     run_s, loss = curve[-1]
     progress(f"{summary['strategy']} reached a loss of {loss:.4f} after {run_s:.0f} s.")
     return {"loss": loss, "run_s": run_s, "chosen": summary["strategy"], "curve": curve}
@@ -157,7 +158,7 @@ def train_with_torchft(args: argparse.Namespace, alone: Row, epochs: int, hosts:
     output = subprocess.check_output(command, cwd=ROOT, text=True)
     loss = float(output.rpartition("loss=")[2].split()[0])
     sent_mbit = 2 * (1 - 1 / hosts) * 32e-6 * sum(SHAPES[task.shape].tensors)
-    run_s = num_steps * task.step_s + num_rounds * sent_mbit / args.mbit
+    run_s = START_S + num_steps * task.step_s + num_rounds * sent_mbit / args.mbit
     return {"loss": loss, "run_s": run_s, "chosen": "DiLoCo", "curve": [(run_s, loss)]}
 
 
@@ -223,7 +224,7 @@ def main() -> None:
         "--epoch-factors",
         nargs="*",
         type=float,
-        default=[1.25, 1.5, 2, 3],
+        default=[1.25, 1.5, 1.75, 2, 3],
         help="the multiples of the epochs to try after a miss",
     )
     args = parser.parse_args()

@@ -5,6 +5,7 @@ from itertools import combinations
 
 import pytest
 
+from coterie.planner.candidates import candidate_strategies
 from coterie.planner.decide import decide
 from coterie.sync.parser import parse
 from coterie.types import Layout
@@ -32,3 +33,12 @@ def test_an_optimizer_that_keeps_its_momentum_gets_longer_rounds_and_more_steps(
     chosen = decide(replace(gpus(8), can_limit_momentum=False), ADAPTER, 1, "start").chosen
     assert parse(chosen.strategy).steps_per_sync >= 8
     assert 1800 * 32 / sum(chosen.shares.values()) >= 400
+
+
+@pytest.mark.parametrize("can_limit_momentum", [False, True])
+def test_sparse_updates_never_get_the_high_momentum_of_larger_batches(can_limit_momentum):
+    world = replace(gpus(8), can_limit_momentum=can_limit_momentum)
+    timed = [each for each in candidate_strategies(world) if each.is_timed]
+    sparse = [each for each in timed if "TopK" in repr(each)]
+    assert sparse
+    assert max(each.transforms[-1].momentum for each in sparse) == 0.5

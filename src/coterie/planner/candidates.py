@@ -109,6 +109,8 @@ def _timed_strategies(own_batches: tuple[int, ...], limits_momentum: bool) -> tu
             strategies.append(chain(Timed(num_steps), *pack, Reduce(), LOW_MOMENTUM))
         elif not limits_momentum:
             continue
+        if SPARSE_CODEC in pack:  # Its values arrive many rounds late, so high momentum diverges.
+            continue
         # The coordinator uses at most this momentum.
         outer = outer_step(outer_gain(math.inf, num_steps, math.inf, limits_momentum))
         for own_batch in own_batches:

@@ -24,8 +24,8 @@ MAX_OUTER_GAIN = 8.0
 MIN_OUTER_LR = 0.85  # High momentum has diverged with an outer learning rate of 1.2.
 STEPS_PER_GAIN = 3.0  # An optimizer that keeps its momentum diverged with more in short rounds.
 ROUNDS_PER_GAIN = 6.0  # The momentum must take effect long before the run ends.
-MOMENTUM_LEFT = 0.01  # of the optimizer's own, after a round
-RISING_FRACTION, FALLING_FRACTION = 0.2, 0.1  # of the run, in which the momentum changes
+MOMENTUM_LEFT = 0.04  # of the optimizer's own, after a round
+RISING_FRACTION, FALLING_FRACTION = 0.15, 0.3  # of the run, in which the momentum changes
 
 
 def planned_steps(
@@ -80,10 +80,10 @@ def loss_gap(efficiency: float) -> tuple[float, float]:
 
 
 def local_momentum(round_steps: float) -> float:
-    """Return the momentum factor with which a gradient's weight decays to 1% within a round.
+    """Return the momentum factor with which a gradient's weight decays to 4% within a round.
 
     >>> local_momentum(4), local_momentum(64)
-    (0.32, 0.93)
+    (0.45, 0.95)
     """
     return round(math.pow(MOMENTUM_LEFT, 1 / round_steps), 2)
 
@@ -122,7 +122,7 @@ def outer_step(gain: float) -> Outer:
 def momentum_ramp(done_fraction: float, left_fraction: float) -> float:
     """Let the momentum rise slowly, since early updates overshoot, and fall again at the end.
 
-    >>> momentum_ramp(0.1, 0.9), momentum_ramp(0.6, 0.4), momentum_ramp(0.95, 0.05)
+    >>> momentum_ramp(0.075, 0.925), momentum_ramp(0.6, 0.4), momentum_ramp(0.85, 0.15)
     (0.5, 1.0, 0.5)
     """
     return max(0.0, min(1.0, done_fraction / RISING_FRACTION, left_fraction / FALLING_FRACTION))

@@ -215,9 +215,10 @@ class ProcessWorkers:
         self._sample_s = max(self._sample_s, read_s / len(indices))
         if is_same(own, received):
             self._has_matched = True
-            interval_s = max(MIN_COMPARISON_INTERVAL_S, READS_BETWEEN_COMPARISONS * read_s)
+            self._limit_memory()  # It can take longer than the read, since it visits every page.
+            spent_s = time.monotonic() - began_s
+            interval_s = max(MIN_COMPARISON_INTERVAL_S, READS_BETWEEN_COMPARISONS * spent_s)
             self._next_comparison_s = time.monotonic() + interval_s
-            self._limit_memory()
             return own
         self.close()
         if self._num_threads < torch.get_num_threads() and not self._has_matched:
