@@ -7,7 +7,7 @@ late, and a run of S steps on one machine, the *dilution* is
 
 and the group reaches one machine's loss in k times its epochs, where k = 1 + x · k^−0.75. These
 formulas were fitted to 42 runs of a CNN, an MLP and a LoRA fine-tuning, with an error of about 30%.
-If the optimizer's own momentum is limited, a delay of one step costs nothing.
+If the optimizer's own momentum is limited, d is smaller by `FREE_DELAY_STEPS`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from coterie.sync.outer_optimizers import Outer
 
 DILUTION_FACTOR, DELAY_WEIGHT, EXPONENT = 10.6, 8.0, 0.75
+FREE_DELAY_STEPS = 0.8  # fitted to the fine-tuning on four and eight hosts, with three batch sizes
 GAP_FACTORS = 0.04, 0.11  # of the fine-tuning, and of the classifiers
 ASSUMED_EPOCHS = 10.0  # of a run that a metric may end
 MAX_OUTER_GAIN = 8.0

@@ -27,6 +27,7 @@ from coterie.planner.cost.communication import (
 )
 from coterie.planner.cost.local_progress import (
     ASSUMED_EPOCHS,
+    FREE_DELAY_STEPS,
     dilution,
     epochs_factor,
     outer_gain,
@@ -133,7 +134,7 @@ def _predict_round(profile: StrategyProfile, cohort: Cohort) -> _Round:
         cpu_s = FIRST_SYNC_OVERHEAD_S
     delay_steps = delay_s / step_s
     if world.can_limit_momentum and profile.strategy.own_batch:
-        delay_steps = max(0.0, delay_steps - 1)
+        delay_steps = max(0.0, delay_steps - FREE_DELAY_STEPS)
     num_samples = compute_s * samples_per_s
     run_steps = _run_steps(world)
     fractions = (speed / samples_per_s for speed in cohort.own_speeds_per_s)
