@@ -10,6 +10,7 @@ from coterie.planner.cost.goodput import shares_for
 from coterie.planner.cost.timed_rounds import MIN_ROUNDS, with_run_length
 from coterie.planner.decide import decide
 from coterie.planner.exact import decide_exactly, is_exact
+from coterie.sync.codecs import ChunkTopK, TopK
 from coterie.sync.parser import parse
 from coterie.types import Layout
 from coterie.world import Device, Link, World
@@ -108,3 +109,12 @@ def test_equal_agents_return_to_similar_batches_after_a_bad_estimate(timed):
         devices = tuple(Device(name, 0.0, 0.01 / share) for name, share in shares.items())
         shares = shares_for(World(devices, (), 64, 6400), Layout(("w",), ((10,),)), strategy)
     assert shares["b"] > 0.75 * shares["a"]
+
+
+@pytest.mark.parametrize("bytes_per_s", [1.25e6, 1.25e7, 1.25e8])
+def test_a_large_group_does_not_gather_sparse_updates(bytes_per_s):
+    devices = tuple(Device(f"gpu{i}", 0.05, 2e-3, 4096) for i in range(64))
+    links = tuple(Link(a.name, b.name, 1e-4, bytes_per_s) for a, b in combinations(devices, 2))
+    chosen = choose(replace(world(devices, num_steps=640_000), links=links)).chosen
+    assert len(chosen.shares) == len(devices)
+    assert not isinstance(parse(chosen.strategy).codec, TopK | ChunkTopK)

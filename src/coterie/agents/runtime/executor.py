@@ -68,6 +68,7 @@ class AgentTransports:
         self.coordinator_host = host_of(forwarder_endpoint)
         self.encrypts = True  # The job can turn this off before the first group is formed.
         self.file_sender = FileSender()
+        self.on_post: Callable[[bytes], object] = lambda data: None  # It must not block.
         self.server_transport: ServerTransport | None = None
         self._server_address = ""
         self._active_transport: PeerToPeerTransport | RelayCollectives | None = None
@@ -78,9 +79,11 @@ class AgentTransports:
     @property
     def p2p_transport(self) -> PeerToPeerTransport:
         """The peer-to-peer transport, which listens for other agents from its first use on."""
-        self._p2p_transport = self._p2p_transport or PeerToPeerTransport(
-            self._address, self._inbox, self.encrypts, self.coordinator_host
-        )
+        if self._p2p_transport is None:
+            self._p2p_transport = PeerToPeerTransport(
+                self._address, self._inbox, self.encrypts, self.coordinator_host
+            )
+            self._p2p_transport.links.on_post = lambda key, parts: self.on_post(b"".join(parts))
         return self._p2p_transport
 
     @property
@@ -112,6 +115,11 @@ class AgentTransports:
         """Let these agents connect, and connect to them in the background."""
         if self._p2p_transport is not None:
             self._p2p_transport.links.introduce(filter(key_of, contacts))
+
+    def post(self, contact: str, data: bytes) -> None:
+        """Send bytes to an agent's `on_post` in the background. They are lost if the link fails."""
+        if self._p2p_transport is not None and key_of(contact):
+            self._p2p_transport.links.post(contact, [data])
 
     def measure_link(self, peer: str, contact: str) -> LinkEstimate:
         """Measure the link to an agent to which this one has been introduced, from any thread."""

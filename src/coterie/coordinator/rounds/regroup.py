@@ -35,8 +35,7 @@ from coterie.coordinator.state_cost import handover_fraction, has_large_state
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, TrainingError
 from coterie.runs.log import events
-from coterie.transport.control import messages
-from coterie.transport.control.group_changes import as_change
+from coterie.transport.control import group_changes, messages
 from coterie.transport.control.messages import SERVER
 
 SERVER_TIMEOUT_S = 60.0  # limit for a replacement server to start
@@ -85,14 +84,33 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
 
 
 def _announce_group(run: Run, previous: messages.Membership) -> None:
-    """Send the new group to all agents. Members of a large one get only what has changed."""
+    """Send the new group to all agents. Few members of a large one get it in full."""
     membership = run.membership
-    informed = membership.up_to_date & membership.group_acks.keys()
-    change = as_change(membership.group, previous) if membership.is_large else membership.group
-    for name in membership.connected_names:
-        message = membership.group_message_for(name)
-        is_enough = name in informed and message is membership.group
-        run.outbox.send(name, change if is_enough else message)
+    group = membership.group
+    announcements = {n: membership.group_message_for(n) for n in membership.connected_names}
+    if membership.is_large:
+        acked = membership.up_to_date & membership.group_acks.keys()
+        informed = {
+            name for name in group.members if name in acked and announcements[name] is group
+        }
+        announcements |= dict.fromkeys(informed, group_changes.as_change(group, previous))
+        if not membership.server.is_used:  # Otherwise the members may not reach each other.
+            _relay_lists(run, announcements, [n for n in group.members if n not in informed])
+    for name, message in announcements.items():
+        run.outbox.send(name, message)
+
+
+def _relay_lists(run: Run, announcements: dict[str, messages.Membership], names: list[str]) -> None:
+    """Change the announcements of these members, so that they send each other the group's lists."""
+    membership = run.membership
+    digest = group_changes.digest_of_lists(group_changes.encode_lists(membership.group))
+    for name, (parent, children) in group_changes.relay_tree(names).items():
+        message = announcements[name]
+        if parent:
+            contact = membership.members[parent].hello.endpoint
+            run.outbox.send(name, messages.Introduction(contact=contact))
+            message = group_changes.without_lists(message, digest)
+        announcements[name] = message.model_copy(update={"children": children})
 
 
 def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:

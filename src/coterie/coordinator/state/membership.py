@@ -18,6 +18,7 @@ from coterie.coordinator.state.back_off import BackOff
 from coterie.coordinator.state.link_survey import LinkSurvey
 from coterie.runs.checkpoints.failure_rate import failures_per_s
 from coterie.sync.drift import DriftMonitor, Replica, Verdict
+from coterie.transport.control.group_changes import for_outsider
 from coterie.transport.control.messages import SERVER, GroupFormed, Hello, Membership
 from coterie.world import Device
 
@@ -254,9 +255,12 @@ class GroupMembership(AgentRegistry):
     def group_message_for(self, name: str) -> Membership:
         """Return the group's message. An outdated agent must discard its work at once."""
         member = self.members.get(name)
+        group = self.group
+        if member is not None and self.is_large and name not in group.members:
+            group = for_outsider(group)
         if member is None or not member.is_outdated:
-            return self.group
-        return self.group.model_copy(update={"at_once": True, "discards_work": True})
+            return group
+        return group.model_copy(update={"at_once": True, "discards_work": True})
 
 
 MAX_FULL_MESH = 24  # up to this many machines, all pairs are tested

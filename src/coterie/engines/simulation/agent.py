@@ -16,6 +16,7 @@ from coterie.planner.partition.pipelines import pipeline_times_s
 from coterie.sync.exchange import Payload, Reduce
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
+from coterie.transport.control.group_changes import GroupReceiver
 from coterie.transport.data.in_memory import PendingCollective
 from coterie.world import Device, Link, World
 
@@ -47,6 +48,7 @@ class SimulatedAgent:
     inbox: deque[Any] = field(default_factory=deque)
     server_messages: deque[tuple[str, str, bytes]] = field(default_factory=deque)  # from, channel
     assembly: FileAssembler = field(default_factory=FileAssembler)
+    groups: GroupReceiver | None = None  # once it has got an announcement
     welcome: messages.Welcome | None = None
     worker: Worker | None = None
     main_coroutine: AgentCoroutine | None = None

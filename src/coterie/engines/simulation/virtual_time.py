@@ -6,6 +6,7 @@ import heapq
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from coterie.coordinator.admission import IdentityQueries
@@ -15,11 +16,12 @@ from coterie.engines.simulation.faults import Fault
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.log.events import Checkpoint, Record
 from coterie.transport.control import messages
-from coterie.transport.control.group_changes import apply_change
+from coterie.transport.control.group_changes import GroupReceiver
 
 MESSAGE_LATENCY_S = 0.001  # for control messages
 DEATH_DETECTION_S = 0.01  # until the engine reports a death
 HEARTBEAT_S = 0.25
+REPEAT_S = 2.0  # between repetitions of a group's announcement, as in a real run
 SERVER_RESTART_S = 0.5  # until an evicted server is replaced
 
 
@@ -132,7 +134,7 @@ class VirtualTimeEngine(ABC):
         self._num_scheduled = 0
         self._now_s = 0.0
         self._batch_due_s = 0.0
-        self._groups: dict[str, messages.Membership] = {}  # the last one sent to each agent
+        self._repeated_s = 0.0
         self._transferring_until_s = 0.0  # when the last transfer that has begun ends
         self._broken_pairs: list[frozenset[str]] = []
 
@@ -178,7 +180,19 @@ class VirtualTimeEngine(ABC):
             if agent.held_actions is None and not agent.num_outages:
                 self._driver.receive(name, self._heartbeat(agent), self._now_s)
         self._driver.tick(self._now_s)
+        self._repeat_announcements()
         self._schedule(self.heartbeat_s, self._send_heartbeats)
+
+    def _repeat_announcements(self) -> None:
+        """Repeat the group to members that wait for its lists. A small group relays none."""
+        driver = self._driver
+        membership = self.coordinator.run.membership
+        is_due = membership.is_large and self._now_s >= self._repeated_s + REPEAT_S
+        if is_due and driver.is_running and not driver.is_asleep:
+            self._repeated_s = self._now_s
+            driver.flush(self._now_s)  # The first announcement must not be overtaken.
+            for name, message in membership.unacknowledged():
+                self._send_to_agent(name, message)
 
     def _heartbeat(self, agent: SimulatedAgent) -> messages.Heartbeat:
         since_s = self._now_s if agent.stuck_since_s is None else agent.stuck_since_s
@@ -224,14 +238,35 @@ class VirtualTimeEngine(ABC):
 
     def _send_to_agent(self, name: str, message: messages.WireMessage) -> None:
         incarnation = self._driver.incarnation
-        if isinstance(message, messages.Membership):
-            group = apply_change(message, self._groups.get(name))
-            assert group is not None
-            message = self._groups[name] = group
 
         def arrive() -> None:
             if self._driver.incarnation == incarnation and not self._is_offline(name):
-                self._run_in_agent(name, lambda: self._deliver(name, message))
+                self._run_in_agent(name, lambda: self._receive(name, message))
+
+        self._schedule(self._control_latency_s(name), arrive)
+
+    def _receive(self, name: str, message: messages.WireMessage | bytes) -> None:
+        """Deliver a message of the coordinator, or a group that some bytes of lists complete."""
+        if not isinstance(message, messages.Membership | bytes):
+            self._deliver(name, message)
+            return
+        agent = self._agents.get(name)
+        if agent is None or agent.main_coroutine is None:
+            return
+        groups = agent.groups = agent.groups or GroupReceiver(partial(self._post_lists, name))
+        if isinstance(message, bytes):
+            group = groups.receive_lists(message)
+        else:
+            group = groups.receive(message)
+        if group is not None:
+            self._deliver(name, group)
+
+    def _post_lists(self, sender: str, contact: str, lists: bytes) -> None:
+        name = contact.rpartition(":")[0].partition("@")[0]
+
+        def arrive() -> None:
+            if self._can_reach(sender, name) and not self._is_offline(name):
+                self._run_in_agent(name, lambda: self._receive(name, lists))
 
         self._schedule(self._control_latency_s(name), arrive)
 

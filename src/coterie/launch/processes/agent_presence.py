@@ -58,6 +58,8 @@ class AgentPresence:
         self._num_connections = client.num_connections
         self._intercept_others = client.intercept
         client.intercept, client.heartbeat_fields = self._intercept, self._heartbeat_fields
+        client.post_lists = transports.post
+        transports.on_post = client.receive_lists
 
     def close(self) -> None:
         self._prober.close()

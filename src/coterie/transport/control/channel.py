@@ -45,7 +45,7 @@ from coterie.transport.control.encoding import (
     incompatibility,
     version_refusal,
 )
-from coterie.transport.control.group_changes import apply_change
+from coterie.transport.control.group_changes import GroupReceiver
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import (
     HEARTBEAT_S,
@@ -61,6 +61,7 @@ from coterie.transport.control.messages import (
 from coterie.transport.control.run_port import RunPort
 
 CLOSE_FRAME = b""  # no message has an empty frame
+LISTS_FRAME = b"lists"  # precedes the lists of a group on their way to the client's thread
 REPEAT_S = 1.0  # between requests for a shared value
 CONNECT_TIMEOUT_S = 15.0  # A run that this process has never reached has to respond in this time.
 _FORMER_FETCH = re.compile(rb'\{"kind":"request","number":(\d{1,18}),')  # of releases before 0.9
@@ -153,6 +154,8 @@ class ControlClient:
         self.intercept: Callable[[Any], bool] = lambda message: False
         # Returns further fields for each heartbeat. It must not block.
         self.heartbeat_fields: Callable[[], dict[str, Any]] = dict
+        # Sends the lists of a group to the agent with a contact. It must not block.
+        self.post_lists: Callable[[str, bytes], object] = lambda contact, lists: None
         self._context = zmq.Context()
         self._context.setsockopt(zmq.SNDHWM, 0)
         self._dialer = Dialer(self._context, CONTROL, Locator.of(endpoint, key), identity.encode())
@@ -165,7 +168,7 @@ class ControlClient:
         self.stop_reason = ""  # why this agent has to leave at once
         self.should_rejoin = False  # whether it then has to join again
         self._is_closed = False
-        self._group = Membership(version=0, members=())  # the newest one
+        self._groups = GroupReceiver(lambda contact, lists: self.post_lists(contact, lists))
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -191,7 +194,13 @@ class ControlClient:
 
     def send(self, message: WireMessage) -> None:
         """Queue a message from any thread without blocking. After `close`, it is discarded."""
-        frames = encode(message)
+        self._hand_to_thread(encode(message))
+
+    def receive_lists(self, lists: bytes) -> None:
+        """Take the lists of a group that another agent has sent. Any thread may call this."""
+        self._hand_to_thread([LISTS_FRAME, lists])
+
+    def _hand_to_thread(self, frames: list[bytes]) -> None:
         with self._send_lock:
             if not self._is_closed:
                 self._outgoing.send_multipart(frames)
@@ -277,6 +286,8 @@ class ControlClient:
                 if self._held[-1][0].bytes == CLOSE_FRAME:
                     self._held.pop()
                     break
+                if self._held[-1][0].bytes == LISTS_FRAME:
+                    self._put_group(self._groups.receive_lists(self._held.pop()[1].bytes))
             if dialer.is_connected or self.disconnect_reason:
                 self._send_held()
             if time.monotonic() >= next_heartbeat_s:
@@ -326,13 +337,9 @@ class ControlClient:
             self._give_up(str(error))
             return
         if isinstance(message, Membership):
-            if (message.version, message.at_once) <= (self._group.version, self._group.at_once):
-                return  # the coordinator repeats it in case a broken connection lost it
-            if (group := apply_change(message, self._group)) is None:
-                return  # Its repetition will be complete.
-            message = self._group = group
-        # This bypasses the inbox, because the worker may be waiting for the thread that needs it.
-        if isinstance(message, SharedValue):
+            self._put_group(self._groups.receive(message))
+        elif isinstance(message, SharedValue):
+            # This bypasses the inbox, because the worker may wait for the thread that needs it.
             with self._has_shared_value:
                 self._shared_values[message.key] = message.value
                 self._has_shared_value.notify_all()
@@ -342,6 +349,10 @@ class ControlClient:
             self.dismissed.set()
         else:
             self._put(message)
+
+    def _put_group(self, group: Membership | None) -> None:
+        if group is not None:
+            self._put(group)
 
     def _give_up(self, reason: str) -> None:
         self.disconnect_reason = reason

@@ -535,6 +535,8 @@ class Membership(WireMessage):
     agreeing: tuple[str, ...] = ()  # agents whose parameters differed at most by rounding
     needs_report: bool = False  # whether the samples of the last timed round are still unknown
     changes: dict[str, tuple[str | Span, ...]] = Field(default_factory=dict)  # see `group_changes`
+    lists_digest: str = ""  # set if another member sends the lists that are missing here
+    children: tuple[str, ...] = ()  # the members to which the receiver sends those lists
 
 
 class SetAside(WireMessage):
@@ -567,7 +569,7 @@ class Realign(WireMessage):
 
 
 class Introduction(WireMessage):
-    """Lets another agent connect, because it is about to measure the link."""
+    """Lets another agent connect, because it is about to measure the link or to send a group."""
 
     kind: Literal["introduction"] = "introduction"
     contact: Endpoint
