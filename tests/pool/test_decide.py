@@ -41,6 +41,14 @@ def applied(decision, devices):
     ]
 
 
+def test_a_job_tries_the_fastest_device_again_after_a_disturbed_measurement():
+    known = {"timed_on": ("b",), "gain": 0.0, "solo_per_s": {"a": 4.0, "b": 4.7, "c": 2.2}}
+    known["declined"] = {"a": "b", "c": "b"}
+    assert given([job(1, 200, known)], pool(None, 1, None)) == {1: "b"}
+    known["doubted"] = frozenset("ac")
+    assert given([job(1, 200, known)], pool(None, 1, None)) == {1: "ab"}
+
+
 def test_a_new_job_starts_on_the_idle_devices_that_should_help():
     fast, *others = idle = pool(None, None, None)
     assert given([job(1)], idle) == {1: "abc"}

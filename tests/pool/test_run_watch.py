@@ -5,7 +5,7 @@ import json
 import pytest
 
 from coterie.pool.decision.inputs import Measurements
-from coterie.pool.decision.run_watch import DECLINED_S, RunWatch
+from coterie.pool.decision.run_watch import DECLINED_S, DOUBTED_S, RunWatch
 from coterie.runs.log.compaction import Extent, compact
 from coterie.runs.log.event_log import EventLog
 
@@ -95,6 +95,18 @@ def test_an_idle_agent_is_declined_for_a_while(run):
     run.now_s += DECLINED_S
     run.train(1)
     assert not run.measured.declined
+
+
+def test_a_decline_is_doubted_ever_later(run):
+    for wait_s in (int(DOUBTED_S), int(4 * DOUBTED_S)):
+        run.plan({"a": 10}, 100)
+        run.train(3)
+        run.log("agent", member="b", state="left")
+        run.train(wait_s - 1)
+        assert (run.measured.declined, run.measured.doubted) == ({"b": "a"}, set())
+        run.train(1)
+        assert run.measured.doubted == {"b"}
+        run.log("agent", member="b", state="joined")
 
 
 def test_the_newest_events_count(run):

@@ -159,6 +159,7 @@ def queued_job(
     listen: Annotated[str, typer.Argument()],
 ) -> None:
     """Run a job for the pool."""
+    from coterie.launch.start.forked_coordinator import fork_coordinator
     from coterie.pool import job_process
     from coterie.pool.queue import Queue
 
@@ -168,5 +169,8 @@ def queued_job(
 
     with command_output(as_json=False):
         queue = Queue(folder)
-        os.chdir(queue.get(job_id).submission.folder)  # A forked process begins in the pool's.
+        submission = queue.get(job_id).submission
+        os.chdir(submission.folder)  # A forked process begins in the pool's.
+        if not (submission.is_server or submission.is_batch or submission.is_command):
+            fork_coordinator()
         job_process.run(queue, job_id, run_id, listen, serve)

@@ -357,6 +357,8 @@ class Run(BaseRun):
         if member.device is not None:
             membership.known_devices[name] = member.device
             membership.known_grants[name] = member.granted_cores
+        if self.job.agents.in_pool and name in self.planning.left_out:
+            membership.known_machines.pop(name, None)  # If it returns, it is measured again.
         was_needed = self.remove_member(name)
         self.has_agent_left = reason == messages.LeaveRequest.REASON
         membership.suspects.pop(name, None)

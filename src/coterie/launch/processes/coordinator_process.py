@@ -21,6 +21,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
+from typing import NoReturn
 
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job, dump_job, load_job
@@ -626,9 +627,14 @@ def main(
         return EXIT_FAILED if has_begun else EXIT_REFUSED
 
 
-if __name__ == "__main__":
+def run_as_process() -> NoReturn:
+    """Run the coordinator with this process's arguments, and exit."""
     announce_own_exit()
     receive_signals()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     gc.freeze()  # Collecting the imported modules would delay the exit.
     sys.exit(main(*sys.argv[1:]))
+
+
+if __name__ == "__main__":
+    run_as_process()

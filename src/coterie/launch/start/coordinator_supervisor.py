@@ -17,6 +17,7 @@ from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.start.caller_requests import CallerRequests
 from coterie.launch.start.early_imports import SPLIT_COMMAND, take_split_standby
+from coterie.launch.start.forked_coordinator import COMMAND, take_forked_coordinator
 from coterie.launch.start.run_keys import remove_keys
 from coterie.machine.processes.child_process import (
     EXIT_DONE,
@@ -43,7 +44,6 @@ from coterie.transport.connection.listen_addresses import remember_interfaces
 
 # Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
-COMMAND = (sys.executable, "-m", "coterie.launch.processes.coordinator_process")
 RESTART_CODES = (EXIT_MODEL_LOST, EXIT_PARKED)
 ERROR_HEADING = "The run has failed:"  # Output before this line is not part of the error.
 
@@ -156,8 +156,12 @@ class _CoordinatorSupervisor:
             command.append("has caller")
         remember_interfaces()
         standby = take_split_standby() if self._is_split and not self._requests else None
+        arguments = command[len(SPLIT_COMMAND) :]
+        if not (self._is_split or self._requests or self._fork_server):
+            standby = take_forked_coordinator()
+            arguments = [os.getcwd(), *command[len(COMMAND) :]]
         popen: subprocess.Popen[bytes]
-        if standby and standby.begin(command[len(SPLIT_COMMAND) :], descriptors):
+        if standby and standby.begin(arguments, descriptors):
             popen = standby.process
         else:
             popen = start_process(

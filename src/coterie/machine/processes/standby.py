@@ -12,7 +12,7 @@ import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import IO, Any
 
 from coterie.machine.processes.child_process import start_process
 from coterie.machine.processes.fork_client import COMMAND_LINE_BYTES
@@ -47,14 +47,22 @@ class Standby:
                 words, is_detached=True, stdin=self._theirs, env=environment, **options
             )
 
-    def fork(self, main: Callable[[], object]) -> None:
+    def fork(self, main: Callable[[], object], pipes_stderr: bool = False) -> None:
         """Run the command's `main` in a copy of this process, which must have no `fork_hazard`."""
         arguments = [FLAG, str(os.getpid())]
+        pipe = os.pipe() if pipes_stderr else None
         if pid := os.fork():
             self._theirs.close()
             self.process = _Copy(pid)
+            if pipe:
+                os.close(pipe[1])
+                self.process.stderr = os.fdopen(pipe[0], "rb")
             return
         os.setsid()
+        if pipe:
+            os.dup2(pipe[1], 2)
+            os.close(pipe[0])
+            os.close(pipe[1])
         os.dup2(self._theirs.fileno(), 0)
         self._ours.close()
         os.environ.update(self.variables)
@@ -77,6 +85,11 @@ class Standby:
         self.close()
         return False
 
+    def has_same_imports(self) -> bool:
+        """Return whether no variable of the interpreter has changed since the child was created."""
+        names = self._inherited.keys() | os.environ.keys()
+        return all(os.getenv(n) == self._inherited.get(n) for n in names if n.startswith("PYTHON"))
+
     def close(self) -> None:
         """End the child, if it is still running."""
         self._ours.close()
@@ -90,6 +103,7 @@ class _Copy:
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
+        self.stderr: IO[bytes] | None = None
 
     def poll(self, flags: int | None = None) -> int | None:
         if self.returncode is None:
@@ -100,9 +114,12 @@ class _Copy:
     def wait(self) -> int | None:
         return self.poll(0)
 
-    def kill(self) -> None:
+    def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, signal.SIGKILL)
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
 
 
 def receive_arguments() -> list[int]:

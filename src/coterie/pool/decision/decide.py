@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from enum import IntEnum, auto
 from typing import NamedTuple
 
-from coterie.pool.decision.forecast import Forecast, Hardware
+from coterie.pool.decision.forecast import Forecast, Hardware, without_doubtful_speeds
 from coterie.pool.decision.inputs import Decision, Demand, Device
 from coterie.pool.decision.reasons import why_it_runs, why_it_waits
 
@@ -81,7 +81,8 @@ class Move(NamedTuple):
 
 def decide(jobs: Sequence[Demand], devices: Sequence[Device]) -> Decision:
     """Return the devices of each job. Deciding again on that result changes nothing."""
-    division = _Division(jobs, devices)
+    by_name = {device.name: device for device in devices}
+    division = _Division([without_doubtful_speeds(job, by_name) for job in jobs], devices)
     for _ in range(MAX_PASSES):
         if not division.revise():
             break

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from statistics import geometric_mean, median, mode
 
@@ -19,6 +20,25 @@ PROCESS_S = 2.0  # that pass before a new process appears in a log
 PAUSE_S = 0.5  # for which a run stands still when an agent comes or goes
 MIN_SPLIT_S = 30.0  # that it takes to rearrange a split model
 OWN_MACHINE_BONUS = 1.1  # A script's files are there, so another device must be clearly faster.
+MIN_FLOPS_RATIO = 1.25  # by which a device's own benchmark must contradict a run
+
+
+def without_doubtful_speeds(job: Demand, devices: Mapping[str, Device]) -> Demand:
+    """Forget what a run has measured on a device that it has given up for a slower one.
+
+    Another program has probably disturbed that measurement, and the run cannot repeat it.
+    """
+    measured = job.measured
+    doubtful = set()
+    for name in measured.doubted & measured.declined.keys() & devices.keys():
+        preferred = devices.get(measured.declined[name])
+        if preferred and devices[name].flops > MIN_FLOPS_RATIO * preferred.flops > 0:
+            doubtful.add(name)
+    if not doubtful:
+        return job
+    declined = {name: by for name, by in measured.declined.items() if name not in doubtful}
+    solo_per_s = {name: v for name, v in measured.solo_per_s.items() if name not in doubtful}
+    return replace(job, measured=replace(measured, declined=declined, solo_per_s=solo_per_s))
 
 
 class Hardware:

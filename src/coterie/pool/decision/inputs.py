@@ -41,6 +41,8 @@ class Measurements:
     gain: float | None = None  # the fraction of a further device's speed that the run gains
     # The devices that it has recently left idle, each with the device that it preferred.
     declined: Mapping[str, str] = field(default_factory=dict)
+    # Those of them that are offered again sooner if they should be faster than the preferred one.
+    doubted: frozenset[str] = frozenset()
     can_resume: bool | None = None
     has_ranks: bool = False
     num_stages: int = 0  # the fewest on which its split model has run

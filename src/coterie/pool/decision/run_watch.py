@@ -21,6 +21,7 @@ MIN_GAIN_S = 10.0  # of such training, after which its speed corrects the predic
 IDLE_S = 3.0  # after which an agent that a plan has left out is reclaimed
 UNPLANNED_IDLE_S = 120.0  # the same for runs that do not log which agents they have considered
 DECLINED_S = 600.0  # until such an agent is offered again; it doubles each time
+DOUBTED_S = 10.0  # the same for a device that should have been faster; it quadruples each time
 SKIPPED_KINDS = FREQUENT_KINDS - {"progress"}
 DAMAGE = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
 
@@ -118,7 +119,7 @@ class _Run:
         self._solo_factor = 1.0  # the achieved speed of one agent, divided by its predicted speed
         self._predicted_gain = 0.0
         self._efficiency = 1.0
-        self._declines: dict[str, tuple[int, float]] = {}  # how often, and until when
+        self._declines: dict[str, tuple[int, float]] = {}  # how often, and when last
         self._begin()
 
     def _begin(self) -> None:
@@ -284,17 +285,23 @@ class _Run:
 
     def _reclaim_idle_agents(self) -> None:
         declined = dict(self.measured.declined)
-        for name in [name for name in declined if self._declines[name][1] <= self._now_s]:
+        for name in [name for name in declined if self._has_waited(name, DECLINED_S, factor=2)]:
             del declined[name]
             if len(self._workers) == 1:
                 self._set(gain=None)
         for name, due_s in self._idle_s.items():
-            if due_s <= self._now_s and name not in declined and self._workers:
+            is_open = name not in declined or name in self.measured.doubted
+            if due_s <= self._now_s and is_open and self._workers:
                 count = min(self._declines.get(name, (0, 0.0))[0], 10)
-                self._declines[name] = (count + 1, self._now_s + DECLINED_S * 2**count)
+                self._declines[name] = (count + 1, self._now_s)
                 declined[name] = self._workers[0]
-        if declined != self.measured.declined:
-            self._set(declined=declined)
+        doubted = frozenset(n for n in declined if self._has_waited(n, DOUBTED_S, factor=4))
+        if (declined, doubted) != (self.measured.declined, self.measured.doubted):
+            self._set(declined=declined, doubted=doubted)
+
+    def _has_waited(self, name: str, first_wait_s: float, factor: int) -> bool:
+        count, declined_s = self._declines[name]
+        return declined_s + first_wait_s * math.pow(factor, count - 1) <= self._now_s
 
 
 def _number(value: Any) -> float:
