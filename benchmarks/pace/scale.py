@@ -1,8 +1,9 @@
 """Measure how the coordinator's work grows with the hosts, in each phase of a simulated run.
 
-Equal hosts need a second for a full batch, and one is killed and returns. Each size runs twice,
-because counting calls distorts the CPU time. If a count for each host stays the same at four times
-the hosts, the phase is linear.
+Equal hosts need a second for a full batch. One is killed and returns, and then the coordinator is
+restarted. Each size runs twice, because counting calls distorts the CPU time, which includes the
+encoding of messages and events. If a count for each host stays the same at four times the hosts,
+the phase is linear.
 """
 
 from __future__ import annotations
@@ -31,10 +32,11 @@ from coterie.transport.control import messages
 
 BATCH = 8
 STEPS_PER_HOST = 40  # in an epoch, whose whole order each simulated host stores
-COUNTS = ("calls", "messages", "message_bytes", "group_bytes", "log_bytes")
+COUNTS = ("calls", "messages", "message_bytes", "group_bytes", "log_bytes", "relayed_bytes")
 LEGEND = """
-`group_bytes` are those of the announcements of a group. A host's first one has the addresses of all
-others, and later ones have only the changes. `message_bytes` are those of all other messages."""
+`group_bytes` are those of the announcements of a group. `message_bytes` are those of all other
+messages of the coordinator. `relayed_bytes` are the most that one host passes on to others, divided
+by the hosts like every count."""
 
 
 class MeteredRun(ClusterSimulation):
@@ -56,9 +58,10 @@ class MeteredRun(ClusterSimulation):
         super().__init__(job, setup, (cluster, cluster.world(BATCH, num_train, num_values=4)))
         self.totals = defaultdict[str, Counter[str]](Counter)
         self.profiles = defaultdict[str, cProfile.Profile](cProfile.Profile)
+        self._relayed_bytes = Counter[str]()  # by host, in this phase
         self._phase = ""
         self._counts_calls = counts_calls
-        for name in ("receive", "tick", "end_batch", "report_death"):
+        for name in ("receive", "tick", "end_batch", "report_death", "restart_coordinator"):
             setattr(self._driver, name, partial(self._meter, getattr(self._driver, name)))
 
     def play(self, num_rounds: int = 1) -> dict[str, Counter[str]]:
@@ -79,9 +82,19 @@ class MeteredRun(ClusterSimulation):
         self._run_phase("recovery", lambda: victim not in decisions[-1].chosen.shares)
         self._start_agent(victim)
         self._run_phase("return", lambda: run.membership.num_rejoined)
+        self._inject_fault(Fault("", self._now_s, 0.0, "coordinator"))
+        self._run_phase("restart", lambda: self.coordinator.run is not run and self._is_training)
         self._schedule(0.0, partial(self._meter, self.coordinator.stop, "the benchmark is over"))
-        self._run_phase("saving", lambda: run.is_done)
+        self._run_phase("saving", lambda: self.coordinator.run.is_done)
         return self.totals
+
+    @property
+    def _is_training(self) -> bool:
+        run = self.coordinator.run
+        has_work = run.has_begun and (run.progress.queues.by_agent or run.progress.ledger.issued)
+        return bool(has_work) and run.membership.group_acks.keys() >= {
+            *run.membership.group.members
+        }
 
     def _tick(self) -> None:
         """Wake the coordinator as often as the scattered messages of real hosts would."""
@@ -90,18 +103,23 @@ class MeteredRun(ClusterSimulation):
         self._schedule(BATCH_S, self._tick)
 
     def _run_phase(self, phase: str, is_over: Callable[[], object]) -> None:
-        run = self.coordinator.run
         self._phase = phase
+        self._relayed_bytes.clear()
         began_s = self._now_s
         num_events = len(self._driver.events)
-        while not (is_over() or run.is_done):
+        while not (is_over() or self.coordinator.run.is_done):
             self._process_next_event()
+        run = self.coordinator.run
         if run.failure:
             raise RuntimeError(run.failure)
+        encoding_s = time.thread_time()
+        log_bytes = len(json.dumps(self._driver.events[num_events:]))
         self.totals[phase].update(
+            cpu_s=time.thread_time() - encoding_s,
             training_hosts=len(run.progress.queues.by_agent),
             virtual_s=self._now_s - began_s,
-            log_bytes=len(json.dumps(self._driver.events[num_events:])),
+            log_bytes=log_bytes,
+            relayed_bytes=max(self._relayed_bytes.values(), default=0),
             calls=sum(entry.callcount for entry in self.profiles[phase].getstats()),
         )
 
@@ -114,16 +132,26 @@ class MeteredRun(ClusterSimulation):
         self.totals[self._phase]["cpu_s"] += time.thread_time() - began_s
         for message in arguments:
             if isinstance(message, messages.WireMessage):
-                self._count(message)
+                self._count(message, is_received=True)
 
     def _send_to_agent(self, name: str, message: messages.WireMessage) -> None:
         self._count(message)
         super()._send_to_agent(name, message)
 
-    def _count(self, message: messages.WireMessage) -> None:
+    def _post_lists(self, sender: str, contact: str, lists: bytes) -> None:
+        self._relayed_bytes[sender] += len(lists)
+        super()._post_lists(sender, contact, lists)
+
+    def _count(self, message: messages.WireMessage, is_received: bool = False) -> None:
+        began_s = time.thread_time()
+        text = message.model_dump_json(exclude={"blob"})
+        if is_received:
+            began_s = time.thread_time()
+            type(message).model_validate_json(text)
         key = "group_bytes" if isinstance(message, messages.Membership) else "message_bytes"
-        size = len(message.model_dump_json(exclude={"blob"})) + len(getattr(message, "blob", b""))
-        self.totals[self._phase].update({"messages": 1, key: size})
+        size = len(text) + len(getattr(message, "blob", b""))
+        cpu_s = time.thread_time() - began_s
+        self.totals[self._phase].update({"messages": 1, key: size, "cpu_s": cpu_s})
 
     def _unreported_links(self, name: str) -> MeasuredLinks:
         return ()  # Like a real agent, it measures only the requested link.

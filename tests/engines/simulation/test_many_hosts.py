@@ -1,6 +1,7 @@
 """The coordinator's work for each host does not grow with the number of hosts."""
 
 import random
+from collections import Counter
 
 import pytest
 
@@ -18,6 +19,8 @@ from tests.support.timed_rounds import (
     world,
 )
 
+RESTART_BYTES = ("restart", "message_bytes")
+
 
 @pytest.mark.long
 def test_no_phase_grows_with_the_square_of_the_hosts():
@@ -29,11 +32,15 @@ def test_no_phase_grows_with_the_square_of_the_hosts():
         for phase in few
         for count in ("calls", "messages", "message_bytes", "log_bytes")
     }
-    # The planner may give the larger group longer rounds, so training is compared per second.
-    for key in [key for key in growth if key[0] == "training"]:
+    # The planner may give the larger group longer rounds, so training is compared per second. So
+    # are the reports of the last round, which a restarted coordinator gets.
+    for key in [key for key in growth if key[0] == "training" or key == RESTART_BYTES]:
         growth[key] *= few["training"]["virtual_s"] / many["training"]["virtual_s"]
     for phase in ("links", "recovery", "return"):
         growth[phase, "group_bytes"] = many[phase]["group_bytes"] / few[phase]["group_bytes"]
+    growth["planning", "relayed_bytes"] = (
+        many["planning"]["relayed_bytes"] / few["planning"]["relayed_bytes"]
+    )
     assert not {key: factor for key, factor in growth.items() if factor > 3 * 1.2}
 
 
@@ -46,6 +53,21 @@ def chained(monkeypatch):
 
 def simulation(faults=()):
     return Simulation(timed_job(), counting(), world("abcde"), faults)
+
+
+def test_a_restarted_coordinator_sends_the_lists_to_few_members(chained):
+    made = simulation([Fault("", 3.0, 0.4, "coordinator")])
+    send = made._driver._send_to_agent
+    with_lists = Counter()
+
+    def count(name, message):
+        if isinstance(message, messages.Membership) and message.contacts:
+            with_lists[message.version] += 1
+        send(name, message)
+
+    made._driver._send_to_agent = count
+    made.run(limit_s=5)
+    assert with_lists == {1: 1, 2: 1}
 
 
 @pytest.mark.parametrize("victim", "abd")
