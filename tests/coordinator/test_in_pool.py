@@ -45,6 +45,19 @@ def test_it_begins_without_a_further_agent_that_is_still_building_the_task():
     h.run_until(lambda: len(h.run.planning.plan.shares) == 2)
 
 
+def test_an_agent_that_was_idle_is_measured_again_when_it_returns():
+    h = CoordinatorHarness(1, **IN_POOL, until={"minutes": 10})
+    h.default_sample_s = 0.005
+    h.sample_s["b"] = 10.0
+    h.connect("a", "b").run_until(lambda: "b" in h.run.planning.left_out)
+    h.kill("b")
+    del h.sample_s["b"]
+    num_probes = len(h.messages_of(messages.ProbeSteps, to="b"))
+    h.connect("b")
+    assert len(h.messages_of(messages.ProbeSteps, to="b")) == num_probes + 1
+    h.run_until(lambda: "b" in h.run.planning.plan.shares)
+
+
 def test_a_silent_agent_uses_up_no_minutes():
     h = CoordinatorHarness(1, **IN_POOL, until={"minutes": 1.0})
     h.run.own_agents = ()

@@ -9,7 +9,7 @@ import pytest
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.cold,
-    pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks"),
+    pytest.mark.skipif(sys.platform != "linux", reason="Only Linux forks."),
 ]
 
 JOB_PROCESS = """
