@@ -97,6 +97,14 @@ def test_an_idle_agent_is_declined_for_a_while(run):
     assert not run.measured.declined
 
 
+def test_an_idle_agent_is_declined_again_if_the_preferred_one_has_been_replaced(run):
+    run.train(5)
+    assert run.measured.declined == {"b": "a"}
+    run.plan({"c": 10}, 100)
+    run.train(5)
+    assert run.measured.declined == {"a": "c", "b": "c"}
+
+
 def test_a_decline_is_doubted_ever_later(run):
     for wait_s in (int(DOUBTED_S), int(4 * DOUBTED_S)):
         run.plan({"a": 10}, 100)

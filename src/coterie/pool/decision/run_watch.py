@@ -290,7 +290,7 @@ class _Run:
             if len(self._workers) == 1:
                 self._set(gain=None)
         for name, due_s in self._idle_s.items():
-            is_open = name not in declined or name in self.measured.doubted
+            is_open = declined.get(name) not in self._workers or name in self.measured.doubted
             if due_s <= self._now_s and is_open and self._workers:
                 count = min(self._declines.get(name, (0, 0.0))[0], 10)
                 self._declines[name] = (count + 1, self._now_s)
