@@ -23,7 +23,7 @@ from pathlib import Path
 import coterie
 from benchmarks import ROOT
 from benchmarks.common.report import Results, Row, make_parser, progress, select
-from benchmarks.pace.forked_hosts import ForkedJoiners, prepare_forks
+from benchmarks.pace.forked_hosts import ForkedJoiners, prepare_forks, time_joiner_imports
 from benchmarks.pace.runs import Cluster, RunFailed, Setup, measure
 from benchmarks.pace.shapes import SHAPES, SIDES, Cell
 from benchmarks.pace.tables import GOALS, goal_cells, label, print_tables
@@ -105,7 +105,10 @@ def describe_source(source: Path) -> str:
 def main() -> None:
     args = parse_arguments()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # This also removes the hosts.
-    import_s = prepare_forks() if args.fork else None
+    import_s = None
+    if args.fork:
+        prepare_forks()
+        import_s = time_joiner_imports()
     kind = Cluster if import_s is None else partial(ForkedJoiners, import_s=import_s)
     results = Results(args, [])
     source = describe_source(args.source)

@@ -9,17 +9,33 @@ import multiprocessing
 import os
 import runpy
 import signal
+import subprocess
 import sys
 import time
 from typing import Any
 
+from benchmarks import ROOT
 from benchmarks.pace.runs import WORKLOADS, Cluster
 from coterie.machine.processes import fork_safety
 from tests.support import warm_start
 
+JOINER_IMPORTS = f"""
+from coterie.cli.machines.join import AGENT_MODULE, import_torch
+import_torch(AGENT_MODULE)
+import os, {WORKLOADS}
+os._exit(0)
+"""
 
-def prepare_forks() -> float:
-    """Import the libraries, and return the seconds that this has taken.
+
+def time_joiner_imports() -> float:
+    """Return the seconds in which `coterie join` imports. This process imports far more."""
+    began_s = time.monotonic()
+    subprocess.run([sys.executable, "-c", JOINER_IMPORTS], check=True, cwd=ROOT)
+    return time.monotonic() - began_s
+
+
+def prepare_forks() -> None:
+    """Import the libraries.
 
     The process first restarts itself, to make room for the copies' command lines.
     """
@@ -28,13 +44,11 @@ def prepare_forks() -> float:
         os.execv(sys.executable, [sys.executable, padding, *sys.orig_argv[1:]])
     os.environ["OMP_WAIT_POLICY"] = "PASSIVE"  # as the command chooses on a busy machine
     os.environ["OMP_NUM_THREADS"] = "1"
-    began_s = time.monotonic() - time.process_time()  # Some modules are imported already.
     for name in (*warm_start.PRELOADED, WORKLOADS):
         if name.startswith(("coterie", "torch", WORKLOADS)):
             importlib.import_module(name)
     gc.freeze()
     fork_safety.stop_thread_pools()
-    return time.monotonic() - began_s
 
 
 class _Command(multiprocessing.context.ForkProcess):
