@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from coterie.launch.processes import preload
+from coterie.launch.start import early_imports
 from coterie.launch.start.early_imports import FORK_VARIABLE, fork_server
 from coterie.machine.processes.fork_safety import fork_hazard
 
@@ -62,3 +63,17 @@ def test_agents_are_forked_unless_that_is_turned_off(desk, monkeypatch, setting)
     command.terminate()
     assert desk.finish(command).code == 130
     assert not desk.await_empty()
+
+
+@pytest.mark.parametrize(
+    ("agents", "is_started"),
+    [("{remote: 1}", True), ("{local: 0, remote: 2}", False), ("2", True), ("1", False)],
+)
+def test_a_local_agent_of_a_group_imports_before_the_job_is_loaded(
+    tmp_path, monkeypatch, agents, is_started
+):
+    started = []
+    monkeypatch.setattr(early_imports, "fork_server", lambda *words: started.append(words))
+    (tmp_path / "job.yaml").write_text(f"agents: {agents}")
+    early_imports.fork_server_for_file(tmp_path / "job.yaml", [])
+    assert bool(started) == is_started

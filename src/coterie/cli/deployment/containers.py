@@ -133,11 +133,14 @@ class RestartOptions:
         return prepare_folder(folder)
 
 
-def wait_until(is_there: Callable[[], bool], what: str) -> None:
+def wait_until(
+    is_there: Callable[[], bool], what: str, meanwhile: Callable[[], None] = lambda: None
+) -> None:
     """Wait without a time limit until `is_there()` is true, and print a notice once."""
     liveness.clear_mark()  # A previous container may have left one.
     if not is_there():
         typer.echo(f"waiting for {what}", err=True)
+        meanwhile()
         while not is_there():
             time.sleep(RETRY_S)
 

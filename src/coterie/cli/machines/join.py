@@ -337,7 +337,9 @@ def _join_as_agent(
     rest_s = DutyCycle(float(duty)).rest_s
     join_key = _read_key(key)
     if not int(pid):
-        agent_name = _check_access(endpoint, join_key, agent_name, options.wait, name is None)
+        ahead = partial(_import_ahead, options, "")
+        may_rename = name is None
+        agent_name = _check_access(endpoint, join_key, agent_name, options.wait, may_rename, ahead)
     arguments = [endpoint, f"--name={agent_name}", f"--beside={beside}", *options.agent_arguments()]
     command = JoinCommand(arguments, join_key)
     files = None
@@ -408,7 +410,12 @@ def _read_key(text_or_path: str | None) -> Path | JoinKey:
 
 
 def _check_access(
-    endpoint: str, key: Path | JoinKey, name: str, waits: bool, may_rename: bool
+    endpoint: str,
+    key: Path | JoinKey,
+    name: str,
+    waits: bool,
+    may_rename: bool,
+    while_waiting: Callable[[], None] = lambda: None,
 ) -> str:
     """Check the key before the slow import of torch, and return the name to join with."""
     from coterie.transport.control import channel
@@ -416,7 +423,7 @@ def _check_access(
 
     join_key = key if isinstance(key, JoinKey) else JoinKey.read(key)
     if waits:
-        wait_until(lambda: is_listening(endpoint), f"a run at {endpoint}")
+        wait_until(lambda: is_listening(endpoint), f"a run at {endpoint}", while_waiting)
     return channel.check_join_key(endpoint, join_key, name, channel.CONNECT_TIMEOUT_S, may_rename)
 
 

@@ -29,7 +29,8 @@ WORKLOAD_NAMES = {
     "language_model": ("transformers:AutoModelForCausalLM", *PRETRAINED_NAMES, "peft:"),
 }
 
-_NUM_AGENTS = re.compile(r"\b(?:agents|local)[:=] *(\d+)")
+_NUM_LOCAL = re.compile(r"\b(?:agents|local)[:=] *(\d+)")
+_NUM_REMOTE = re.compile(r"\bremote[:=] *(\d+)")
 _running: ContextVar[ForkServer | None] = ContextVar("fork_server", default=None)
 _coordinator: ContextVar[Standby | None] = ContextVar("split_coordinator", default=None)
 
@@ -69,14 +70,16 @@ def fork_server_for(job: Job) -> AbstractContextManager[ForkServer | None]:
 def fork_server_for_file(
     path: Path, overrides: Sequence[str]
 ) -> AbstractContextManager[ForkServer | None]:
-    """Run a fork server if a job file seems to have several local agents.
+    """Run a fork server if a job file seems to have several agents, and a local one among them.
 
     Loading the job would first take half a second of imports. A wrong guess only costs time.
     """
     with suppress(OSError, ValueError):
         if path.suffix in (".yaml", ".yml") and path.is_file():
-            counts = _NUM_AGENTS.findall("\n".join([path.read_text("utf-8"), *overrides]))
-            if counts and int(counts[-1]) > 1:
+            text = "\n".join([path.read_text("utf-8"), *overrides])
+            num_local = int([1, *_NUM_LOCAL.findall(text)][-1])
+            num_remote = int([0, *_NUM_REMOTE.findall(text)][-1])
+            if num_local and num_local + num_remote > 1:
                 return fork_server("job_file", path, *overrides)
     return nullcontext()
 
