@@ -13,6 +13,7 @@ import json
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from coterie.errors import JobError
@@ -52,7 +53,7 @@ class Layout:
         shapes = (tuple(p.shape) + (2,) * p.is_complex() for _, p in named)
         return cls(tuple(name for name, _ in named), tuple(shapes))
 
-    @property
+    @cached_property
     def size(self) -> int:
         """The length N of the flat vector."""
         return sum(math.prod(shape) for shape in self.shapes)

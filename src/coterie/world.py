@@ -35,6 +35,7 @@ class Device:
     server_latency_s: float = 0.0  # of its link to the parameter server
     server_bytes_per_s: float | None = None  # None if that link was not measured
     kept_factor: float = 1.0  # of `per_sample_s`, if it trains on samples that it keeps
+    is_assumed: bool = False  # whether a and c are another device's, until real steps are timed
 
     def with_data_cost(
         self, data_s: float | None, batch: int, paid_fraction: float = 1.0

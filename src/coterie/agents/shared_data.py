@@ -30,6 +30,7 @@ from coterie.transport.control.messages import (
     Block,
     DataWarning,
     Evaluate,
+    ProbeSteps,
     RoundReport,
     StepProfile,
     Stop,
@@ -45,6 +46,7 @@ DEFAULT_SPILL_BYTES = 32 << 20  # The system's page cache keeps the rest in memo
 NUM_KEPT_BLOCKS = 4  # more than the coordinator issues in advance
 PLANNED_BATCH = 128  # samples of a chunk, which may be much larger than a request should be
 MIN_PLANNED_SAMPLES, MAX_PLANNED_SAMPLES = 1 << 15, 1 << 20  # Each block renews the plan.
+NEGLIGIBLE_FRACTION = 0.1  # of the time in which a sample is trained
 NUM_SPREAD = 64  # indices that estimate how often a task reads each of its datasets
 
 
@@ -137,6 +139,7 @@ class DataFeed:
         self._watch: ChunkWatch | None = None
         self._stop: Stop | None = None
         self._reported_wait_s = 0.0
+        self._negligible_s = 0.0  # for the transfer of a sample
         self._is_loading = False  # whether the source is still reading its data
         client.inbox.observe = self._observe
 
@@ -183,7 +186,7 @@ class DataFeed:
 
     def _cost_s(self, should_probe: bool) -> float:
         for store, _ in self._spread if should_probe else ():
-            self._cache.probe(store)
+            self._cache.probe(store, self._negligible_s)
         return sum(store.cost_s * len(indices) for store, indices in self._spread) / NUM_SPREAD
 
     def _split_waits(self, input_s: float) -> dict[str, float]:
@@ -212,6 +215,8 @@ class DataFeed:
         """Prefetch samples once they are assigned to this agent, and remember a Stop message."""
         if isinstance(message, Stop):
             self._stop = message
+        elif isinstance(message, ProbeSteps):
+            self._negligible_s = NEGLIGIBLE_FRACTION * message.like_sample_s
         elif isinstance(message, Evaluate) and self._learner and not self._learner.setup.user_loop:
             located = locate_test(self._learner.task, message.bounds.get(self._name, ()))
             self._cache.plan(((each.store, rows) for each, rows in located), is_next=True)

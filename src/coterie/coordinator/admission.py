@@ -101,7 +101,7 @@ def _admit_server(run: Run, hello: messages.Hello) -> None:
 
 
 def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
-    """Record that an agent has built the task, and ask it to time its steps if necessary."""
+    """Record that an agent has built the task."""
     membership = run.membership
     num_parameters = Layout(ready.names, ready.shapes).size
     if len(ready.names) != len(ready.shapes) or num_parameters > MAX_PARAMETERS:
@@ -133,10 +133,6 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
     if run.has_begun and is_same_machine and name in membership.known_devices:
         member.device = membership.known_devices[name]  # later reports refine this estimate
         member.granted_cores = membership.known_grants.get(name)
-    elif run.measurements.is_probing:
-        run.outbox.send(name, run.make_step_probe())
-        if run.planning.is_timed:  # One small step will do, since its queue follows its real speed.
-            run.outbox.send(name, messages.EndProbe())
 
 
 def _first_ready(run: Run) -> dict[str, messages.TaskReady]:
@@ -272,8 +268,6 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
     member.has_state = membership.is_reconnecting and has_group
     membership.last_pids[name] = message.hello.pid
     run.outbox.log(events.Agent(member=name, state="returned", pid=message.hello.pid))
-    if member.device is None and run.measurements.is_probing:
-        run.outbox.send(name, run.make_step_probe())
     if not membership.is_reconnecting:
         membership.missing.add(name)
         member.is_outdated = True

@@ -12,8 +12,8 @@ from itertools import islice
 from typing import Any
 
 from coterie.config.job import Job
+from coterie.coordinator.decisions.guesses import check_guesses, request_profiles
 from coterie.coordinator.decisions.outlier_members import reprobe_left_out
-from coterie.coordinator.early_start import probe_early
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
@@ -124,6 +124,7 @@ class Coordinator(BaseCoordinator[Run]):
         if membership.is_large:
             self.batch_due_s = self.batch_due_s or now_s + BATCH_S
             return
+        request_profiles(run)
         if isinstance(message, ADVANCE_SURVEY):
             advance_survey(run)
         self._advance()
@@ -133,6 +134,7 @@ class Coordinator(BaseCoordinator[Run]):
         self.run.now_s = now_s
         if self.batch_due_s is not None:
             self.batch_due_s = None
+            request_profiles(self.run)
             advance_survey(self.run)
             advance_uploads(self.run)
             self._advance()
@@ -166,7 +168,8 @@ class Coordinator(BaseCoordinator[Run]):
         if since_last_tick_s < MIN_MISSED_HEARTBEATS * HEARTBEAT_S:
             self._check_server()
         self._watch.check_group(self._waits.group_work_s(now_s))
-        probe_early(run)
+        check_guesses(run)
+        request_profiles(run)
         if run.planning.is_timed and not (run.stop_reason or run.reached_limit()):
             reprobe_left_out(run)  # The plan is checked only between rounds, which may be long.
         advance_survey(run)
@@ -295,6 +298,9 @@ def restore_run(run: Run, events: Iterable[Event]) -> None:
         else:
             _apply_event(run, event)
     run.progress.ledger.finish_learned_epochs()
+    survey = run.membership.survey
+    measured = run.measurements.links.keys() - survey.assumed
+    survey.guessed = set().union(*survey.assumed).difference(*measured)
     run.membership.is_reconnecting = run.measurements.is_probing = run.has_begun
     if run.has_begun and run.planning.requested_strategy is None:
         run.membership.has_equal_optimizers = False  # a trial may have used local steps
@@ -361,7 +367,8 @@ def _apply_plan_event(run: Run, event: Event) -> None:
             _restore_decision(run, event)
         case "measured":
             name = event["member"]
-            device = Device(name, **{key: event[key] for key in PROBED_FIELDS})
+            figures = {key: event[key] for key in PROBED_FIELDS}
+            device = Device(name, **figures, is_assumed=event.get("assumed", False))
             run.membership.known_devices[name] = device
             measurements.solo_throughput[name] = Throughput(round(event["solo_per_s"]), 1, 1.0)
         case "link":

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Generator
 
-from coterie.coordinator.decisions.short_probes import expects_timed_rounds
-from coterie.coordinator.decisions.timed_support import allows_timed
+from coterie.coordinator.decisions.guesses import begin_probing
+from coterie.coordinator.decisions.timed_support import allows_timed, expects_timed_rounds
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import trained_bytes
 from coterie.coordinator.waits import Wait
@@ -37,7 +37,7 @@ def start_early(run: Run) -> Generator[Wait, None, bool]:
         )
 
     yield wait_for("ready", "agents to build the task")
-    run.begin_probing()
+    begin_probing(run)
     yield wait_for("device", "agents to time their steps")
     step_s = _own_step_s(run)
     if not is_long_alone(run):
@@ -70,13 +70,6 @@ def may_skip_stragglers(run: Run) -> bool:
         return False
     are_own_ready = all(name in members and members[name].ready for name in run.own_agents or ())
     return are_own_ready and expects_timed_rounds(run)
-
-
-def probe_early(run: Run) -> None:
-    """Measure agents while others load. All must have joined, since some may share their memory."""
-    have_joined = len(run.membership.members) >= run.num_agents
-    if have_joined and not run.measurements.is_probing and may_skip_stragglers(run):
-        run.begin_probing()
 
 
 def is_long_alone(run: Run) -> bool:

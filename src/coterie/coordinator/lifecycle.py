@@ -12,12 +12,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator
 
+from coterie.coordinator.decisions.guesses import begin_probing, with_memory_share
 from coterie.coordinator.decisions.measurements import should_probe_links
 from coterie.coordinator.decisions.replanning import (
+    FIRST_CAUSE,
     decide_plan,
     is_everyone_working,
     log_decision_outcome,
     replan_if_better,
+    withdraw_unsafe_guesses,
 )
 from coterie.coordinator.decisions.script_steps import is_at_barrier
 from coterie.coordinator.early_start import is_long_alone, may_skip_stragglers, start_early
@@ -91,7 +94,7 @@ GOODBYE_TIMEOUT_S = 3.0
 
 def run_lifecycle(run: Run) -> Steps:
     """Run all stages, or continue the run of a coordinator that was killed."""
-    stages = gather_agents, survey_all, form_first_group, make_first_plan
+    stages = gather_agents, survey_all, replace_unsafe_guesses, form_first_group, make_first_plan
     for stage in (reconnect_members,) if run.membership.is_reconnecting else stages:
         if not (run.stop_reason or run.progress.script_end_reason):
             yield from stage(run)
@@ -144,9 +147,9 @@ def gather_agents(run: Run) -> Steps:
 
 
 def probe_devices(run: Run) -> Steps:
-    """Have every agent time its steps at two batch sizes. Slow agents time fewer steps."""
+    """Wait for the agents' profiles. Slow agents time fewer steps."""
     members = run.membership.members
-    run.begin_probing()
+    begin_probing(run)
 
     def missing() -> list[str]:
         return [name for name, member in members.items() if member.device is None]
@@ -189,6 +192,15 @@ def probe_devices(run: Run) -> Steps:
         )
 
 
+def replace_unsafe_guesses(run: Run) -> Steps:
+    """Measure all agents after all, if the first plan turns out not to have timed rounds."""
+    for member in run.membership.members.values():  # Later agents may share its memory.
+        member.device = member.device and with_memory_share(run, member.device)
+    if withdraw_unsafe_guesses(run, newcomers(run)):
+        yield from probe_devices(run)
+        yield from survey_all(run)
+
+
 def form_first_group(run: Run) -> Steps:
     """Form a group of all measured agents, which hold the same parameters."""
     membership = run.membership
@@ -215,7 +227,7 @@ def make_first_plan(run: Run) -> Steps:
     sources = {"sources": run.task_sources} if run.task_sources else {}
     run.outbox.log(events.ModelLayout(names=run.layout.names, shapes=run.layout.shapes, **sources))
     run.outbox.log(events.Ledger(**run.progress.ledger.to_event()))
-    decide_plan(run, "first plan")
+    decide_plan(run, FIRST_CAUSE)
     yield from match_group_to_plan(run)
 
 

@@ -17,6 +17,7 @@ from coterie.coordinator.admission import (
     handle_reconnected,
     handle_refused,
 )
+from coterie.coordinator.decisions.guesses import with_memory_share
 from coterie.coordinator.decisions.measurements import record_report
 from coterie.coordinator.decisions.prediction_errors import record_fluctuation
 from coterie.coordinator.main_process import release_output
@@ -35,12 +36,11 @@ from coterie.coordinator.rounds.survey_links import (
     handle_links,
     handle_reachability,
 )
-from coterie.coordinator.state.agents import PROBED_FIELDS, device_of
+from coterie.coordinator.state.agents import PROBED_FIELDS
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
-from coterie.machine.compute.memory_limit import share_bytes
 from coterie.planner.cost.goodput import fit_device
 from coterie.planner.cost.throughput import Throughput
 from coterie.runs.log import events
@@ -126,13 +126,12 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
         send_withheld_checkpoint(run, name)
     # Agents that are training are estimated from their reports instead.
     if member.device is None or name in run.planning.left_out:
-        memory = _memory_share_bytes(run.membership, name)
-        has_one_size = len({batch for batch, _ in profile.timings}) == 1
-        device = fit_device(name, profile.timings, _fastest_device(run) if has_one_size else None)
+        device = _profiled_device(run, name, profile)
         before_s = member.device.step_s(run.job.batch) if member.device else 0.0
         if run.planning.is_timed and before_s > MIN_RETRY_GAIN * device.step_s(run.job.batch):
             run.planning.left_out.discard(name)  # As a newcomer, it is considered at once.
-        member.device = device.with_memory(memory, profile.fixed_bytes, profile.bytes_per_sample)
+        member.step_bytes = profile.fixed_bytes, profile.bytes_per_sample
+        member.device = with_memory_share(run, device)
         member.step_time_model, member.granted_cores = None, profile.cores
         measurements.solo_throughput.pop(name, None)
         layers = tuple(Layer(*figures) for figures in profile.chain)
@@ -148,24 +147,24 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     if profile.warning:
         run.outbox.log(events.RunWarning(text=f"{name}: {profile.warning}"))
     figures = {key: value for key, value in asdict(member.device).items() if key in PROBED_FIELDS}
+    figures |= {"assumed": True} if member.device.is_assumed else {}
     solo_per_s = measurements.solo_per_s(name)
     run.outbox.log(
         events.Measured(member=name, solo_per_s=solo_per_s, seconds=profile.seconds, **figures)
     )
 
 
+def _profiled_device(run: Run, name: str, profile: messages.StepProfile) -> Device:
+    guess = run.membership.members[name].guess
+    if guess is not None and not profile.timings:
+        return guess
+    has_one_size = len({batch for batch, _ in profile.timings}) == 1
+    return fit_device(name, profile.timings, _fastest_device(run) if has_one_size else None)
+
+
 def _fastest_device(run: Run) -> Device | None:
     known = (member.device for member in run.membership.members.values() if member.device)
     return min(known, key=lambda device: device.step_s(run.job.batch), default=None)
-
-
-def _memory_share_bytes(membership: GroupMembership, name: str) -> int:
-    """Return an agent's share of the memory of its machine or GPU."""
-    own_hello = membership.members[name].hello
-    users = {name, *membership.device_users[device_of(own_hello)]}
-    hellos = [membership.members[each].hello for each in users if each in membership.members]
-    num_sharing = sum(device_of(hello) == device_of(own_hello) for hello in hellos)
-    return share_bytes(own_hello.allowed_bytes, own_hello.memory_bytes, num_sharing)
 
 
 # -- the group -----------------------------------------------------------------------------------

@@ -44,8 +44,7 @@ def _resynchronize(run: Run, name: str, reason: str) -> None:
         run.outbox.send(name, run.status_message_for(name))
         if run.results.frozen_sender == name:
             run.results.drop_files_of(name)
-        if member.device is None and run.measurements.is_probing:
-            run.outbox.send(name, run.make_step_probe())
+        member.probed_s = None  # The request or its response may have been lost.
     elif is_replaceable(run, name) or not is_in_group:
         suspend(run, name, reason)
     elif name in membership.up_to_date and run.has_begun:

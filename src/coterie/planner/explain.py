@@ -208,6 +208,8 @@ def _describe_device(device: Event, batch: int | None) -> str:
     if solo_batch and a_s + c_s * solo_batch > 0:
         solo_per_s = solo_batch / (a_s + c_s * solo_batch)
         text += f", or {format_number(solo_per_s)} samples/s alone at batch size {solo_batch:,}"
+    if device.get("is_assumed"):
+        text += ". These times are another agent's, and not measured yet"
     if max_batch and max_batch < UNLIMITED_BATCH:
         text += f". At most {max_batch:,} samples fit into memory"
     return text

@@ -46,12 +46,36 @@ def test_only_the_first_probe_of_an_unthrottled_agent_is_brief():
     assert len(first) < len(second) == len(probe(profiler=throttled)[1])
 
 
-def test_steps_of_a_second_are_probed_with_fewer_samples_than_one_batch():
+@pytest.mark.parametrize(("delay_s", "expected"), [(0.0, [4, 4, 16]), (0.1, [4, 4, 16, 4])])
+def test_steps_of_a_second_are_probed_with_fewer_samples_than_one_batch(delay_s, expected):
+    """The small step is repeated unless it has taken as long as the first pass."""
     sizes = []
+
+    def step_s(batches):
+        sizes.extend(batches)
+        return 0.15 + 0.85 * sum(batches) / 32 + delay_s * (len(sizes) == 2)
+
     order = ProbeSteps(batch_sizes=(4, 32), seconds=0.6)
     steps = new_profiler()(learner(), order, math.inf, lambda: False)
-    run_on_virtual_clock(steps, lambda b: sizes.extend(b) or 0.15 + 0.85 * sum(b) / 32)
-    assert sizes == [4, 4, 16, 4]
+    run_on_virtual_clock(steps, step_s)
+    assert sizes == expected
+
+
+@pytest.mark.parametrize("free_bytes", [math.inf, 2e6])
+def test_another_agents_memory_is_adopted_without_a_step_if_it_surely_fits(free_bytes):
+    sizes = []
+    order = ProbeSteps(batch_sizes=(4, 32), seconds=0.6, like_bytes=(1_000_000, 7.0))
+    steps = new_profiler()(learner(), order, free_bytes, lambda: False)
+    profile = run_on_virtual_clock(steps, lambda b: sizes.extend(b) or 0.1)
+    assert (sizes, profile.timings) == ([], ())
+    assert (profile.bytes_per_sample == 7.0) == math.isinf(free_bytes)
+
+
+def test_steps_are_tried_if_memory_is_short_and_shapes_do_not_tell(monkeypatch):
+    monkeypatch.setattr(speed, "_estimate_by_shapes", lambda *_: (None, "It depends on values."))
+    order = ProbeSteps(batch_sizes=(4, 32), seconds=0.6, like_bytes=(10**9, 7.0))
+    steps = new_profiler()(learner(), order, 2e9, lambda: False)
+    assert run_on_virtual_clock(steps, lambda _: 0.1).timings
 
 
 def test_the_next_run_computes_only_one_small_batch():

@@ -42,7 +42,7 @@ def test_a_newcomer_measures_one_link():
     made = simulation(faults)
     made.coordinator.run.num_agents = 3
     result = made.run(limit_s=9)
-    assert [pair for pair in measured(result) if "d" in pair] == ["ad"]
+    assert [pair for pair in measured(result) if "d" in pair] == ["bd"]
     assert "d" in made.coordinator.run.progress.queues.by_agent
 
 
@@ -81,7 +81,7 @@ def test_an_agent_that_is_idle_after_a_bad_step_time_trains_within_the_round():
             member.device = replace(member.device, per_sample_s=1e3, max_batch=0)
 
     made._driver.receive = receive
-    result = made.run(limit_s=7.5)
+    result = made.run(limit_s=7.2)
     assert "c" not in of_kind(result, "decision")[0]["chosen"]["shares"]
     assert "c" in run.progress.queues.by_agent
     assert not of_kind(result, "block")
@@ -180,7 +180,7 @@ def test_a_link_that_shares_its_machine_with_a_download_is_not_rated_as_slow():
     made.run(limit_s=3)
     run = made.coordinator.run
     run.own_agents = ("a",)
-    run.membership.members["d"].device = None
+    run.membership.members["d"].ready = None
     handle_links(run, "a", messages.LinkMeasurements(peer="b", links=(("b", 0.005, 3e8),)))
     assert run.measurements.links[frozenset("ab")].bytes_per_s == 1e9
     assert run.membership.survey.contended == {frozenset("ab"): {"d"}}

@@ -153,7 +153,8 @@ class Worker(GroupMember):
                 is_awaited = yield effects.WatchMessages(EndProbe)
                 began_s = yield effects.Now()
                 profile = yield from self.profile_steps(self.learner, order, free_bytes, is_awaited)
-                _free_scratch_copy(self.layout)
+                if profile.timings:
+                    _free_scratch_copy(self.layout)
                 seconds = (yield effects.Now()) - began_s
                 more = {"cores": self.get_granted_cores(), "seconds": seconds}
                 yield effects.SendMessage(profile.model_copy(update=more))

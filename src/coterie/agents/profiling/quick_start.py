@@ -36,7 +36,7 @@ class StepProfiler:
         cores = granted_cores()
         # A job with baselines reports the measured speeds as results.
         is_brief = not (self.has_probed or job.baselines)
-        self.has_probed = True
+        self.has_probed |= probe.like_bytes is None
         # A CPU quota lets a short burst run at full speed.
         is_throttled = job.agents.speeds is not None or (cpu_quota_cores() or 1) % 1 > 0
         effort = BRIEF if is_brief else THOROUGH

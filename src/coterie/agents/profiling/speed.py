@@ -32,7 +32,7 @@ MAX_STEP_S = 1.5  # the target for such a single step
 MIN_SIZE_RATIO = 4  # closer batch sizes say little about the time per sample
 MAX_REPEATED_S = 6.0  # longer steps are not repeated, even if they look like outliers
 MAX_AWAITED_S = 2.0  # while others wait, a longer warm step is extrapolated from its beginning
-MAX_SHORT_S = 0.5  # a shorter step on the small batch is always timed twice
+MAX_SHORT_S = 0.5  # a shorter small step is timed twice, unless it equals the first pass
 STEP_TOLERANCE = 1.1  # a larger batch may be this much slower per sample
 MIN_STEP_S = 1e-9  # clocks may not resolve shorter steps
 MIN_STEPS = 3
@@ -77,11 +77,16 @@ def probe_steps(
     shapes, and batches that do not fit are not tried. Slow models are timed less often and on
     smaller batches. Once `is_awaited` says that other agents are waiting, only one small step is
     timed. The first pass is not reported, because it can be many times slower than later ones.
+    If the probe has another agent's memory, no step is taken unless the memory requires it.
     """
     if not learner.allows_trials:
         return (yield from _guess_profile(learner, probe))
-    trial = _Trial(learner, probe, effort, is_awaited)
     large = max(probe.batch_sizes)
+    if probe.like_bytes and (
+        memory := (yield from _memory_like(learner, large, probe.like_bytes, free_bytes))
+    ):
+        return _profile(learner, (), memory)
+    trial = _Trial(learner, probe, effort, is_awaited)
     if learner.accumulating_task is None:
         check_s = yield from trial.warm_up()
     else:  # Even one sample takes long, and the task itself keeps within the free memory.
@@ -100,16 +105,38 @@ def probe_steps(
         if path and not trial.is_cut_short:
             remember(path, times)
     by_activations = _held_bytes(learner), _sample_bytes(times.saved_bytes)
-    fixed_bytes, bytes_per_sample = estimate or by_activations
+    profile = _profile(learner, times.timings, estimate or by_activations, warning)
+    return profile.model_copy(update={"chain": times.chain})
+
+
+def _profile(
+    learner: ModelLearner,
+    timings: tuple[tuple[int, float], ...],
+    memory: tuple[float, float],
+    warning: str = "",
+) -> StepProfile:
     return StepProfile(
-        timings=times.timings,
-        fixed_bytes=int(fixed_bytes),
-        bytes_per_sample=bytes_per_sample,
-        chain=times.chain,
+        timings=timings,
+        fixed_bytes=int(memory[0]),
+        bytes_per_sample=memory[1],
         warning=warning,
         frozen_digest=describe_frozen(learner).digest,
         frozen_bytes=sum(map(num_bytes, frozen_weights(learner).values())),
     )
+
+
+def _memory_like(
+    learner: ModelLearner, batch: int, like_bytes: tuple[int, float], free_bytes: float
+) -> effects.EffectGenerator[tuple[float, float] | None]:
+    """Return a step's fixed and per-sample memory without taking a step, or None if it is unknown.
+
+    Another agent's figures are adopted only if the batch then fits by a wide margin.
+    """
+    held_bytes = _held_bytes(learner)
+    fixed_bytes = max(held_bytes, like_bytes[0])
+    added_bytes = fixed_bytes - held_bytes + batch * like_bytes[1]
+    estimate, warning = yield from _estimate_memory(learner, batch, added_bytes, free_bytes)
+    return estimate or (None if warning else (fixed_bytes, like_bytes[1]))
 
 
 def _guess_profile(
@@ -126,14 +153,8 @@ def _guess_profile(
         if learner.accumulating_task is None:
             found, warning = yield effects.Compute(lambda: _estimate_by_shapes(learner, large), ())
             estimate = found or estimate
-    return StepProfile(
-        timings=tuple((size, size * sample_s) for size in probe.batch_sizes),
-        fixed_bytes=int(estimate[0]),
-        bytes_per_sample=estimate[1],
-        warning=warning,
-        frozen_digest=describe_frozen(learner).digest,
-        frozen_bytes=sum(map(num_bytes, frozen_weights(learner).values())),
-    )
+    timings = tuple((size, size * sample_s) for size in probe.batch_sizes)
+    return _profile(learner, timings, estimate, warning)
 
 
 def _counted_sample_s(learner: ModelLearner, check_s: float, width: int) -> float:
@@ -231,6 +252,10 @@ class _Trial:
         timings = yield from _time_long_steps(
             self._scratch, batches, small_s, self.saved, self._is_awaited
         )
+        is_confirmed = 1 / STEP_TOLERANCE < small_s / self._warm_up_s < STEP_TOLERANCE
+        if timings[1:] and small_s < MAX_SHORT_S and not (is_confirmed or self._is_awaited()):
+            # Its noise would pass for the step's overhead.
+            timings[0] = small, min(small_s, (yield from self._time_warm_step(small)))
         self.is_cut_short = self._is_awaited()
         return timings
 
@@ -416,8 +441,6 @@ def _time_long_steps(
             if STEP_TOLERANCE * small_s * len(indices) / small < step_s < MAX_REPEATED_S:
                 step_s = min(step_s, (yield from time_step(indices)))
             timings.append((len(indices), step_s))
-        if batches[1:] and small_s < MAX_SHORT_S:  # Its noise would pass for the step's overhead.
-            timings[0] = small, min(small_s, (yield from time_step(batches[0])))
     return timings
 
 

@@ -199,6 +199,7 @@ def update_estimates(run: Run) -> None:
         or timings.num_steps >= MIN_STEPS
         or are_all_timed
         or name in jumped
+        or (timings.num_steps >= NUM_AGREEING and _is_assumed(run.membership, name))
         or changed_sync_s is not None
     }
     _learn_step_times(run, due_timings, jumped)
@@ -211,6 +212,11 @@ def update_estimates(run: Run) -> None:
             update_sync_cost(run, changed_sync_s)
         if changed_sync_s is not None and strategy is not None and strategy.overlap:
             measurements.has_doubtful_links = True
+
+
+def _is_assumed(membership: GroupMembership, name: str) -> bool:
+    member = membership.members.get(name)
+    return bool(member and member.device and member.device.is_assumed)
 
 
 def _learn_step_times(run: Run, due_timings: Mapping[str, MemberTimings], jumped: set[str]) -> None:
@@ -391,6 +397,7 @@ def record_exchange(run: Run, exchange_s: float) -> None:
     queues.exchange_s = exchange_s
     queues.exchange_version = version
     if any(report.num_steps for report in queues.reports.values()):  # Otherwise nothing was sent.
+        run.membership.survey.guessed.difference_update(queues.reports)
         _learn_links(run, max(MIN_SYNC_S, exchange_s))
 
 
@@ -512,9 +519,11 @@ def update_step_time(member: AgentRecord, timings: MemberTimings) -> float | Non
     assert member.device is not None
     model = _step_time_model(member, timings)
     change = None
-    if has_step_time_jumped(member, timings):
+    if member.device.is_assumed or has_step_time_jumped(member, timings):
         steps = timings.latest_steps(NUM_AGREEING)
-        factor = fmean(step_s / model.predict(batch) for batch, step_s in steps)
+        ratios = [step_s / model.predict(batch) for batch, step_s in steps]
+        factor = min(ratios) if member.device.is_assumed else fmean(ratios)  # First steps are slow.
+        member.device = replace(member.device, is_assumed=False)
         model = rescale(model, timings.batch, factor * model.predict(timings.batch))
         member.last_log_error = None
     else:

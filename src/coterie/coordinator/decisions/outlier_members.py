@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 
-from coterie.coordinator.decisions.short_probes import expects_timed_rounds
+from coterie.coordinator.decisions.timed_support import expects_timed_rounds
 from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.state.run_state import Run
 from coterie.leases import have_distinct_owners

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
+from coterie.coordinator.decisions.guesses import guessed_agents, unsafe_guesses, withdraw_guesses
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
     has_sudden_change,
@@ -40,7 +41,7 @@ from coterie.coordinator.state.planning import Measurements, PlanningState
 from coterie.coordinator.state.run_report import decision_to_event
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import handover_fraction, report_delay_s
-from coterie.errors import StrategyError
+from coterie.errors import JobError, StrategyError
 from coterie.planner import decide as choices
 from coterie.planner.candidates import candidate_strategies, has_equal_steps, steps_on_own_gradients
 from coterie.planner.cost.communication import cohort_of, profile_of
@@ -53,6 +54,7 @@ from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 
+FIRST_CAUSE = "first plan"
 REPLAN_INTERVAL_S = 2.0
 MAX_BATCH_ERROR = 1.6  # of one agent against another, under timed rounds
 RENEWED_NOTICE_RATIO = 0.85  # of the progress per sample
@@ -65,7 +67,14 @@ def decide_plan(run: Run, cause: str) -> None:
     """Make a plan from the current estimates. It applies from the next block of rounds."""
     if run.is_interrupted:
         return
-    decision = with_fixed_rounds_reason(run, add_owners(run, _make_decision(run, cause)))
+    world = plannable_world(run)
+    decision, run.planning.draft = run.planning.draft, None
+    if decision is None or decision.world != world:
+        decision = _make_decision(run, world, cause)
+    if unsafe := unsafe_guesses(run, decision):
+        withdraw_guesses(run, unsafe)
+        decision = _make_decision(run, plannable_world(run), cause)
+    decision = with_fixed_rounds_reason(run, add_owners(run, decision))
     log_decision_outcome(run)
     _warn_if_strategy_is_unused(run, decision)
     run.planning.decisions.append(decision)
@@ -115,10 +124,23 @@ def announce_approximation(run: Run, strategy: Strategy, num_members: int) -> No
         run.outbox.log(events.Approximate(text=text))
 
 
-def _make_decision(run: Run, cause: str) -> Decision:
+def withdraw_unsafe_guesses(run: Run, names: Sequence[str]) -> bool:
+    """Have a first group measured if its plan would not use timed rounds, and return whether so."""
+    if not guessed_agents(run):
+        return False
+    try:
+        decision = _make_decision(run, _allowed_world(run).subset(tuple(names)), FIRST_CAUSE)
+        unsafe = unsafe_guesses(run, decision)
+        run.planning.draft = decision
+    except JobError:  # The first plan reports it, unless measurements resolve it.
+        unsafe = guessed_agents(run)
+    withdraw_guesses(run, unsafe)
+    return bool(unsafe)
+
+
+def _make_decision(run: Run, world: World, cause: str) -> Decision:
     planning = run.planning
     layout = run.layout
-    world = plannable_world(run)
     assert layout is not None
     number = planning.decisions[-1].number + 1 if planning.decisions else 1
     requested = planning.requested_strategy
@@ -376,8 +398,18 @@ def check_plan(run: Run) -> None:
     if run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)
-    if would_gain(run, planning.plan):
+    if _have_steps_replaced_guesses(run):
+        planning.replan_cause = "real steps have replaced the assumed speeds"
+    elif would_gain(run, planning.plan):
         planning.replan_cause = "measured speeds changed"
+
+
+def _have_steps_replaced_guesses(run: Run) -> bool:
+    members = run.membership.members
+    planned = run.planning.decisions[-1].world.devices
+    guessed = (members[d.name].device for d in planned if d.is_assumed and d.name in members)
+    are_assumed = [device.is_assumed for device in guessed if device]
+    return bool(are_assumed) and not any(are_assumed)
 
 
 def best_option(run: Run, world: World) -> Option:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from coterie.config.support import unsupported
@@ -16,6 +17,7 @@ from coterie.coordinator.decisions.script_steps import (
 )
 from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.state.run_state import Run
+from coterie.planner.cost.local_progress import planned_steps
 from coterie.planner.cost.timed_rounds import MIN_LONG_RUN_STEPS
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
@@ -46,6 +48,21 @@ def allows_timed(run: Run) -> bool:
     if any(each.ready and each.ready.needs_closure for each in run.membership.members.values()):
         return False
     return not (timed_refusal(run) or _fixed_rounds_cause(run))
+
+
+def expects_timed_rounds(run: Run) -> bool:
+    """Return whether a group would use timed rounds, in which a wrong estimate stops nobody."""
+    job = run.job
+    planning = run.planning
+    if planning.requested_strategy is not None:
+        return planning.requested_strategy.is_timed
+    if planning.plan is not None and len(planning.plan.shares) > 1:
+        return planning.is_timed
+    if run.layout is None or job.exact or job.deterministic or job.script is not None:
+        return False
+    epoch_steps = run.progress.ledger.num_train / job.batch
+    num_steps = planned_steps(job.until, epoch_steps, math.inf, job.has_patience)
+    return num_steps >= MIN_LONG_RUN_STEPS and allows_timed(run)
 
 
 def kept_strategy(run: Run) -> Strategy | None:

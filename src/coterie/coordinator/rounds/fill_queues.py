@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from coterie.coordinator.decisions.guesses import max_lease_samples
 from coterie.coordinator.decisions.script_steps import max_leased_steps
 from coterie.coordinator.rounds.kept_samples import positions_for, send_chunks
 from coterie.coordinator.state.queues import AgentQueue
@@ -53,10 +54,11 @@ def fill_queues(run: Run, names: Iterable[str] | None = None) -> None:
         names = queues.by_agent
     working = [name for name in names if _is_working(run, name)]
     working.sort(key=lambda name: -queues.by_agent[name].samples_per_s)
-    for name in working:
+    wanting = working
+    while wanting:  # The agents take turns, so that all of them are in the same epoch.
+        wanting = [name for name in wanting if _lease_to(run, name)]
+    for name in working:  # The leased samples are requested first.
         send_chunks(run, name)
-    while working:  # The agents take turns, so that all of them are in the same epoch.
-        working = [name for name in working if _lease_to(run, name)]
 
 
 def _is_working(run: Run, name: str) -> bool:
@@ -111,6 +113,7 @@ def _lease_to(run: Run, name: str) -> bool:
     num_allowed = _num_within_epochs(run, _max_open_epochs(run))
     num_left = min(num_allowed, num_unleased(run))
     num_wanted = _num_wanted(run, queues.by_agent[name], batch, num_left)
+    num_wanted = min(num_wanted, max_lease_samples(run, name))
     if not (num_wanted and num_allowed):
         return False
 

@@ -239,6 +239,10 @@ def positions_for(
         return run.membership.members[keeper].arrival.held.intersection(ledger.kept_chunks[keeper])
 
     if is_keeper(name):
+        if not queues.by_agent[name].num_leases:  # One batch arrives sooner than a whole chunk.
+            own = positions_of(ledger.kept_chunks[name], first)
+            if not arrived_at(name) and count_positions(own) >= queues.shares[name]:
+                return first, split_spans(own, queues.shares[name])[0]
         has_source = not all(map(is_keeper, queues.by_agent))  # It trains what the others leave.
         is_arriving = has_source and lacks_chunks(run, name)
         for epoch in (first, first + 1) if has_source else (first,):

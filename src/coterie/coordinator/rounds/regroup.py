@@ -281,7 +281,8 @@ def newcomers(run: Run) -> list[str]:
     """Return the agents that are fully measured, and neither in the group nor idle by plan."""
     membership = run.membership
     outside = membership.survey.phases.keys() - {*membership.group.members} - run.planning.left_out
-    return sorted(name for name in outside if membership.survey.phases[name] == "done")
+    surveyed = (name for name in outside if membership.survey.phases[name] == "done")
+    return sorted(name for name in surveyed if membership.members[name].device)
 
 
 def admit_newcomers(run: Run) -> Steps:

@@ -5,23 +5,25 @@ then measures its links one by one. A link that leads through a parameter server
 links of both agents to the coordinator's port. Agents do all this in a thread, and report a failure
 after a deadline.
 
-Measuring a link takes about twenty round trips. Before timed rounds, each agent therefore measures
-only one link. Its other links are assumed to be as fast, and are measured only if an exchange
-contradicts that. The first plan of `auto` makes the same assumption if all hosts are far apart,
-because such hosts are usually limited by their own connections.
+Measuring a link takes about twenty round trips. For timed rounds, only the first four agents
+therefore measure one link each. The others are assumed to be as fast, and are measured only if an
+exchange contradicts that.
+If all hosts are far apart, each measures one link for any first plan of `auto`, because such hosts
+are usually limited by their own connections.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import combinations
 from typing import Any
 
-from coterie.coordinator.decisions.short_probes import expects_timed_rounds
+from coterie.coordinator.decisions.guesses import joins_alone, may_guess
+from coterie.coordinator.decisions.timed_support import expects_timed_rounds
 from coterie.coordinator.rounds.kept_samples import lacks_chunks
 from coterie.coordinator.set_aside import set_aside
 from coterie.coordinator.state.agents import Liveness
@@ -45,7 +47,7 @@ def survey_all(run: Run) -> Steps:
     """Wait until the links of all agents that have timed their steps are known."""
     survey = run.membership.survey
     survey.is_active = True
-    survey.is_sampling = not (run.planning.requested_strategy or run.job.deterministic)
+    survey.is_sampling |= not (run.planning.requested_strategy or run.job.deterministic)
     advance_survey(run)
 
     def dialing() -> set[str]:
@@ -84,12 +86,16 @@ def advance_survey(run: Run) -> None:
     """Begin the surveys of new agents, and send all requests that are due."""
     membership = run.membership
     survey = run.membership.survey
-    if not survey.is_active or run.is_ending or run.is_done:
+    if run.is_ending or run.is_done or membership.is_reconnecting:
         return
     fresh = [name for name in membership.members if _is_due(run, name)]
+    if fresh and expects_timed_rounds(run):  # Steps are timed meanwhile, if at all.
+        survey.is_active = survey.is_sampling = True
+    else:
+        fresh = [name for name in fresh if membership.members[name].device]
+    if not survey.is_active:
+        return
     survey.phases |= dict.fromkeys(fresh, "dialing")
-    if fresh and expects_timed_rounds(run):
-        survey.is_sampling = True
     if "dialing" in survey.phases.values() and (fresh or not survey.dials):
         _request_dials(run)
     if survey.is_sampling and not survey.dials:
@@ -130,7 +136,7 @@ def _is_due(run: Run, name: str) -> bool:
     membership = run.membership
     if name in membership.survey.phases or name in run.planning.left_out:
         return False
-    is_waiting = name not in membership.up_to_date and membership.members[name].device is not None
+    is_waiting = name not in membership.up_to_date and membership.members[name].ready is not None
     return is_waiting and not membership.is_set_aside(name, run.now_s) and _is_alive(run, name)
 
 
@@ -229,7 +235,7 @@ def _may_take_part(run: Run, name: str) -> bool:
 
 
 def _sample_links(run: Run) -> None:
-    """Measure one link of each new agent, and assume its others if the results are similar."""
+    """Measure at most one link of each new agent, and assume the others if they seem similar."""
     survey = run.membership.survey
     links = run.measurements.links
     new = sorted(name for name, phase in survey.phases.items() if phase == "dialing")
@@ -241,10 +247,16 @@ def _sample_links(run: Run) -> None:
         survey.is_sampling = False
         return
     best = _fastest_links(run, peers)
-    if lacking := [name for name in new if name not in best]:
+    lacking = [name for name in new if name not in best]
+    names = frozenset(peers)
+    measured = [pair for pair in links.keys() - survey.assumed if pair <= names]
+    guessing = _guessing_agents(run, lacking, measured)
+    if lacking := [name for name in lacking if name not in guessing]:
         if len(lacking) % 2:  # An idle agent may be idle because of its link.
             others = (name for name in peers if name != lacking[len(lacking) // 2])
-            lacking.append(min(others, key=lambda name: name not in run.membership.up_to_date))
+            counts = Counter(name for pair in measured for name in pair)
+            working = run.membership.up_to_date
+            lacking.append(min(others, key=lambda name: (name not in working, counts[name])))
         half = len(lacking) // 2  # Machines with similar names are often on one network.
         for name, peer in zip(lacking[:half], lacking[half:], strict=True):
             survey.add(name, peer)
@@ -252,16 +264,35 @@ def _sample_links(run: Run) -> None:
     survey.is_sampling = False
     if min(link.latency_s for link in best.values()) < min_latency_s:
         return
-    least_bytes_per_s = max(link.bytes_per_s for link in best.values()) / MAX_SAMPLED_RATIO
+    fastest = max(best.values(), key=lambda link: link.bytes_per_s)
+    best |= dict.fromkeys(guessing, fastest)
+    survey.guessed |= guessing
+    least_bytes_per_s = fastest.bytes_per_s / MAX_SAMPLED_RATIO
     alike = {name for name, link in best.items() if link.bytes_per_s >= least_bytes_per_s}
+    slow = {name for pair in measured if pair & alike for name in pair - alike} - set(new)
     for a in filter(alike.__contains__, new):
         for b in _unknown_peers(run, a, peers):
-            if b in alike and frozenset((a, b)) not in links:
+            if (b in alike or b in slow) and frozenset((a, b)) not in links:
                 latency_s = _dialed_latency_s(run, a, b)
                 if latency_s < MIN_DISTANT_LATENCY_S:  # A dial cannot resolve such a short time.
                     latency_s = max(best[a].latency_s, best[b].latency_s)
                 bytes_per_s = min(best[a].bytes_per_s, best[b].bytes_per_s)
                 _record_link(run, Link(a, b, latency_s, bytes_per_s), is_assumed=True)
+
+
+def _guessing_agents(run: Run, lacking: list[str], measured: list[frozenset[str]]) -> set[str]:
+    """Return the agents without a known link that need not measure one either.
+
+    A guess needs measured links without a common agent, which might be the only slow one.
+    """
+    if not expects_timed_rounds(run):
+        return set()
+    num_needed = 4  # agents that measure
+    if measured:
+        num_needed = 2 if frozenset.intersection(*measured) else 0
+    able = [name for name in lacking if may_guess(run, name) and joins_alone(run, name)]
+    num_unable = len(lacking) - len(able)
+    return set(able[max(0, num_needed - num_unable) :])
 
 
 def _are_links_alike(run: Run, peers: list[str], min_latency_s: float) -> bool:
@@ -295,8 +326,9 @@ def _loading(run: Run) -> set[str]:
     """Return the remote agents that may still be downloading the model or their samples."""
     members = run.membership.members
     loading = {name for name in members if members[name].ready is None}
-    if run.job.share_data:  # Timing a step needs samples too.
+    if run.job.share_data and not expects_timed_rounds(run):  # Timing steps needs samples too.
         loading |= {name for name in members if members[name].device is None}
+    if run.job.share_data:
         loading |= {name for name in run.progress.queues.by_agent if lacks_chunks(run, name)}
     return set(filter(run.is_remote, loading))
 

@@ -43,7 +43,11 @@ class AgentRecord:
     hello: Hello
     detector: FailureDetector
     ready: TaskReady | None = None  # once it has built the task
-    device: Device | None = None  # once it has timed its steps
+    device: Device | None = None  # once it has sent its profile
+    probed_s: float | None = None  # when that profile was requested
+    guess: Device | None = None  # the step times that apply if the profile has none
+    needs_measuring: bool = False  # whether a guess about it was withdrawn
+    step_bytes: tuple[int, float] | None = None  # the fixed and per-sample memory of a step
     step_time_model: OnlineRegression | None = None  # learned from its reports
     granted_cores: float | None = None  # set if it differs from the cores in `hello`
     stage_baseline: StageBaseline | None = None

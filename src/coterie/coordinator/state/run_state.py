@@ -289,13 +289,6 @@ class Run(BaseRun):
         assumed = self.membership.survey.assumed
         (assumed.add if is_assumed else assumed.discard)(pair)
 
-    def begin_probing(self) -> None:
-        """Have each agent time its steps, now or as soon as it has built the task."""
-        for name, member in () if self.measurements.is_probing else self.membership.members.items():
-            if member.ready is not None:
-                self.outbox.send(name, self.make_step_probe())
-        self.measurements.is_probing = True
-
     def make_step_probe(self) -> messages.ProbeSteps:
         """Return a request to time steps at two batch sizes."""
         sizes = sizes_to_time(self.job.batch)

@@ -36,6 +36,7 @@ class AgentCoroutine:
     channel: str = ""  # the channel that it waits on
     result: Any = None  # once it is done
     is_done: bool = False
+    computing_since_s: float | None = None
     convert_answer: Callable[[Any], Any] | None = None  # applied to the next answer
 
 

@@ -91,6 +91,7 @@ class EffectEngine(VirtualTimeEngine):
         agent.resumed_s = self._now_s
         coroutine.waits_for = ""
         coroutine.channel = ""
+        coroutine.computing_since_s = None
         coroutine.schedule_version += 1
         if coroutine.convert_answer is not None:
             convert, coroutine.convert_answer = coroutine.convert_answer, None
@@ -176,6 +177,7 @@ class EffectEngine(VirtualTimeEngine):
             case effects.Compute(run, batches):
                 assert agent.device is not None
                 seconds = sum(map(agent.device.step_s, batches))
+                coroutine.computing_since_s = self._now_s
                 self._resume_later(name, coroutine, seconds, value_or_error(run))
             case effects.StreamGradient(run, batches):
                 self._stream_gradients(name, agent, coroutine, run, batches)

@@ -181,10 +181,12 @@ class VirtualTimeEngine(ABC):
         self._schedule(self.heartbeat_s, self._send_heartbeats)
 
     def _heartbeat(self, agent: SimulatedAgent) -> messages.Heartbeat:
-        since_s = self._now_s if agent.stuck_since_s is None else agent.stuck_since_s
+        since_s = agent.stuck_since_s
+        if since_s is None and agent.main_coroutine is not None:
+            since_s = agent.main_coroutine.computing_since_s
         idle_s = self._now_s - max(agent.resumed_s, self._transferring_until_s)
         return messages.Heartbeat(
-            computing_s=self._now_s - since_s,
+            computing_s=0.0 if since_s is None else self._now_s - since_s,
             num_connections=agent.num_connections,
             endpoint=agent.endpoint,
             waiting_s=max(0.0, idle_s) if agent.is_waiting else 0.0,

@@ -412,6 +412,7 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "agent": _format_agent,
     "measured": lambda e: (
         f"{text_of(e, 'member')} {format_number(number_of(e, 'solo_per_s'))} samples/s"
+        + (" (assumed)" if e.get("assumed") else "")
     ),
     "link": _format_link,
     "decision": describe_decision,

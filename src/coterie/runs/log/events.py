@@ -782,6 +782,8 @@ class Measured(Record, kind="measured"):
     """The memory that is left for batches."""
     seconds: float = OPTIONAL
     """The time that the measurement took."""
+    assumed: bool = OPTIONAL
+    """Whether the times are those of another agent, until its real steps replace them."""
 
 
 class LinkMeasured(Record, kind="link"):
@@ -796,7 +798,7 @@ class LinkMeasured(Record, kind="link"):
     bytes_per_s: float
     """The bandwidth."""
     assumed: bool = OPTIONAL
-    """Whether the bandwidth is taken from other links of both agents until it is measured."""
+    """Whether the bandwidth is taken from other links until it is measured."""
 
 
 class LinksDoubted(Record, kind="doubt"):

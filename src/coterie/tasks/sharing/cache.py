@@ -159,15 +159,18 @@ class SampleCache:
         not_held = self.storage.not_held(store, indices)
         self._last_batch[store] = {index: found[index] for index in not_held if index in found}
 
-    def probe(self, store: RemoteStore) -> None:
-        """Measure the transfer time with growing requests, since small ones show only latency."""
+    def probe(self, store: RemoteStore, negligible_s: float = 0.0) -> None:
+        """Measure the transfer time with growing requests, since small ones show only latency.
+
+        It ends early once a sample is known to take less than `negligible_s`.
+        """
 
         def run() -> None:
             most = min(store.num_samples, _samples_per_request(store))
             for num in sorted({max(1, most // 64), max(1, most // 8), most}):
                 store.transfer_s = store.num_transferred = 0.0
                 self._link.fetch(store, range(num), True, {})
-                if store.transfer_s > PROBE_S:
+                if store.transfer_s > PROBE_S or store.cost_s < negligible_s:
                     return
 
         self._call(run)

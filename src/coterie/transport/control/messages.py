@@ -197,7 +197,7 @@ class StepProfile(WireMessage):
     """The measured time and memory of single training steps."""
 
     kind: Literal["step-profile"] = "step-profile"
-    timings: tuple[tuple[PositiveCount, Positive], ...]  # (batch size, seconds)
+    timings: tuple[tuple[PositiveCount, Positive], ...]  # (batch size, seconds), if any were timed
     fixed_bytes: Count
     bytes_per_sample: NonNegative
     chain: tuple[LayerFields, ...] = ()  # if the model is sequential
@@ -500,6 +500,9 @@ class ProbeSteps(WireMessage):
     batch_sizes: tuple[int, ...]
     seconds: float
     cuts: tuple[str, ...] = ()  # the requested pipeline's cuts, whose stages are timed too
+    # Another agent's fixed and per-sample memory. If it is given, the agent need not time a step.
+    like_bytes: tuple[Count, NonNegative] | None = None
+    like_sample_s: NonNegative = 0.0  # that agent's time per sample
 
 
 class EndProbe(WireMessage):
