@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from coterie.coordinator.decisions.guesses import check_guesses
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.explain import describe_decisions, explain
@@ -98,6 +99,19 @@ def test_a_useless_agent_is_measured_while_the_others_keep_their_queues(joins_s)
 def test_slow_steps_are_not_blamed_on_the_links():
     result = simulation(slow="def", factor=200.0, joins_s=2.0, agents={}).run(limit_s=11)
     assert not of_kind(result, "doubt")
+
+
+def test_a_slow_copy_of_the_state_does_not_count_against_the_first_exchange():
+    made = simulation(joins_s=2.0)
+    run = made.coordinator.run
+    made.run(limit_s=2.01)
+    run.membership.survey.guessed = {"e"}
+    run.membership.survey.waiting_group = run.membership.group.version, True
+    run.membership.survey.waiting_since_s = -100.0
+    run.membership.group_acks |= dict.fromkeys(run.membership.group.members)
+    run.progress.ledger.issue_timed(0, run.job.batch)
+    check_guesses(run)
+    assert not run.membership.is_aborted
 
 
 def test_a_guessed_agent_holds_two_batches_until_it_has_finished_one():

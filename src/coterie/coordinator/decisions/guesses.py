@@ -217,10 +217,10 @@ def _check_transfer(run: Run, expected_s: float) -> None:
     guessed = sorted(survey.guessed.intersection(membership.group.members))
     is_forming = len(membership.group_acks) < len(membership.group.members)
     if not (guessed and run.planning.is_timed) or (run.progress.ledger.is_idle and not is_forming):
-        survey.waiting_version = 0
+        survey.waiting_group = None
         return
-    if survey.waiting_version != membership.group.version:
-        survey.waiting_version = membership.group.version
+    if survey.waiting_group != (membership.group.version, is_forming):
+        survey.waiting_group = membership.group.version, is_forming
         survey.waiting_since_s = run.now_s
     lacking = _receiving_state(run, guessed) if is_forming else []
     if lacking:  # The holders of the state double in each turn.

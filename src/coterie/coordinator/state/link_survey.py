@@ -36,7 +36,8 @@ class LinkSurvey:
         self.is_sampling = False  # whether each agent measures only one link so far
         self.assumed: set[frozenset[str]] = set()  # links whose bandwidth is not measured yet
         self.guessed: set[str] = set()  # agents without a measured link or a finished exchange
-        self.waiting_version = 0  # of the group that waits for a transfer with them, or else 0
+        # The version of a group that waits for a transfer with them, and whether it is forming.
+        self.waiting_group: tuple[int, bool] | None = None
         self.waiting_since_s = 0.0
         self.doubted: set[frozenset[str]] = set()  # links to measure while training continues
         self.contended: dict[frozenset[str], set[str]] = {}  # links, and who downloaded meanwhile
