@@ -74,6 +74,11 @@ def test_one_agent_is_timed_and_two_links_are_measured(joins_s):
     assert made.coordinator.run.progress.queues.by_agent.keys() == {*"abcdef"}
 
 
+def test_an_agent_that_is_ready_long_before_the_others_measures_one_link():
+    made = simulation(faults=[Fault(name, 0.0, 2.0) for name in "bcde"], joins_s=6.0)
+    assert len(measured_links(made.run(limit_s=5.5))) == 2
+
+
 def test_real_steps_replace_the_guess_and_explain_tells_them_apart():
     result = simulation(slow="f", factor=3.0, **AUTO).run(limit_s=10)
     first, *_, last = explain(result.events)

@@ -247,7 +247,9 @@ def _sample_links(run: Run) -> None:
         survey.is_sampling = False
         return
     best = _fastest_links(run, peers)
-    lacking = [name for name in new if name not in best]
+    # An agent that was ready before all others has no link yet either.
+    alive = (name for name in peers if _is_alive(run, name))
+    lacking = sorted({*new, *alive} - best.keys())
     names = frozenset(peers)
     measured = [pair for pair in links.keys() - survey.assumed if pair <= names]
     guessing = _guessing_agents(run, lacking, measured)
