@@ -55,7 +55,7 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
-from coterie.training.local_momentum import can_limit_momentum, limited_momentum
+from coterie.training.local_momentum import MomentumLimit
 from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_state import (
     check_optimizer_kind,
@@ -149,6 +149,7 @@ class ModelLearner:
         self.batch_parts = BatchParts(setup.task, self.model)
         self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
+        self.momentum_limit = MomentumLimit()
         self._loss_scale = LossScale()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
 
@@ -189,7 +190,7 @@ class ModelLearner:
             num_train=self.sample_order.num_train,
             needs_closure=self.needs_closure,
             rates_fall=getattr(self.optimizer, "rates_fall", False),
-            can_limit_momentum=can_limit_momentum(self.optimizer),
+            can_limit_momentum=self.momentum_limit.is_possible(self.optimizer),
             schedule_follows=followed_by(self.scheduler),
             order_digest=self.order_digest,
             batch=self.setup.user_loop.batch_size if self.setup.user_loop else None,
@@ -302,7 +303,7 @@ class ModelLearner:
 
         With `proximal_mu`, FedProx's proximal term is added (Li et al. 2020). The gradients of the
         parameters in `gradient_scales` are multiplied by the given factors. Without `is_counted`,
-        the caller is responsible for `count_step`. `max_momentum` limits Adam's first beta.
+        the caller is responsible for `count_step`. See `MomentumLimit` for `max_momentum`.
 
         Raises:
             NonFiniteError: If the loss is NaN or infinite.
@@ -321,7 +322,7 @@ class ModelLearner:
                 self.trained.add_proximal_gradient(proximal_mu, global_params_N)
             self.is_updating = True
             # A script steps its scheduler and saves while the gradient is requested.
-            updating.enter_context(limited_momentum(self.optimizer, max_momentum))
+            updating.enter_context(self.momentum_limit.applied(self.optimizer, max_momentum))
             return losses[-1]
 
         with self.random_state:

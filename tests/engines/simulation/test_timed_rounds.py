@@ -532,6 +532,6 @@ def test_only_auto_lowers_the_momentum_of_adam_and_only_during_its_steps(strateg
 
     gpus = replace(world("ab", 0.02), devices=tuple(Device(name, 0.5, 0.001) for name in "ab"))
     result = simulate(timed_job(strategy=strategy), replace(counting(), optimizer=adam), gpus)
-    assert set(used[-100:]) == {(0.22 if strategy == "auto" else 0.8, 0.99)}
+    assert set(used[-100:]) == {(0.34 if strategy == "auto" else 0.8, 0.99)}
     seen += [each.learner.optimizer.param_groups[0]["betas"] for each in final_workers(result)]
     assert set(seen) == {(0.8, 0.99)}

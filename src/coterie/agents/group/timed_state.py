@@ -100,6 +100,7 @@ class StepQueue:
             num_samples=num_samples,
             seconds=sum(step.wall_s for step in steps),
             loss=sum(step.loss_sum for step in steps) / num_samples,
+            needs_momentum=self._learner.momentum_limit.is_withdrawn,
         )
 
     @contextmanager

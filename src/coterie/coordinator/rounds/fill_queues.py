@@ -42,6 +42,10 @@ def handle_progress(run: Run, name: str, progress: QueueProgress) -> None:
         queue.record(progress)
     if progress.num_samples and math.isfinite(progress.loss):
         run.progress.recent_loss.add(progress.loss, progress.num_samples, progress.num_finished)
+    if progress.needs_momentum and run.planning.allows_larger_batches:
+        run.planning.allows_larger_batches = False
+        run.planning.replan_cause = f"the steps of {name} are unstable without their own momentum"
+        queues.max_momentum = 1.0
     fill_queues(run, [name])
 
 

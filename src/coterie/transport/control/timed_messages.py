@@ -33,7 +33,7 @@ class QueuedLease(WireMessage):
     epoch_loss: float | None = None  # this and the next two are as in `Block`
     epoch_scores: dict[str, float] = Field(default_factory=dict)
     anchor_epoch: int | None = None
-    max_momentum: float = 1.0  # limits Adam's first beta in these steps
+    max_momentum: float = 1.0  # of the agent's optimizer in these steps
 
 
 class KeepChunks(WireMessage):
@@ -86,6 +86,7 @@ class QueueProgress(WireMessage):
     seconds: NonNegative = 0.0
     loss: float = 0.0
     has_failed: bool = False  # whether its values are not finite
+    needs_momentum: bool = False  # whether its optimizer is unstable under `max_momentum`
 
 
 class TrainedEpoch(NamedTuple):
