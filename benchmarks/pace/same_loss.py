@@ -69,7 +69,8 @@ class Task:
 
 
 TASKS = {
-    "cnn": Task("cnn", "clothes", "resnet", 32, "SGD", {"lr": 0.02, "momentum": 0.9}, epochs=16),
+    # Beyond about 16 epochs, this CNN overfits even on one host, so no longer run would catch up.
+    "cnn": Task("cnn", "clothes", "resnet", 32, "SGD", {"lr": 0.04, "momentum": 0.9}),
     "transformer": Task("Transformer", "plays", "texts", 8, "Adam", {"lr": 0.015}, TEXT_LOSS),
     "lora": Task("lora", "problems", "lora", 8, "Adam", {"lr": 0.04}, TEXT_LOSS),
 }

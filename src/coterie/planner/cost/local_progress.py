@@ -26,7 +26,8 @@ MIN_OUTER_LR = 0.85  # High momentum has diverged with an outer learning rate of
 STEPS_PER_GAIN = 3.0  # An optimizer that keeps its momentum diverged with more in short rounds.
 ROUNDS_PER_GAIN = 6.0  # The momentum must take effect long before the run ends.
 MOMENTUM_LEFT = 0.04  # of the optimizer's own, after a round
-RISING_FRACTION, FALLING_FRACTION = 0.15, 0.3  # of the run, in which the momentum changes
+RISING_FRACTION, FALLING_FRACTION = 0.45, 0.15  # of the run, in which the momentum changes
+PEAK_FACTOR = 1.3  # of the gain, since its ramp averages only 0.7
 
 
 def planned_steps(
@@ -101,9 +102,11 @@ def outer_gain(
         limits_momentum: Whether the agents' optimizers follow `local_momentum`.
 
     >>> outer_gain(4.0, 6, 99, True), outer_gain(4.0, 6, 99, False), outer_gain(4.0, 6, 9, True)
-    (4.0, 2.0, 1.5)
+    (5.2, 2.0, 1.5)
     """
-    gain = min(num_batches, num_rounds / ROUNDS_PER_GAIN, MAX_OUTER_GAIN)
+    if num_batches <= 1:
+        return 1.0
+    gain = min(PEAK_FACTOR * num_batches, num_rounds / ROUNDS_PER_GAIN, MAX_OUTER_GAIN)
     if not limits_momentum:
         gain = min(gain, fresh_steps / STEPS_PER_GAIN)
     return max(1.0, gain)
@@ -123,7 +126,7 @@ def outer_step(gain: float) -> Outer:
 def momentum_ramp(done_fraction: float, left_fraction: float) -> float:
     """Let the momentum rise slowly, since early updates overshoot, and fall again at the end.
 
-    >>> momentum_ramp(0.075, 0.925), momentum_ramp(0.6, 0.4), momentum_ramp(0.85, 0.15)
+    >>> momentum_ramp(0.225, 0.775), momentum_ramp(0.6, 0.4), momentum_ramp(0.925, 0.075)
     (0.5, 1.0, 0.5)
     """
     return max(0.0, min(1.0, done_fraction / RISING_FRACTION, left_fraction / FALLING_FRACTION))
