@@ -535,3 +535,25 @@ def test_only_auto_lowers_the_momentum_of_adam_and_only_during_its_steps(strateg
     assert set(used[-100:]) == {(0.34 if strategy == "auto" else 0.8, 0.99)}
     seen += [each.learner.optimizer.param_groups[0]["betas"] for each in final_workers(result)]
     assert set(seen) == {(0.8, 0.99)}
+
+
+@pytest.mark.parametrize(("sharpness", "is_stable"), [(3.0, False), (0.05, True)])
+def test_sgd_gets_larger_batches_only_while_its_steps_are_stable(sharpness, is_stable, monkeypatch):
+    """On one machine, SGD is stable if its learning rate times the curvature is below 3.8."""
+    monkeypatch.setattr("coterie.planner.cost.timed_rounds.MIN_LOCAL_STEPS", 50)
+    monkeypatch.setattr("coterie.coordinator.decisions.replanning.REPLAN_INTERVAL_S", 60.0)
+    generator = torch.Generator().manual_seed(0)
+    inputs = 0.15 * torch.randn(NUM_TRAIN, 12, generator=generator)
+    inputs[:, 0] = (5 * sharpness) ** 0.5 * inputs[:, 0].sign()
+    targets = inputs.sum(1, keepdim=True) + 0.1 * torch.randn(NUM_TRAIN, 1, generator=generator)
+    pairs = TensorDataset(inputs, targets)
+    model = partial(nn.Linear, 12, 1, bias=False)
+    task = Supervised("line", model, pairs, pairs, nn.functional.mse_loss)
+    setup = LearnerSetup(task, partial(torch.optim.SGD, lr=0.1, momentum=0.9))
+    gpus = replace(world("abcd", 0.02), devices=tuple(Device(name, 0.5, 0.001) for name in "abcd"))
+    result = simulate(timed_job(strategy="auto", until={"epochs": 10}, score_every=10), setup, gpus)
+    batches = [sum(each["chosen"]["shares"].values()) for each in of_kind(result, "decision")]
+    assert batches[0] == 4 * BATCH
+    assert batches[-1] == (4 * BATCH if is_stable else BATCH)
+    assert of_kind(result, "scores")[-1]["metrics"]["test_loss"] < 0.2
+    assert audit(result.events).is_exact
