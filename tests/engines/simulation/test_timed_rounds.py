@@ -20,6 +20,7 @@ from coterie.coordinator.rounds import fill_queues, receive_files
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
 from coterie.leases import count_positions
+from coterie.planner.cost.local_progress import PEAK_FACTOR, outer_step
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
@@ -284,7 +285,7 @@ def test_auto_raises_its_outer_momentum_and_ends_with_a_plain_average(monkeypatc
     result = simulate(timed_job(strategy="auto", until={"epochs": 8}), counting(), gpus)
     assert result.summary["shares"] == {"a": BATCH, "b": BATCH}
     momenta = [parse(event["strategy"]).momentum for event in of_kind(result, "block")]
-    assert momenta[-1] == 0 < momenta[0] < 0.4 < max(momenta) <= 0.6
+    assert momenta[-1] == 0 < momenta[0] < 0.4 < max(momenta) <= outer_step(2 * PEAK_FACTOR).momentum
     assert len({each.digest() for each in final_workers(result)}) == 1
     assert "held-out loss" in of_kind(result, "note")[0]["text"]
 
