@@ -558,3 +558,11 @@ def test_sgd_gets_larger_batches_only_while_its_steps_are_stable(sharpness, is_s
     assert batches[-1] == (4 * BATCH if is_stable else BATCH)
     assert of_kind(result, "scores")[-1]["metrics"]["test_loss"] < 0.2
     assert audit(result.events).is_exact
+
+
+def test_a_long_evaluation_does_not_count_as_a_stuck_step():
+    slow = replace(world("ab"), devices=tuple(Device(name, 0.002, 0.3) for name in "ab"))
+    result = simulate(timed_job(strategy="all-reduce", until={"steps": 12}), counting(), slow)
+    assert of_kind(result, "scores")[-1]["seconds"] > 15
+    assert not of_kind(result, "warning")
+    assert not [each for each in of_kind(result, "agent") if each["state"] == "suspected"]

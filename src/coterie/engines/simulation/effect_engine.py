@@ -177,7 +177,8 @@ class EffectEngine(VirtualTimeEngine):
             case effects.Compute(run, batches):
                 assert agent.device is not None
                 seconds = sum(map(agent.device.step_s, batches))
-                coroutine.computing_since_s = self._now_s
+                if not isinstance(effect, effects.ComputeMetrics):  # It may take any time.
+                    coroutine.computing_since_s = self._now_s
                 self._resume_later(name, coroutine, seconds, value_or_error(run))
             case effects.StreamGradient(run, batches):
                 self._stream_gradients(name, agent, coroutine, run, batches)
