@@ -153,7 +153,6 @@ class World:
     share_slack: float = 0.0  # the fraction by which a batch's shortest sample is below average
     num_steps: float = 0.0  # of the whole run on one machine, or 0 if that is unknown
     can_limit_momentum: bool = False  # whether outer momentum can replace that of the optimizer
-    allows_larger_batches: bool = True  # whether outer momentum can make up for them
     has_only_gpus: bool = False  # whether work on the CPU runs beside the steps
 
     @cached_property

@@ -41,18 +41,23 @@ def test_sgd_gets_its_momentum_back_if_it_would_diverge(curvature):
     assert abs(weights[-1]) < 1e-3
 
 
+def test_sgd_near_its_limit_of_stability_takes_only_its_own_steps():
+    steps = [train(lambda weight: 35 * weight, 50, limit)[2] for limit in (0.34, 1.0)]
+    assert steps[0] == steps[1]
+
+
 @pytest.mark.parametrize("options", [{}, {"momentum": 0.9, "maximize": True}])
 def test_other_kinds_of_sgd_are_left_alone(options):
     assert not MomentumLimit().is_possible(SGD([nn.Parameter(torch.ones(1))], 0.1, **options))
 
 
-def test_sparse_gradients_keep_their_momentum():
+def test_sparse_gradients_are_observed_too():
     table = nn.Embedding(4, 2, sparse=True)
     optimizer = SGD(table.parameters(), lr=0.1, momentum=0.9)
     limit = MomentumLimit()
-    for _ in range(3):
+    for _ in range(12):
         optimizer.zero_grad()
-        table(torch.tensor([1])).sum().backward()
+        (15 * table(torch.tensor([1])).square().sum()).backward()
         with limit.applied(optimizer, 0.34):
             optimizer.step()
     assert not limit.is_possible(optimizer)

@@ -125,10 +125,13 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
     if len(devices) == 1:
         return f"{next(iter(shares))} trains alone, so there is no communication."
     if chosen.profile.strategy.own_batch and sum(shares.values()) > world.batch:
-        return (
+        text = (
             f"The batch sizes ({listed}) add up to more than the job's {world.batch}, because "
             "larger batches keep the devices busier."
         )
+        if world.can_limit_momentum:
+            text += " Outer momentum replaces most of the optimizer's own."
+        return text
     if chosen.profile.strategy.is_timed:
         return f"With these batch sizes ({listed}), each agent takes steps at its own pace."
     if chosen.profile.has_dynamic_steps:

@@ -149,7 +149,7 @@ class ModelLearner:
         self.batch_parts = BatchParts(setup.task, self.model)
         self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
-        self.momentum_limit = MomentumLimit()
+        self.momentum_limit = MomentumLimit(allows_sgd=own_loop is None)
         self._loss_scale = LossScale()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
 

@@ -4,8 +4,10 @@ Local momentum that outlasts a round overshoots, and outer momentum amplifies th
 beta does not scale its steps, so it can simply be lowered. SGD also gets a negative dampening, with
 which a steady gradient gives the same steps and the same momentum buffer as before.
 
-SGD may need its momentum to stay stable in sharp directions of the loss. Its momentum therefore
-falls gradually, and is restored for good if the gradients begin to oscillate.
+SGD may need its momentum to stay stable in sharp directions of the loss. If one such direction
+dominates, the squared cosine between gradient and momentum is about the learning rate's fraction of
+the largest stable one. The momentum therefore falls only while that cosine shows a wide margin, and
+slowly enough for it to give a warning in time.
 """
 
 from __future__ import annotations
@@ -21,16 +23,21 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from coterie.machine.compute.host_copies import HostCopy, start_copy_to_host
 from coterie.machine.dependencies.torch_internals import foreach_norm
 
-DECAY_GROWTH = 1.1  # of 1 − momentum in each step of SGD
+DECAY_GROWTH = 1.07  # of 1 − momentum in each step of SGD
 COSINE_SMOOTHING = 0.9
-MIN_COSINE = -0.7  # between gradient and momentum; it nears −1 as the steps become unstable
-MIN_OBSERVED_STEPS = 8
+MIN_COSINE = -0.7  # half of the largest stable learning rate
+MIN_OBSERVED_STEPS = 8  # before the momentum falls
+MAX_FALLING_STEPS = 200  # These reach any limit.
 
 
 class MomentumLimit:
-    """Limits the momentum of one learner's optimizer, for as long as that is safe."""
+    """Limits the momentum of one learner's optimizer, for as long as that is safe.
 
-    def __init__(self) -> None:
+    Pass `allows_sgd` only if the run can return to exact steps at any time, unlike a script.
+    """
+
+    def __init__(self, allows_sgd: bool = True) -> None:
+        self._allows_sgd = allows_sgd
         self.is_withdrawn = False
         self._num_steps = 0  # that SGD has taken in a row with a limit
         self._product = 0.0  # a moving sum of the gradient times the momentum
@@ -42,7 +49,7 @@ class MomentumLimit:
         groups = optimizer.param_groups
         if isinstance(optimizer, Adam | AdamW):
             return all(isinstance(group["betas"][0], float) for group in groups)
-        if type(optimizer) is not SGD or self.is_withdrawn:
+        if type(optimizer) is not SGD or self.is_withdrawn or not self._allows_sgd:
             return False
         return all(0 < group["momentum"] < 1 and not group["maximize"] for group in groups)
 
@@ -73,9 +80,9 @@ class MomentumLimit:
             first, *others = group["betas"]
             return {"betas": (min(first, max_momentum), *others)}
         own = group["momentum"]
-        if own <= max_momentum:
+        if own <= max_momentum or self._num_steps <= MIN_OBSERVED_STEPS:
             return {}
-        growth = DECAY_GROWTH ** min(self._num_steps, 100)  # This reaches any limit.
+        growth = DECAY_GROWTH ** min(self._num_steps - MIN_OBSERVED_STEPS, MAX_FALLING_STEPS)
         momentum = max(max_momentum, 1 - (1 - own) * growth)
         dampening = 1 - (1 - group["dampening"]) * (1 - momentum) / (1 - own)
         return {"momentum": momentum, "dampening": dampening, "nesterov": False}
@@ -92,12 +99,15 @@ class MomentumLimit:
         gradients, buffers = [], []
         for parameter, state in optimizer.state.items():
             if parameter.grad is not None and state.get("momentum_buffer") is not None:
-                gradients.append(parameter.grad)
-                buffers.append(state["momentum_buffer"])
-        if any(each.is_sparse or each.is_complex() for each in gradients):
-            self.is_withdrawn = True
-        elif gradients:
+                gradients.append(_dense_and_real(parameter.grad))
+                buffers.append(_dense_and_real(state["momentum_buffer"]))
+        if gradients:
             self._latest = start_copy_to_host(_product_and_lengths(gradients, buffers))
+
+
+def _dense_and_real(values: Tensor) -> Tensor:
+    values = values.to_dense()
+    return torch.view_as_real(values) if values.is_complex() else values
 
 
 @torch.no_grad()

@@ -285,7 +285,9 @@ def test_auto_raises_its_outer_momentum_and_ends_with_a_plain_average(monkeypatc
     result = simulate(timed_job(strategy="auto", until={"epochs": 8}), counting(), gpus)
     assert result.summary["shares"] == {"a": BATCH, "b": BATCH}
     momenta = [parse(event["strategy"]).momentum for event in of_kind(result, "block")]
-    assert momenta[-1] == 0 < momenta[0] < 0.4 < max(momenta) <= outer_step(2 * PEAK_FACTOR).momentum
+    assert (
+        momenta[-1] == 0 < momenta[0] < 0.4 < max(momenta) <= outer_step(2 * PEAK_FACTOR).momentum
+    )
     assert len({each.digest() for each in final_workers(result)}) == 1
     assert "held-out loss" in of_kind(result, "note")[0]["text"]
 
@@ -556,6 +558,7 @@ def test_sgd_gets_larger_batches_only_while_its_steps_are_stable(sharpness, is_s
     batches = [sum(each["chosen"]["shares"].values()) for each in of_kind(result, "decision")]
     assert batches[0] == 4 * BATCH
     assert batches[-1] == (4 * BATCH if is_stable else BATCH)
+    assert is_stable or of_kind(result, "decision")[-1]["chosen"]["strategy"] == "chain(Reduce())"
     assert of_kind(result, "scores")[-1]["metrics"]["test_loss"] < 0.2
     assert audit(result.events).is_exact
 

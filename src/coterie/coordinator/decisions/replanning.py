@@ -146,7 +146,8 @@ def _make_decision(run: Run, world: World, cause: str) -> Decision:
     requested = planning.requested_strategy
     current = planning.strategy
     kept = kept_strategy(run)
-    if planning.is_timed and not kept and (run.job.exact or timed_refusal(run)):
+    is_exact = run.job.exact or planning.is_unstable
+    if planning.is_timed and not kept and (is_exact or timed_refusal(run)):
         current = None
     if kept and requested and not requested.is_timed:
         requested = kept
@@ -180,7 +181,7 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
         first = kept.reasons[0].replace(choices.AS_REQUESTED, "As first planned, ")
         return replace(kept, reasons=(first, *kept.reasons[1:]))
     must_wait = run.has_begun or _needs_common_rounds(run)
-    if run.job.exact:
+    if run.job.exact or run.planning.is_unstable:
         _check_allows_exact(run)
         return decide_exactly(world, run.layout, number, cause)
     best = choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)

@@ -22,6 +22,7 @@ from coterie.leases import (
     split_spans,
     subtract_spans,
 )
+from coterie.runs.log import events
 from coterie.sync.sample_queues import lease_size, num_within_steps
 from coterie.transport.control.timed_messages import QueuedLease, QueueProgress
 
@@ -30,6 +31,10 @@ MIN_QUEUE_S, MAX_QUEUE_S = 0.5, 2.0  # A queue must outlast a round trip to a bu
 MIN_QUEUED_BATCHES = 2
 # While an exchange is delayed, an agent takes at most the larger of these without committing.
 MAX_OPEN_STEPS, MAX_OPEN_ROUNDS = 1024, 4
+UNSTABLE_NOTE = (
+    "The gradients oscillate, so local steps could diverge, and the run continues with exact "
+    "steps. To use local steps, lower the learning rate or scale the inputs."
+)
 
 
 def handle_progress(run: Run, name: str, progress: QueueProgress) -> None:
@@ -42,10 +47,11 @@ def handle_progress(run: Run, name: str, progress: QueueProgress) -> None:
         queue.record(progress)
     if progress.num_samples and math.isfinite(progress.loss):
         run.progress.recent_loss.add(progress.loss, progress.num_samples, progress.num_finished)
-    if progress.needs_momentum and run.planning.allows_larger_batches:
-        run.planning.allows_larger_batches = False
-        run.planning.replan_cause = f"the steps of {name} are unstable without their own momentum"
+    if progress.needs_momentum and not run.planning.is_unstable:
+        run.planning.is_unstable = True
+        run.planning.replan_cause = f"local steps are unstable on {name}"
         queues.max_momentum = 1.0
+        run.outbox.log(events.Note(text=UNSTABLE_NOTE))
     fill_queues(run, [name])
 
 

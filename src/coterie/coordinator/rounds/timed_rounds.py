@@ -76,7 +76,7 @@ def _limits_momentum(run: Run) -> bool:
     if run.planning.requested_strategy or sum(run.progress.queues.shares.values()) <= run.job.batch:
         return False
     planning = run.planning
-    return planning.allows_larger_batches and planning.decisions[-1].world.can_limit_momentum
+    return not planning.is_unstable and planning.decisions[-1].world.can_limit_momentum
 
 
 def train_timed_round(
@@ -161,7 +161,7 @@ def _round_strategy(run: Run, is_last: bool) -> str:
     fresh_steps = min(fresh_steps, strategy.steps_per_sync)
     num_rounds = run_steps * run.job.batch / max(1, queues.num_trained)
     gain = outer_gain(batch / run.job.batch, fresh_steps, num_rounds, _limits_momentum(run))
-    if not run.planning.allows_larger_batches:  # Queues with such batches may still be open.
+    if run.planning.is_unstable:  # The queues are about to be closed.
         gain = 1.0
     outer = outer_step(1 + (gain - 1) * ramp)
     return repr(chain(*strategy.transforms[:-1], outer))

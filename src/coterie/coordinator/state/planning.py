@@ -35,7 +35,7 @@ class PlanningState:
         self.decisions: list[Decision] = []
         self.draft: Decision | None = None  # of the first plan, from before its group was formed
         self.equal_shares_per_s: float | None = None  # predicted for equal shares under the plan
-        self.allows_larger_batches = True  # until they make an agent's steps unstable
+        self.is_unstable = False  # whether local steps have oscillated, so that `auto` stays exact
         self.is_approximate = False  # whether `auto` has used an approximate strategy
         self.announced_efficiency = 1.0  # see `quality_notice`
         self.logged_quorum = 0

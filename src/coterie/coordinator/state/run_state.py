@@ -160,7 +160,6 @@ class Run(BaseRun):
             num_whole_parts=self.num_whole_parts,
             share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
             can_limit_momentum=all(m.ready.can_limit_momentum for m in members if m.ready),
-            allows_larger_batches=self.planning.allows_larger_batches,
             has_only_gpus=all(m.hello.device != "cpu" for m in members),
         )
         return with_run_length(world, self.job.until, self.job.has_patience)

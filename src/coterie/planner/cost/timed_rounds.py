@@ -110,8 +110,6 @@ def is_long_run(world: World) -> bool:
 
 def max_total_batch(world: World) -> float:
     """Return the largest sum of the agents' batch sizes that `auto` considers."""
-    if not world.allows_larger_batches:
-        return world.batch
     min_steps = MIN_LOCAL_STEPS / 2 if world.can_limit_momentum else MIN_LOCAL_STEPS
     return world.batch * _run_steps(world) / min_steps
 
@@ -145,8 +143,6 @@ def _predict_round(profile: StrategyProfile, cohort: Cohort) -> _Round:
     num_in_run = run_steps * world.batch / num_samples
     fresh_steps = min(profile.steps_per_sync, (compute_s - transfer_s) / step_s)
     gain = outer_gain(num_batches, fresh_steps, num_in_run, world.can_limit_momentum)
-    if not world.allows_larger_batches:
-        gain = 1.0
     return _Round(
         num_samples=num_samples,
         compute_s=compute_s,
