@@ -42,7 +42,7 @@ def join(job, tmp_path, monkeypatch):
     with loading_with(source.load):
         load_task_data(parse_job(job))
     client = SimpleNamespace(inbox=Inbox(), is_connected=True, computing_since_s=None)
-    client.send = client.close = lambda *_: None
+    client.send = client.close = client.receive_lists = lambda *_: None
     client.endpoint, client.num_connections, client.intercept = "127.0.0.1:1", 1, None
     monkeypatch.setattr(process, "_connect", lambda *_: client)
     monkeypatch.setattr(process, "_run_job", lambda f, *_: (build(parse_job(f)).task, False))
