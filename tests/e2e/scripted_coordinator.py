@@ -33,6 +33,7 @@ class ScriptedCoordinator:
         self.strategy, self.members = parse(strategy), members
         self.run = BaseRun(job, len(members))
         self.run.membership = AgentRegistry()
+        self.run.membership.is_large = False
         self.run.membership.server.is_used = uses_server(self.strategy)
         server = (messages.SERVER,) if uses_server(self.strategy) else ()
         self.participants = {*members, *server}
