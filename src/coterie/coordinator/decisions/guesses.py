@@ -60,7 +60,7 @@ def request_profiles(run: Run) -> None:
 
 
 def may_guess(run: Run, name: str) -> bool:
-    """Return whether guesses suit an agent. A job with baselines reports speeds as results."""
+    """Return whether an agent's speed and links may be assumed instead of measured."""
     return not (run.job.baselines or run.membership.members[name].needs_measuring)
 
 
@@ -158,7 +158,7 @@ def unsafe_guesses(run: Run, decision: Decision) -> list[str]:
 
 
 def withdraw_guesses(run: Run, names: Iterable[str]) -> None:
-    """Have these agents measured like newcomers. Others take over any work that they have."""
+    """Discard the assumed speeds and links of these agents, and reassign their work."""
     membership = run.membership
     survey = membership.survey
     for name in names:

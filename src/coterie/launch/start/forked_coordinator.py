@@ -21,7 +21,7 @@ _standby: ContextVar[Standby | None] = ContextVar("forked_coordinator", default=
 
 
 def fork_coordinator() -> None:
-    """Make the copy if that is safe and saves imports. An unused one ends with this process."""
+    """Fork a waiting coordinator if that is safe. If unused, it ends with this process."""
     if COMMAND[-1] in sys.modules and can_fork() and not fork_hazard():
         standby = Standby(COMMAND, {})
         standby.fork(_coordinate, pipes_stderr=True)

@@ -20,7 +20,7 @@ FAN_OUT = 8  # the agents that get the lists from one sender
 
 
 class Relay(NamedTuple):
-    """An agent's place in the tree."""
+    """From whom an agent receives the lists of a group, and to whom it forwards them."""
 
     parent: str  # or "" if the coordinator sends the lists
     children: tuple[str, ...]
