@@ -70,6 +70,16 @@ def test_a_very_slow_link_does_not_slow_the_machine_that_has_the_data(strategy):
     assert run.counts() == dict.fromkeys(range(NUM_TRAIN), NUM_EPOCHS)
 
 
+def test_receivers_keep_training_while_their_samples_arrive_at_a_third_of_their_pace():
+    world = paced_world("abcd", 32, NUM_TRAIN)
+    strategy = "chain(Timed(4, batch=32), Reduce(), Outer(1.0))"
+    fields = {"strategy": strategy, "until": {"epochs": 6}, "agents": {"use_all": True}}
+    run = receiving_run(world, 600, **fields)
+    num_trained = {name: sum(map(len, batches)) for name, batches in run.trained.items()}
+    assert min(num_trained.values()) > 0.9 * num_trained["a"], num_trained
+    assert run.counts() == dict.fromkeys(range(NUM_TRAIN), 6)
+
+
 def test_exact_training_keeps_its_order():
     run = run_job("all-reduce", num_epochs=2, agents={"use_all": True})
     steps = zip(*map(run.trained.get, "abcd"), strict=True)

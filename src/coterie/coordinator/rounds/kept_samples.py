@@ -32,6 +32,7 @@ from coterie.world import Device
 MIN_TRANSFER_S, MAX_TRANSFER_S = 1e-6, 1e3  # of a sample
 CHUNKS_INTERVAL_S = 1.0  # An agent plans only a part of its transfer at a time.
 MIN_BATCH_FRACTION = 0.25  # Such a short batch costs less than waiting for borrowed samples.
+MAX_EPOCHS_AHEAD = 2  # Each one repeats the arrived samples sooner, which teaches less.
 RATE_MARGIN = 0.9  # Leasing too few samples costs less than making all agents wait.
 
 
@@ -218,7 +219,8 @@ def positions_for(
     """Return the epoch of an agent's next lease, and the positions that it may take, in order.
 
     An agent that keeps samples gets only those that have arrived, so nobody waits for its link. It
-    may be one epoch ahead for that. The other agents begin with the samples that nobody keeps.
+    trains on them for later epochs while it has none for the first. The other agents begin with the
+    samples that nobody keeps.
     """
     ledger = run.progress.ledger
     queues = run.progress.queues
@@ -245,7 +247,10 @@ def positions_for(
                 return first, split_spans(own, queues.shares[name])[0]
         has_source = not all(map(is_keeper, queues.by_agent))  # It trains what the others leave.
         is_arriving = has_source and lacks_chunks(run, name)
-        for epoch in (first, first + 1) if has_source else (first,):
+        last = first + 1 if has_source else first
+        if is_arriving or first + MAX_EPOCHS_AHEAD in queues.by_agent[name].held:
+            last = first + MAX_EPOCHS_AHEAD
+        for epoch in range(first, last + 1):
             positions = positions_of(arrived_at(name), epoch)
             if count_positions(positions) >= queues.shares[name]:
                 return epoch, tuple(sorted(positions))
