@@ -6,7 +6,7 @@ from coterie.config.job import Agents, CallableRef, Drill, Job, TaskSpec
 
 LEARNING_RATE = 0.002
 WIDTH = 64
-BATCH = 256
+BATCH = 512
 SPEEDS = (4.0, 3.0, 2.0)
 MINUTES = 0.9
 KILLED_AGENT = "agent-1"
