@@ -171,7 +171,7 @@ def test_a_small_trial_keeps_the_rows_of_a_larger_job():
 def test_hashes_stay_exact_as_ids():
     options = {"model": "batch_net:Net", "use": {"shape": [2], "columns": ["a", "b"]}, "id": "id"}
     Path("a.jsonl").write_text(f'{{"id": {2**63 + 1}, "a": 1, "b": 2}}')
-    assert api.predict("net.safetensors", "a.jsonl", **options)[0]["id"] == str(2**63 + 1)
+    assert api.predict("net.safetensors", "a.jsonl", **options)[0]["id"] == 2**63 + 1
     spark_folder(pd.DataFrame({"id": (ids := [b"\xf8'\\", None]), "a": 1, "b": 2}), "spark")
     path = api.predict("net.safetensors", "spark", "spark/out.parquet", **options)
     assert [*pd.read_parquet(path)["id"]] == ids

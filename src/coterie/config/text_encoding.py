@@ -40,16 +40,21 @@ def decode_text(content: bytes, errors: str = "strict") -> str:
     >>> [decode_text("a: 1".encode(name)) for name in ("utf-8", "utf-16", "utf-16-be", "utf-32")]
     ['a: 1', 'a: 1', 'a: 1', 'a: 1']
     """
+    return content.decode(wide_encoding(content) or "utf-8-sig", errors)
+
+
+def wide_encoding(content: bytes) -> str:
+    """Return the form of UTF-16 or UTF-32 that a file has, or "" if it has neither."""
     if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return content.decode("utf-32", errors)
+        return "utf-32"
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16", errors)
+        return "utf-16"
     if b"\0" in content:  # in UTF-16 without a BOM, every other byte of ASCII text is zero
         even = content[::2].count(0)
         odd = content[1::2].count(0)
         if abs(odd - even) > len(content) / 8:
-            return content.decode("utf-16-le" if odd > even else "utf-16-be", errors)
-    return content.decode("utf-8-sig", errors)
+            return "utf-16-le" if odd > even else "utf-16-be"
+    return ""
 
 
 def _is_unicode(content: bytes) -> bool:

@@ -234,9 +234,9 @@ class Batcher:
                 for name in first.inputs
             }
             if len(requests) == 1:
-                first.result = self._predict_request(first, inputs)
+                first.result = self._predict_rows(requests, inputs)
                 return
-            outputs = self._call(first.model, inputs)
+            outputs = self._predict_rows(requests, inputs)
             sizes = [request.num_rows for request in requests]
             parts = split_outputs(outputs, batch_axes(first.model), sizes)
             for request, part in zip(requests, parts, strict=True):
@@ -248,18 +248,28 @@ class Batcher:
             for request in requests:  # Retry each alone, so that one bad request fails no other.
                 self._predict_group([request])
 
-    def _predict_request(self, request: _Request, inputs: Outputs) -> Outputs:
-        """Compute one request, split into batches if it is large and can be split."""
-        model = request.model
-        if request.num_rows <= self._max_rows or not _is_divided(model, self._max_rows):
-            return self._call(model, inputs)
+    def _predict_rows(self, requests: Sequence[_Request], inputs: Outputs) -> Outputs:
+        """Compute the rows of requests, in several batches if they are many or of mixed lengths."""
+        model = requests[0].model
+        num_rows = sum(request.num_rows for request in requests)
+        groups = _by_length(model, inputs) if num_rows > 1 else None
+        if groups is None:
+            if num_rows <= self._max_rows or not _is_divided(model, self._max_rows):
+                return self._call(model, inputs)
+            groups = [[*range(num_rows)]]
         parts = []
-        for start in range(0, request.num_rows, self._max_rows):
-            if request.future.done():
-                raise Unavailable("The client has left.")
-            rows = {name: array[start : start + self._max_rows] for name, array in inputs.items()}
-            parts.append(self._call(model, rows))
-        return join_outputs(parts, batch_axes(model))
+        for group in groups:
+            for start in range(0, len(group), self._max_rows):
+                if all(request.future.done() for request in requests):
+                    raise Unavailable("The client has left.")
+                rows = group[start : start + self._max_rows]
+                parts.append(self._call(model, {n: array[rows] for n, array in inputs.items()}))
+        axes = batch_axes(model)
+        outputs = join_outputs(parts, axes)
+        if len(groups) == 1:
+            return outputs
+        order = np.argsort(np.concatenate(groups))
+        return {name: array.take(order, axes.get(name) or 0) for name, array in outputs.items()}
 
     def _call(self, model: ServedModel, inputs: Outputs) -> Outputs:
         watchdog = self._watchdog
@@ -326,6 +336,22 @@ def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
     return np.frombuffer(data, first.dtype).reshape(-1, *first.shape[1:])
 
 
+def _by_length(model: ServedModel, inputs: Arrays) -> list[list[int]] | None:
+    """Return the rows of each batch of similar texts, or None if the rows stay together."""
+    measure = getattr(getattr(model, "preprocessing", None), "lengths", None)
+    if measure is None or batching_of(model).obstacle or not _has_fixed_outputs(model):
+        return None
+    from coterie.serving.inputs.text_batches import text_batches  # A front server has no torch.
+
+    groups = text_batches(model, measure(inputs))
+    return groups if len(groups) > 1 else None
+
+
+def _has_fixed_outputs(model: ServedModel) -> bool:
+    """Check whether each sample's outputs have the same shapes in every batch."""
+    return all(spec.batch_axis is not None and spec.shape.count(-1) == 1 for spec in model.outputs)
+
+
 def _is_divided(model: ServedModel, max_rows: int) -> bool:
     """Decide whether to split an oversized request, or raise `JobError` if it cannot run."""
     batching = batching_of(model)
@@ -334,7 +360,7 @@ def _is_divided(model: ServedModel, max_rows: int) -> bool:
     if batching.is_coupled or all(spec.datatype != "BYTES" for spec in model.inputs):
         return False
     # The size of a body does not limit the memory that its texts or images take once prepared.
-    if all(spec.batch_axis is not None and spec.shape.count(-1) == 1 for spec in model.outputs):
+    if _has_fixed_outputs(model):
         return True
     raise JobError(
         f"This model takes at most {max_rows} samples in a request, because {batching.obstacle}. "

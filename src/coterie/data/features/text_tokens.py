@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import threading
 import unicodedata
 import zlib
 from collections.abc import Callable, Sequence
@@ -15,6 +14,7 @@ from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 
+from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.loading import load_tokenizer
 
@@ -87,10 +87,9 @@ def pretrained_tokenizer(name: str | None, root: str | Path) -> Tokenize | None:
     if name is None:
         return None
     tokenizer = load_tokenizer(find_folder(name, root) or name)
-    lock = threading.Lock()
+    bounded = TextTokenizer(tokenizer)
 
     def tokenize(texts: Sequence[str], max_tokens: int) -> list[list[int]]:
-        with lock:  # Truncation changes the tokenizer's settings.
-            return [*tokenizer([*texts], truncation=True, max_length=max_tokens)["input_ids"]]
+        return [*bounded.encode([texts], max_tokens)["input_ids"]]
 
     return tokenize

@@ -9,16 +9,16 @@ import io
 import lzma
 import zipfile
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path, PurePath
 from typing import Any, TypeVar
 
 from coterie.config.data_names import COMPRESSIONS, uncompressed
 from coterie.config.installed import require_package
-from coterie.config.text_encoding import NAME_ENCODING, as_unicode, parse_text
+from coterie.config.text_encoding import NAME_ENCODING, as_unicode, parse_text, wide_encoding
 from coterie.data.files.size_limits import MAX_RECORD_BYTES, check_expansion, check_record
 from coterie.data.progress import progress
 from coterie.data.tables.excel import sheet_as_csv
@@ -31,6 +31,8 @@ UNSUPPORTED = (".xls", ".xlsb", ".ods", ".tar", ".tgz", ".7z", ".rar")
 WITHOUT_LINES = (EXCEL, PARQUET, ".json", ".npy", ".npz")
 BINARY = (EXCEL, PARQUET, ".npy", ".npz", *UNSUPPORTED)
 CHUNK_BYTES = 1 << 20
+# No valid text has these surrogates, so they can mark the damage in a line.
+INVALID, TOO_LONG = "\udcff", "\udc00"
 
 T = TypeVar("T")
 
@@ -81,18 +83,50 @@ class DataFile:
             return self.path.is_file() and not any("\0" in t or t[-1:] == "\x1a" for t in texts)
         return False
 
-    def lines(self) -> Iterator[str]:
-        """Yield the lines with their ends. A file in UTF-8 is not held in memory."""
-        if self.encoding or not self.is_utf8():
-            yield from io.StringIO(self.parse("the data", str), newline="")
+    def lines(self) -> Generator[str, None, None]:
+        """Yield the lines with their ends. A file in UTF-8 is not held in memory.
+
+        An invalid byte becomes a surrogate, and a line beyond the limit becomes `TOO_LONG`.
+        """
+        if self.encoding or not (self.is_utf8() or self._is_damaged_utf8()):
+            yield from io.StringIO(self._whole_text(), newline="")
             return
-        with (
-            self.path.open("rb") as raw,
-            io.TextIOWrapper(self._decompressed(raw), "utf-8-sig", newline="") as text,
-        ):
-            for number, line in enumerate(iter(lambda: text.readline(MAX_RECORD_BYTES + 1), ""), 1):
-                check_record(len(line), partial(int, number))
-                yield line
+        with self.path.open("rb") as raw:
+            stream = self._decompressed(raw)
+            with io.TextIOWrapper(stream, "utf-8-sig", "surrogateescape", newline="") as text:
+                while line := text.readline(MAX_RECORD_BYTES + 1):
+                    if len(line) > MAX_RECORD_BYTES:
+                        while line and line[-1] not in "\r\n":
+                            line = text.readline(MAX_RECORD_BYTES)
+                        line = f"{TOO_LONG}\n"
+                    yield line
+
+    def _is_damaged_utf8(self) -> bool:
+        """Check for UTF-8 with NUL bytes or invalid ones, as opposed to another encoding."""
+        decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
+        num_valid = num_invalid = num_nuls = 0  # Only the characters beyond ASCII count as valid.
+        for number, chunk in enumerate(self._chunks() if self.path.is_file() else ()):
+            if not number and wide_encoding(chunk):
+                return False
+            text = decoder.decode(chunk)
+            num_decoded = len(text.encode(errors="ignore").decode())
+            num_valid += num_decoded - len(text.encode("ascii", "ignore"))
+            num_invalid += len(text) - num_decoded
+            num_nuls += chunk.count(0)
+        num_invalid += len(decoder.decode(b"", final=True))
+        # In another encoding, a few lines would pass for UTF-8 and be misread.
+        return bool(num_invalid or num_nuls) and (num_valid >= num_invalid or not num_valid)
+
+    def _whole_text(self) -> str:
+        try:
+            return self.parse("the data", str)
+        except JobError:
+            content = self.read_bytes()
+            if not (encoding := wide_encoding(content) or self.encoding):
+                raise
+        if self._is_damaged_utf8() and not content.decode(errors="ignore").isascii():
+            encoding = "utf-8-sig"
+        return content.decode(encoding, "replace").replace("\ufffd", INVALID)
 
     def mentions(self, word: bytes) -> bool:
         """Check whether the file contains `word`, ignoring case. It may be UTF-8 or UTF-16."""

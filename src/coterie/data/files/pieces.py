@@ -8,7 +8,9 @@ from __future__ import annotations
 import csv
 import io
 import re
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain, islice
@@ -17,7 +19,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from coterie.config.installed import require_package
-from coterie.data.files.data_file import CHUNK_BYTES, PARQUET, DataFile, reading
+from coterie.data.files.data_file import CHUNK_BYTES, PARQUET, TOO_LONG, DataFile, reading
+from coterie.data.files.size_limits import MAX_RECORD_BYTES, record_too_long
 from coterie.data.tables import csv_table
 from coterie.data.tables.sum_rows import NUM_LAST_ROWS, NUM_PROBED_ROWS, may_end_in_sum
 from coterie.errors import JobError
@@ -27,6 +30,7 @@ WHOLE_BYTES = 1 << 20
 MAX_ROWS = 4096
 NUM_TOP_LINES = 2000  # from which the separator and the header are detected
 _PLACES = re.compile(r"\b(lines?|rows?|record|sample) \d+((, | to )\d+)*", re.IGNORECASE)
+_DAMAGE = re.compile("[\0\ud800-\udfff]")
 # A number such as 1,5 or 1.250.000 decides what 1.250 means in all other rows.
 _SETS_DECIMAL_MARK = re.compile(r"\0[^\d\0]{0,4}\d[\d.\s']*(,\d+|(\.\d{3}){2})[^\d\0]{0,8}\0")
 
@@ -57,7 +61,7 @@ class Piece(DataFile):
     @cached_property
     def _content(self) -> bytes:
         if isinstance(self.rows, list):
-            return "".join([self.head, *self.rows]).encode()
+            return self._checked("".join([self.head, *self.rows]))
         content = io.BytesIO()
         if isinstance(self.rows, np.ndarray):
             np.save(content, self.rows)
@@ -66,6 +70,29 @@ class Piece(DataFile):
 
             parquet.write_table(self.rows, content, compression="none", use_dictionary=False)
         return content.getvalue()
+
+    def _checked(self, text: str) -> bytes:
+        """Encode the text, or raise JobError for its first damaged line."""
+        with suppress(UnicodeEncodeError):
+            if "\0" not in text:
+                return text.encode()
+        damage = _DAMAGE.search(text)
+        assert damage is not None
+        line = _num_lines([text[: damage.end()]])
+        if damage[0] == TOO_LONG:
+            raise record_too_long(line)
+        problem = "a NUL byte" if damage[0] == "\0" else "a byte that is not valid in its encoding"
+        near = _DAMAGE.sub("\ufffd", text[max(0, damage.start() - 20) : damage.end()])
+        raise JobError(
+            f"Line {line} has {problem}, at the end of {near.splitlines()[-1]!r}. Correct it, or "
+            "name the file's encoding with --encoding."
+        )
+
+    def repaired(self) -> Piece:
+        """Return the piece with U+FFFD in place of damaged bytes, so that its IDs can be read."""
+        if not isinstance(self.rows, list):
+            return self
+        return replace(self, rows=[_DAMAGE.sub("\ufffd", row) for row in self.rows])
 
     def renumbered(self, text: str) -> str:
         def shift(places: re.Match[str]) -> str:
@@ -114,7 +141,9 @@ def pieces_of(file: DataFile, columns: Sequence[str], are_texts: bool) -> Iterat
 
 
 def _num_lines(rows: Any) -> int:
-    return len("".join(rows).encode().splitlines() if isinstance(rows, list) else rows)
+    if not isinstance(rows, list):
+        return len(rows)
+    return len("".join(rows).encode(errors="replace").splitlines())
 
 
 def _tables(file: DataFile) -> Iterator[Any]:
@@ -182,30 +211,61 @@ def _csv_records(
     if not (has_header and is_plain and (are_texts or source.separator in ",\t")):
         raise Indivisible
     texts = csv_table.text_places(header, columns if are_texts else ())
-    seen = [f"sep={source.separator}\n"]
-
-    def remember(line: str) -> str:
-        seen.append(line)
-        return line
-
-    rows = csv.reader(map(remember, chain(top, lines)), delimiter=source.separator, strict=True)
+    records = _split_records(chain(top, lines), source.separator)
+    head = f"sep={source.separator}\n"
+    for text, cells in records:
+        head += text
+        if tuple(cells) == header:
+            break
+    else:
+        raise Indivisible
+    if _DAMAGE.search(head):
+        raise Indivisible
     ends: list[tuple[str, ...]] = []  # the header, the first rows and the last ones
-    try:
-        first = [*next((row for row in rows if tuple(row) == header), ())]
-        for cells in chain([first], rows):
-            place, label = next(((n, c.strip()) for n, c in enumerate(cells) if c.strip()), (0, ""))
-            is_total = place not in texts and csv_table.names_total(label, ())
-            if is_total or not (are_texts or _has_plain_numbers(cells)):
-                raise Indivisible
-            yield "".join(seen), not label and (len(header) > 1 or cells != [""])
-            seen.clear()
-            if label and file.skips_sums:
-                ends.append((*cells, *[""] * len(header))[: len(header)])
-                del ends[1 + NUM_PROBED_ROWS : -NUM_LAST_ROWS]
-    except csv.Error:
-        raise Indivisible from None
+    for text, cells in chain([(head, [*header])], records):
+        place, label = next(((n, c.strip()) for n, c in enumerate(cells) if c.strip()), (0, ""))
+        is_total = place not in texts and csv_table.names_total(label, ())
+        if is_total or not (are_texts or _has_plain_numbers(cells)):
+            raise Indivisible
+        yield text, not label and (len(header) > 1 or cells != [""])
+        if label and file.skips_sums:
+            ends.append((*cells, *[""] * len(header))[: len(header)])
+            del ends[1 + NUM_PROBED_ROWS : -NUM_LAST_ROWS]
     if may_end_in_sum(csv_table.CsvTable(header, tuple(ends[1:]), range(1, len(ends)))):
         raise Indivisible
+
+
+def _split_records(lines: Iterator[str], separator: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield the text and the cells of each record. A line with a stray quote is a record alone."""
+    seen: list[str] = []
+    again = deque[str]()  # the lines that an open quote has swallowed
+    num_chars = 0
+
+    def remembered() -> Iterator[str]:
+        nonlocal num_chars
+        while num_chars <= MAX_RECORD_BYTES and (
+            line := again.popleft() if again else next(lines, "")
+        ):
+            seen.append(line)
+            num_chars += len(line)
+            yield line
+
+    reader = csv.reader(remembered(), delimiter=separator, strict=True)
+    while True:
+        try:
+            if (cells := next(reader, None)) is None:
+                return
+        except csv.Error:
+            again.extendleft(reversed(seen[1:]))
+            del seen[1:]
+            cells = next(csv.reader(seen, delimiter=separator))
+            cells = (
+                cells if "".join(cells).strip() else seen[:1]
+            )  # A lone quote is not a blank row.
+            reader = csv.reader(remembered(), delimiter=separator, strict=True)
+        yield "".join(seen), cells
+        seen.clear()
+        num_chars = 0
 
 
 def _has_plain_numbers(cells: Sequence[str]) -> bool:

@@ -16,10 +16,14 @@ MAX_EXPANDED_BYTES = 4_000_000_000
 def check_record(num_bytes: int, find_line: Callable[[], int]) -> None:
     """Raise JobError if a record is too long."""
     if num_bytes > MAX_RECORD_BYTES:
-        raise JobError(
-            f"The record in line {find_line()} exceeds the limit of {MAX_RECORD_BYTES / 1e6:.0f} "
-            "MB. Split it, and put each record on its own line."
-        )
+        raise record_too_long(find_line())
+
+
+def record_too_long(line: int) -> JobError:
+    return JobError(
+        f"The record in line {line} exceeds the limit of {MAX_RECORD_BYTES / 1e6:.0f} MB. Split "
+        "it, and put each record on its own line."
+    )
 
 
 def check_expansion(expanded_bytes: int, compressed_bytes: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -14,9 +13,8 @@ from coterie.data.samples.arrays import TensorSpec
 from coterie.data.tables.csv_table import TEXT_COLUMN, find_columns, readings
 from coterie.errors import JobError, quoted_json
 
-_SURROGATE = re.compile("[\ud800-\udfff]")
+MAX_ID_DIGITS = 640  # Python may refuse to convert more.
 _NAME_FIELDS = "Add it, or name the fields to read with --use 'columns=[NAME, ...]'."
-_LINE_END = re.compile(r"\r\n|\r|\n")
 
 
 @dataclass(frozen=True)
@@ -80,9 +78,10 @@ class JsonSamples:
 
 def parse_json(text: str, is_lines: bool = False) -> JsonSamples:
     """Parse JSON Lines or a JSON document. Either may have the other's file extension."""
+    unified = text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text
     lines = {
         number: value
-        for number, line in enumerate(_LINE_END.split(text), start=1)
+        for number, line in enumerate(unified.split("\n"), start=1)
         if (value := line.lstrip("\ufeff").strip())  # concatenated files each start with a BOM
     }
     if not lines:
@@ -123,8 +122,10 @@ class _LongInteger(float):
 
 
 def as_id(value: Any) -> Any:
-    """Return all digits of a whole number that is too large for a tensor, or else the value."""
-    return value.digits if isinstance(value, _LongInteger) else value
+    """Return a whole number exactly even if it is too large for a tensor, or else the value."""
+    if not isinstance(value, _LongInteger):
+        return value
+    return int(value.digits) if len(value.digits) <= MAX_ID_DIGITS else value.digits
 
 
 def _parse_int(text: str) -> int | float:
@@ -265,12 +266,20 @@ def _shape(value: Any) -> list[int]:
 def _as_text(value: Any, place: str) -> Any:
     if isinstance(value, list):
         return [_as_text(item, place) for item in value]
-    if not isinstance(value, str) or _SURROGATE.search(value):
+    if not isinstance(value, str) or _has_surrogates(value):
         raise JobError(
             f"The file has {quoted_json(value)} in {place}, where a text is needed. Correct "
             "the value."
         )
     return value
+
+
+def _has_surrogates(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return True
+    return False
 
 
 def _as_numbers(value: Any, place: str) -> Any:

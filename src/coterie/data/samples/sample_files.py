@@ -7,7 +7,9 @@ import json
 import sys
 import zipfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -34,15 +36,19 @@ from coterie.data.samples.audio import AUDIO
 from coterie.data.samples.images import IMAGES, list_images
 from coterie.data.samples.json_samples import JsonSamples, as_id, parse_json
 from coterie.data.tables.csv_table import (
+    MAX_TITLE_ROWS,
+    SEPARATORS,
     SKIPPED_AS_EMPTY,
     TEXT_COLUMN,
     CsvTable,
+    find_named_row,
     note_lines,
     parse_csv,
 )
 from coterie.data.tables.records import (
     JSON_SUFFIXES,
     PARQUET,
+    as_python,
     json_cells,
     read_parquet,
     read_records,
@@ -105,9 +111,7 @@ class FileReader:
         is_csv = file.suffix not in (PARQUET, *JSON_SUFFIXES)
         with reading(file):
             if file.suffix in JSON_SUFFIXES:
-                found = file.parse("JSON", lambda text: parse_json(text, file.suffix == ".jsonl"))
-                rows = [[as_id(cell)] for (cell,) in found.rows([column])]
-                return json_cells(JsonSamples(rows, found.lines), [column]).column(column)
+                return ["" if each is None else str(each) for each in json_column(file, column)]
             if not is_csv or self._reads_records:
                 names = dict.fromkeys([*self.columns, column] if is_csv else [column])
                 return read_records(file, [*names], known_values(self.encoding)).column(column)
@@ -125,12 +129,30 @@ class FileReader:
     def _reads_records(self) -> bool:
         return bool(self.encoding) or self._content == "record"
 
+    def reads_lines(self, file: DataFile) -> bool:
+        """Check whether each line of a file is a text for a table's model with only that column."""
+        if file.suffix != ".txt" or [column.kind for column in self.encoding] != ["text"]:
+            return False
+        if isinstance(file, Piece):  # A table in a .txt file is never divided.
+            return True
+        with closing(file.lines()) as lines:
+            top = [*islice(filter(str.strip, lines), MAX_TITLE_ROWS)]
+        # Spreadsheets save tables as .txt files with tabs, and may put a title above the header.
+        rows = [line.split("\t") for line in top if "\t" in line]
+        rows = [*(line.split(each) for line in top[:1] for each in SEPARATORS), *rows]
+        names = [tuple(cell.strip().strip('"') for cell in row) for row in rows]
+        return find_named_row(names, self.columns) is None
+
     def _read_records(self, file: DataFile) -> Samples:
         if file.suffix not in RECORD_FILES:
             raise JobError(
                 "The model reads records by column name. Save them as CSV, Excel, Parquet or JSON."
             )
-        table = read_records(file, self.columns, known_values(self.encoding), by_position=True)
+        if self.reads_lines(file):
+            lines = _filled_lines(file)
+            table = CsvTable((*self.columns,), [(text,) for text in lines.values()], [*lines])
+        else:
+            table = read_records(file, self.columns, known_values(self.encoding), by_position=True)
         table = without_marks(table, {column.name: column.missing for column in self.encoding})
         samples, notes = self._from_records(table)
         warn(file, [*table.notes, *notes, *unfamiliar_values(table, samples, self.encoding)])
@@ -236,17 +258,13 @@ class FileReader:
     def _read_parquet(self, file: DataFile) -> Samples:
         self._refuse_for_images("a table")
         # Values that JSON lacks, such as dates and decimals, become text.
-        records = json.loads(json.dumps(read_parquet(file, None).to_pylist(), default=str))
+        records = json.loads(json.dumps(as_python(read_parquet(file, None)), default=str))
         return self._fit(*JsonSamples(records).inputs(self.specs, self.columns))
 
     def _read_lines(self, file: DataFile) -> Samples:
         if self._content != "text":
             return self._read_table(file)  # spreadsheets save tab-separated tables as .txt
-        text = file.parse("texts", lambda text: text)
-        lines = [line.rstrip("\n") for line in io.StringIO(text, newline=None)]
-        filled = {number: line for number, line in enumerate(lines, start=1) if line.strip()}
-        skipped = [n for n in range(1, max(filled, default=0)) if n not in filled]
-        warn(file, note_lines(SKIPPED_AS_EMPTY, skipped))
+        filled = _filled_lines(file)
         return self._fit([[*filled.values()]], len(filled))
 
     def _read_image(self, file: DataFile) -> Samples:
@@ -266,6 +284,25 @@ class FileReader:
             raise JobError(
                 f"The model reads images, not {found}. Give image files, or pixels in a .npy file."
             )
+
+
+def json_column(file: DataFile, column: str) -> list[Any]:
+    """Return a field of each JSON record, or raise JobError unless it holds single values."""
+    found = file.parse("JSON", lambda text: parse_json(text, file.suffix == ".jsonl"))
+    rows = [[as_id(cell)] for (cell,) in found.rows([column])]
+    json_cells(JsonSamples(rows, found.lines), [column])
+    return [cell for (cell,) in rows]
+
+
+def _filled_lines(file: DataFile) -> dict[int, str]:
+    """Return the lines that are not blank by their numbers, and warn about the others."""
+    lines = file.parse("texts", str).replace("\r\n", "\n").replace("\r", "\n").split("\n")
+    filled = {number: line for number, line in enumerate(lines, start=1) if line.strip()}
+    if not filled:
+        raise JobError("The file has no samples. Check its content.")
+    skipped = [n for n in range(1, max(filled)) if n not in filled]
+    warn(file, note_lines(SKIPPED_AS_EMPTY, skipped))
+    return filled
 
 
 def warn(path: Data, notes: Iterable[str]) -> None:

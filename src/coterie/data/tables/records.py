@@ -181,6 +181,15 @@ def _read_parquet_part(file: DataFile, names: Sequence[str] | None) -> Any:
     return table.select(own_names)
 
 
+def as_python(values: Any) -> list[Any]:
+    """Convert an Arrow table or column to a list, or raise JobError for a damaged text."""
+    try:
+        return list(values.to_pylist())
+    except UnicodeDecodeError as error:
+        near = error.object[max(0, error.start - 20) : error.end].decode(errors="replace")
+        raise JobError(f"A text is not valid UTF-8 at the end of {near!r}. Correct it.") from None
+
+
 def parquet_cells(table: Any, names: Sequence[str]) -> CsvTable:
     """Return the cells of an Arrow table under these column names."""
     from pyarrow import chunked_array

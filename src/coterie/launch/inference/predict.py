@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 from coterie.config.chat_options import DEFAULT_OPTIONS
-from coterie.data.files.data_file import PARQUET, DataFile, reading
+from coterie.data.files.data_file import reading
 from coterie.data.files.sources import DataSource, files_of
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.audio import AUDIO
@@ -23,8 +22,9 @@ from coterie.launch.inference.batch_settings import PredictSettings
 from coterie.launch.protect_inputs import check_outputs, recording_reads
 from coterie.machine.dependencies.torch_import import rare_collections
 from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.serving.batch.ids import IdColumn
 from coterie.serving.batch.messages import REQUEST, Part
-from coterie.serving.batch.reading import InputFiles
+from coterie.serving.batch.reading import InputFiles, is_one_sample
 from coterie.serving.batch.results import Results
 from coterie.serving.inputs.input_forms import as_run_reads
 from coterie.serving.loading.source import Source
@@ -38,7 +38,8 @@ def check_files(source: Source, paths: Sequence[Path], out: Path | None) -> None
     files = [file for path in paths for file in files_of(path)]
     for file in files:
         with reading(file):
-            file.path.stat()
+            # A broken link to an image or a recording is only a bad row.
+            file.path.stat(follow_symlinks=not is_one_sample(file))
     images = (
         image
         for path in paths
@@ -100,7 +101,8 @@ def predictions(
 
 def _read(batch: Batch, paths: Sequence[Path], settings: PredictSettings, suffix: str) -> Results:
     """Fill the job's spool, and describe the results that it will have."""
-    model, spec, id_column = batch.replicas.model(), batch.source.spec, settings.id_column
+    model = batch.replicas.model()
+    spec = batch.source.spec
     check_probabilities(batch.source.name, model.logits, settings)
     files = []
     for path in paths:
@@ -111,7 +113,8 @@ def _read(batch: Batch, paths: Sequence[Path], settings: PredictSettings, suffix
             is_audio=model.forms[0][0].content == "audio",
         )
     names_files = len(files) > 1 or is_image_folder(paths[0])
-    inputs = InputFiles(batch.spool, files, id_column, settings.max_errors, names_files)
+    ids = IdColumn.find(settings.id_column, files, suffix)
+    inputs = InputFiles(batch.spool, files, ids, settings.max_errors, names_files)
     inputs.read(model, getattr(spec, "chat_options", DEFAULT_OPTIONS))
     order = batch.order
     has_options = order.sampling or order.schema is not None or order.outputs
@@ -123,17 +126,4 @@ def _read(batch: Batch, paths: Sequence[Path], settings: PredictSettings, suffix
             "a .jsonl file with --out, and remove --temperature, --top-p, --schema and --outputs."
         )
     chosen = order.outputs, settings.probabilities, bool(settings.max_errors)
-    return Results(batch.spool, model, suffix, id_column, *chosen, _id_type(files, id_column))
-
-
-def _id_type(files: Sequence[DataFile], column: str) -> Any:
-    """Return the type of whole-number or binary IDs in Parquet, so that results can be joined."""
-    if column and all(file.suffix == PARQUET and not file.is_compressed for file in files):
-        from pyarrow import parquet, types
-
-        parts = (part.path for file in files for part in file.files())
-        with suppress(KeyError, ValueError):
-            (found,) = {parquet.read_schema(path).field(column).type for path in parts}
-            is_binary = found in ("binary", "large_binary") or types.is_fixed_size_binary(found)
-            return "binary" if is_binary else found if types.is_integer(found) else "string"
-    return "string"
+    return Results(batch.spool, model, suffix, ids, *chosen)

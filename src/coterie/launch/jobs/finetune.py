@@ -50,6 +50,7 @@ MIN_STEPS = 60
 FINAL_LR_FACTOR = 0.1
 MAX_FACTS = 500  # Larger files are rarely meant to be learned by heart.
 FACT_EPOCHS = 20
+SHOWN_TEXT_CHARS = 20_000
 TEXT_PROMPT_TOKENS = 24
 DEFAULT_ROUNDS = 10
 # The owner knows neither the size of the guests' files nor the speed of their machines.
@@ -73,7 +74,7 @@ class Sample:
             if ChatFormat(tokenizer, ()).hides_thought_markers:
                 request = replace(request, skip_special_tokens=False)
             return cls(before[-1]["content"], response["content"], request)
-        ids = tokenizer(chat.text, verbose=False)["input_ids"]
+        ids = tokenizer(chat.text[:SHOWN_TEXT_CHARS], verbose=False)["input_ids"]
         length = min(TEXT_PROMPT_TOKENS, math.ceil(len(ids) / 2))
         parts = (ids[:length], ids[length:])
         prompt, expected = (tokenizer.decode(part, skip_special_tokens=True) for part in parts)

@@ -11,6 +11,7 @@ import numpy as np
 
 from coterie.config.chat_options import ChatOptions
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import DataSource, reading
 from coterie.data.progress import progress
@@ -151,7 +152,9 @@ class _Tokenizing:
     def _tokens(self, *chats: Chat) -> list[list[int]]:
         tokenizer = self.template.tokenizer
         end = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
-        encoded = tokenizer([chat.text for chat in chats], verbose=False)["input_ids"]
+        bound = TextTokenizer(tokenizer, side="right").bounded
+        texts = [bound(chat.text, self.max_length) for chat in chats]
+        encoded = tokenizer(texts, verbose=False)["input_ids"]
         return [ids if ids[-1:] == end else ids + end for ids in encoded]
 
     def _continuations(self, chosen: Chat, rejected: Chat) -> Pair:

@@ -10,6 +10,7 @@ from typing import Any
 
 from coterie.config.chat_options import ChatOptions
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.files.data_file import DataFile
 from coterie.data.files.sources import DataSource
 from coterie.errors import JobError
@@ -97,7 +98,7 @@ def load_prompts(
     check_options(tokenizer, spec.template_options)
     bind_options(tokenizer, spec.template_options)
     reader = RecordReader[list[Prompt]](spec, root, prompt_headers(options), has_vision, evaluated)
-    parse = _Parser(ChatTemplate(tokenizer, {}, spec.template_date), tools)
+    parse = _Parser(ChatTemplate(tokenizer, {}, spec.template_date), tools, max_length)
     rows: list[dict[str, Any]] = []
 
     def read(files: Files[list[Prompt]]) -> Iterator[Prompt]:
@@ -225,8 +226,10 @@ def _judged(reader: RecordReader[Any], file: DataFile, prompts: list[Prompt]) ->
 
 
 class _Parser:
-    def __init__(self, template: ChatTemplate, tools: Tools) -> None:
+    def __init__(self, template: ChatTemplate, tools: Tools, max_length: int) -> None:
         self._template = template
+        self._texts = TextTokenizer(template.tokenizer)
+        self._max_length = max_length
         self._tools = tools
         self._format = ChatFormat(template.tokenizer, ())
         self.unused: dict[str, None] = {}
@@ -275,7 +278,8 @@ class _Parser:
         if not chat.messages:
             if self._tools:
                 raise JobError("Tools need a conversation, but the record is a `text`. Rename it.")
-            return tuple(tokenizer(chat.text, verbose=False)["input_ids"])
+            text = self._texts.bounded(chat.text, self._max_length)  # A longer one is skipped.
+            return tuple(tokenizer(text, verbose=False)["input_ids"])
         if chat.tools and not self._tools:
             raise JobError(
                 "The record lists `tools`, but the job names no function to run. Pass --tool "

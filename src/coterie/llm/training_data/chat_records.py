@@ -12,7 +12,7 @@ from typing import Any
 from coterie.data.files.data_file import DataFile
 from coterie.data.samples.json_samples import parse_json
 from coterie.data.tables.csv_table import MAX_TITLE_ROWS, CsvText, parse_csv
-from coterie.data.tables.records import read_parquet
+from coterie.data.tables.records import as_python, read_parquet
 from coterie.errors import JobError
 from coterie.llm.training_data.chat_forms import (
     CONTEXTS,
@@ -52,7 +52,7 @@ def read_records(file: DataFile, forms: Forms) -> tuple[Records, list[str]]:
     def parse(text: str) -> tuple[Records, list[str]]:
         if not text.strip():
             raise JobError("The file is empty. Check its path.")
-        return parsers[suffix](re.sub("\r\n?", "\n", text), forms)
+        return parsers[suffix](text.replace("\r\n", "\n").replace("\r", "\n"), forms)
 
     return file.parse("the data", parse)
 
@@ -156,7 +156,7 @@ def _text_records(text: str, forms: Forms) -> tuple[Records, list[str]]:
 
 
 def _parquet_records(file: DataFile) -> Records:
-    rows = read_parquet(file, None).to_pylist()
+    rows = as_python(read_parquet(file, None))
     return _numbered("row", [{k: without_nulls(v) for k, v in row.items()} for row in rows])
 
 

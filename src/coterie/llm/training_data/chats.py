@@ -119,9 +119,12 @@ def header_forms(options: ChatOptions) -> list[tuple[str, ...]]:
 
 
 def parse_prompts(
-    place: str, record: object, options: ChatOptions
+    place: str, record: object, options: ChatOptions, answered: list[str] | None = None
 ) -> Iterator[tuple[Chat, dict[str, Any]]]:
-    """Yield the chats of a record without their final responses, and the unused fields."""
+    """Yield the chats of a record without their final responses, and the unused fields.
+
+    The place is added to `answered` if such a response is not empty.
+    """
     for fields in _instances(fields_of(record)):
         for name in options.ignore:
             fields.pop(field_name(name), None)
@@ -138,7 +141,9 @@ def parse_prompts(
         chat = _take_chat(place, fields, options)
         messages = _checked(_without_ignored(chat.messages, options), options)
         if messages and messages[-1]["role"] == "assistant":
-            messages.pop()
+            response = messages.pop()
+            if answered is not None and (response["content"].strip() or "tool_calls" in response):
+                answered.append(place)
         if not (messages or chat.text.strip()):
             raise JobError("The record has no prompt. Add one, or remove the record.")
         yield replace(chat, messages=messages), fields

@@ -20,6 +20,7 @@ from coterie.serving.batch.messages import ModelInfo, Order, Part, count_rows, p
 from coterie.serving.batch.responder import Responder
 from coterie.serving.inputs.input_forms import input_forms
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor
+from coterie.serving.inputs.text_batches import GPU_TOKENS, batches_by_length, text_batches
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import EMBEDDING, NOTICE, SPEECH, Arrays
 from coterie.serving.models.results_model import with_results
@@ -30,27 +31,8 @@ from coterie.tasks.table_features import text_columns_lengths
 MAX_ROWS, MIN_ROWS, IMAGE_ROWS = 256, 16, 32
 CPU_IMAGE_ROWS = 4  # The activations of more images would not fit into a CPU's caches.
 CHUNK_PARAMETERS = 8e9  # times rows, which a CPU computes within some seconds
-# These limit the tokens of a batch, and its padding to about the cost of another forward pass.
-CPU_TOKENS, GPU_TOKENS = (1024, 48), (32768, 4096)
 ALL_LOGITS = "All logits are written too. To leave them out, pass --outputs {}."
 TOKEN_VECTORS = f"The vector of every token is written. For speed, pass --outputs {EMBEDDING}."
-
-
-def batches_by_length(lengths: Sequence[int], max_tokens: int, max_padding: int) -> list[list[int]]:
-    """Group the positions of texts that have similar lengths.
-
-    >>> batches_by_length([5, 90, 7, 88, 89], max_tokens=200, max_padding=10)
-    [[1, 4], [3], [2, 0]]
-    """
-    batches: list[list[int]] = []
-    padding = longest = 0
-    for row in sorted(range(len(lengths)), key=lambda row: -lengths[row]):
-        padding += longest - lengths[row]
-        if not batches or padding > max_padding or longest * (len(batches[-1]) + 1) > max_tokens:
-            batches.append([])
-            padding, longest = 0, lengths[row]
-        batches[-1].append(row)
-    return batches
 
 
 class Predictor:
@@ -135,9 +117,7 @@ class Predictor:
             return batches_by_length(lengths, *GPU_TOKENS)
         elif measure:
             try:
-                limit = self._model.preprocessing.max_tokens
-                lengths = [min(each, limit or each) for each in measure(inputs)]
-                return batches_by_length(lengths, *(CPU_TOKENS if is_cpu else GPU_TOKENS))
+                return text_batches(self._model, measure(inputs))
             except Exception:  # The prediction finds the row that is at fault.
                 log_fallback("The rows cannot be batched by their lengths.")
                 size = MIN_ROWS

@@ -18,7 +18,6 @@ from coterie.data.files.sources import reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import as_objects
 from coterie.data.samples.images import IMAGES
-from coterie.data.samples.json_samples import as_id
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.chat.image_parts import image_path, images_of, is_path, read_image, with_urls
@@ -27,7 +26,8 @@ from coterie.llm.training_data.chat_records import Records, read_records
 from coterie.llm.training_data.chat_tokens import naming_place
 from coterie.llm.training_data.chats import Chat, header_forms, parse_prompts
 from coterie.llm.training_data.image_records import IMAGE_FIELDS, NO_PROMPT, lists_images
-from coterie.llm.training_data.record_parser import note_fields
+from coterie.llm.training_data.record_parser import note_fields, note_places
+from coterie.serving.batch.ids import IdColumn, plain_id
 from coterie.serving.batch.messages import CHAT, REQUEST, ModelInfo
 from coterie.serving.batch.spool import ID, PLACE
 from coterie.serving.models.model import Arrays
@@ -35,6 +35,10 @@ from coterie.serving.models.model import Arrays
 API_PATHS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/embeddings")
 CUSTOM_ID = "custom_id"
 MAX_TRIED_ROWS = 100
+ANSWERED = (
+    "The assistant's final message is left out, and the model writes its own. To have such a "
+    "message continued, put the chat into an OpenAI batch file"
+)
 
 
 @dataclass(frozen=True)
@@ -42,37 +46,48 @@ class PromptReader:
     """Reads each record as a chat without its final response, or as a request."""
 
     options: ChatOptions
-    id_column: str
+    id_column: IdColumn
     has_requests: bool = False
 
     def read(self, file: DataFile) -> Arrays:
         (records, notes), unused = _read(file, self.options), dict[str, Any]()
-        rows: list[tuple[Any, str, str]] = []
-        for place, record in records:
+        rows: list[tuple[Any, Any, str]] = []
+        answered: list[str] = []
+        for (place, record), row_id in zip(records, self._ids(file, records), strict=True):
             with reading(file), naming_place(place):
-                labels = _id_of(record, self.id_column), f"{file}: {file.renumbered(place).title()}"
+                labels = row_id, f"{file}: {file.renumbered(place).title()}"
                 if self.has_requests:
                     rows.append((_request(record), *labels))
                     continue
-                for chat, fields in parse_prompts(place, record, self.options):
+                for chat, fields in parse_prompts(place, record, self.options, answered):
                     rows.append((_with_images(chat, file.path.parent), *labels))
                     unused |= fields
         if not rows:
             raise JobError(f"{file} has no records. Add some, or leave the file out.")
-        unused.pop(field_name(self.id_column), None)
+        unused.pop(field_name(self.id_column.name), None)
+        notes += note_places(ANSWERED, answered)
         warn(file, notes + note_fields("These fields are not part of the prompts", unused))
         names = REQUEST if self.has_requests else CHAT, ID, PLACE
         return dict(zip(names, map(as_objects, zip(*rows, strict=True)), strict=True))
 
-    def ids(self, file: DataFile) -> Sequence[str]:
-        return [_id_of(record, self.id_column) for _, record in _read(file, self.options)[0]]
+    def ids(self, file: DataFile) -> Sequence[Any]:
+        return self._ids(file, _read(file, self.options)[0])
+
+    def _ids(self, file: DataFile, records: Records) -> list[Any]:
+        if self.id_column.arrow_type is not None:
+            return self.id_column.read_parquet(file)
+        ids = []
+        for place, record in records:
+            with reading(file), naming_place(place):
+                ids.append(_id_of(record, self.id_column.name))
+        return ids
 
     def pieces(self, file: DataFile) -> Iterator[Piece]:
         return pieces_of(file, (), are_texts=True)
 
 
 def prompt_reader(
-    files: Sequence[DataFile], model: ModelInfo, options: ChatOptions, id_column: str
+    files: Sequence[DataFile], model: ModelInfo, options: ChatOptions, id_column: IdColumn
 ) -> PromptReader | None:
     """Return the reader for these files, or None if they hold other samples, such as texts."""
     for file in files if model.vision else ():
@@ -82,7 +97,7 @@ def prompt_reader(
     for file in files if model.is_language_model else files[:1]:
         records = _first_records(file, options)
         if any(isinstance(r, dict) and r.keys() >= {CUSTOM_ID, "url", "body"} for _, r in records):
-            return PromptReader(options, CUSTOM_ID, has_requests=True)
+            return PromptReader(options, IdColumn(CUSTOM_ID), has_requests=True)
         if model.is_language_model and _has_prompts(records, options):
             return PromptReader(options, id_column)
     return None
@@ -142,12 +157,12 @@ def _has_prompts(records: Records, options: ChatOptions) -> bool:
     return False
 
 
-def _id_of(record: object, column: str) -> str:
+def _id_of(record: object, column: str) -> Any:
     if not column:
         return ""
     for name, value in record.items() if isinstance(record, dict) else ():
         if field_name(name) == field_name(column):
-            return "" if value is None else str(as_id(value))
+            return plain_id(value)
     raise JobError(f"The record has no field `{column}`. Add it, or correct --id.")
 
 

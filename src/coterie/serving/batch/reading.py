@@ -7,20 +7,24 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
 from coterie.config.chat_options import ChatOptions
-from coterie.data.files.data_file import DataFile, reading
+from coterie.data.files.data_file import PARQUET, DataFile, reading
 from coterie.data.files.pieces import Indivisible, Piece, is_large, pieces_of
 from coterie.data.progress import progress
 from coterie.data.samples.arrays import as_objects
-from coterie.data.samples.sample_files import FileReader, warn
+from coterie.data.samples.audio import AUDIO
+from coterie.data.samples.images import IMAGES
+from coterie.data.samples.sample_files import FileReader, json_column, warn
+from coterie.data.tables.records import JSON_SUFFIXES
 from coterie.errors import JobError
+from coterie.serving.batch.ids import IdColumn
 from coterie.serving.batch.messages import ModelInfo, count_rows
 from coterie.serving.batch.spool import FILE, ID, LABELS, PLACE, Spool
-from coterie.serving.inputs.extra_column import check_table, input_columns, matching_cells
+from coterie.serving.inputs.extra_column import check_count, check_table, input_columns
 from coterie.serving.inputs.input_forms import Form, read_in_any_form
 from coterie.serving.models.model import Arrays
 
@@ -31,7 +35,7 @@ class RowReader(Protocol):
     def read(self, file: DataFile) -> Arrays:
         """Return the inputs and the IDs of a file's rows."""
 
-    def ids(self, file: DataFile) -> Sequence[str]:
+    def ids(self, file: DataFile) -> Sequence[Any]:
         """Return only the IDs."""
 
     def pieces(self, file: DataFile) -> Iterator[Piece]:
@@ -43,21 +47,27 @@ class SampleReader:
     """Reads numbers, texts, records or images."""
 
     reader: FileReader
-    id_column: str
+    id_column: IdColumn
 
     def read(self, file: DataFile) -> Arrays:
         samples = self.reader.read(file)
-        if self.id_column:
-            ids = matching_cells(self.reader, file, self.id_column, count_rows(samples))
-            samples[ID] = as_objects(ids)
+        if self.id_column.name:
+            samples[ID] = as_objects(self.ids(file))
+            check_count(file, self.id_column.name, len(samples[ID]), count_rows(samples))
         return samples
 
-    def ids(self, file: DataFile) -> Sequence[str]:
-        return self.reader.cells(file, self.id_column)
+    def ids(self, file: DataFile) -> Sequence[Any]:
+        if file.suffix == PARQUET:
+            return self.id_column.read_parquet(file)
+        if file.suffix in JSON_SUFFIXES:
+            with reading(file):
+                return json_column(file, self.id_column.name)
+        return self.reader.cells(file, self.id_column.name)
 
     def pieces(self, file: DataFile) -> Iterator[Piece]:
         reader = self.reader
         are_texts = reader.specs[0].content == "text" and not reader.encoding
+        are_texts = are_texts or reader.reads_lines(file)
         return pieces_of(file, reader.text_columns if are_texts else reader.columns, are_texts)
 
 
@@ -67,7 +77,7 @@ class InputFiles:
 
     spool: Spool
     files: Sequence[DataFile]
-    id_column: str = ""
+    id_column: IdColumn = field(default_factory=IdColumn)
     max_errors: int = 0
     names_files: bool = False  # whether each prediction names its file
     _shapes: dict[str, list[int]] = field(default_factory=dict)
@@ -83,10 +93,10 @@ class InputFiles:
                 self._read_all(prompts)
                 return
         columns = model.columns
-        if self.id_column:
+        if name := self.id_column.name:
             for file in self.files:
-                check_table(file, self.id_column)
-            columns = columns or input_columns(model.forms[0], self.files[0], self.id_column)
+                check_table(file, name)
+            columns = columns or input_columns(model.forms[0], self.files[0], name)
 
         def read(form: Form) -> None:
             reader = FileReader(form, columns, model.encoding, needs_text=form != model.forms[0])
@@ -99,6 +109,9 @@ class InputFiles:
         self._shapes.clear()
         with progress("Reading the rows", 0) as self._advance:
             for file in self.files:
+                if (error := _unreadable_sample(file)) is not None:
+                    self._add_error(file, error)
+                    continue
                 if is_large(file) and self._read_pieces(reader, file):
                     continue
                 try:
@@ -120,7 +133,7 @@ class InputFiles:
                 if isinstance(rows, JobError):
                     if file.suffix == ".npy" and len(self.spool) == start and not self.max_errors:
                         raise Indivisible  # The whole array may be one sample.
-                    self._add_error(reader, file, piece, rows)
+                    self._add_error(file, rows, _id_of_bad_row(reader, piece))
                 elif count_rows(rows) != len(piece.rows):
                     raise Indivisible
                 else:
@@ -148,12 +161,10 @@ class InputFiles:
         self.spool.append({**labels, **rows})
         self._advance(size)
 
-    def _add_error(self, reader: RowReader, file: DataFile, row: Piece, error: JobError) -> None:
+    def _add_error(self, file: DataFile, error: JobError, row_id: Any = None) -> None:
         if len(self.spool.errors) >= self.max_errors:
             raise too_many_errors(str(error), self.max_errors)
-        labels = {PLACE: file.name, ID: None} | ({FILE: file.name} if self.names_files else {})
-        with suppress(JobError, ValueError):
-            (labels[ID],) = reader.ids(row)
+        labels = {PLACE: file.name, ID: row_id} | ({FILE: file.name} if self.names_files else {})
         self.spool.append({name: as_objects([cell]) for name, cell in labels.items()}, str(error))
 
 
@@ -164,6 +175,29 @@ def too_many_errors(text: str, max_errors: int | None) -> JobError:
     if max_errors:
         return JobError(f"{text} This exceeds --max-errors {max_errors}. Raise that limit.")
     return JobError(f"{text} To continue past bad rows, set --max-errors.")
+
+
+def is_one_sample(file: DataFile) -> bool:
+    """Check whether a file is an image or a recording, and therefore a single row."""
+    return file.path.suffix.lower() in (*IMAGES, *AUDIO)
+
+
+def _unreadable_sample(file: DataFile) -> JobError | None:
+    """Return the error of an image or a recording that cannot be opened, such as a broken link."""
+    try:
+        with reading(file):
+            if is_one_sample(file) and not file.path.is_fifo():
+                file.path.open("rb").close()
+    except JobError as error:
+        return error
+    return None
+
+
+def _id_of_bad_row(reader: RowReader, row: Piece) -> Any:
+    with suppress(JobError, ValueError):
+        (found,) = reader.ids(row.repaired())
+        return found
+    return None
 
 
 def _isolated(reader: RowReader, file: DataFile) -> Iterator[tuple[Piece, Arrays | JobError]]:

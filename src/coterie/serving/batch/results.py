@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from coterie.data.files.pieces import MAX_ROWS
 from coterie.errors import JobError
+from coterie.serving.batch.ids import IdColumn
 from coterie.serving.batch.messages import FINISH_REASON, REQUEST, ModelInfo, Part, take
 from coterie.serving.batch.spool import FILE, ID, Spool
 from coterie.serving.outputs.class_predictions import (
+    PREDICTION,
     PROBABILITIES,
+    PROBABILITY,
     Prediction,
     as_rows,
     class_columns,
@@ -25,6 +29,12 @@ from coterie.serving.outputs.text_formats import as_csv, csv_cells, replacing, w
 ERROR = "error"
 ROW_GROUP_BYTES = 8 << 20
 MAX_GROUPED_PARTS = 2000
+# A list may be empty in every row, so these examples give its type in Parquet.
+TASK_EXAMPLES = {
+    "labels": [{"label": "", "score": 0.0}],
+    "entities": [{"entity_group": "", "score": 0.0, "word": "", "start": 0, "end": 0}],
+    "objects": [{"score": 0.0, "label": "", "box": {"xmin": 0, "ymin": 0, "xmax": 0, "ymax": 0}}],
+}
 
 
 @dataclass
@@ -34,13 +44,16 @@ class Results:
     spool: Spool
     model: ModelInfo
     suffix: str
-    id_column: str = ""
+    ids: IdColumn = field(default_factory=IdColumn)
     outputs: Sequence[str] = ()
     has_probabilities: bool = False
     has_errors: bool = False
-    id_type: Any = "string"  # in Parquet
     num_errors: int = 0
     parts: Callable[[], Iterator[tuple[int, Part]]] = lambda: iter(())
+
+    @property
+    def id_column(self) -> str:
+        return self.ids.name
 
     def check(self, part: Part) -> None:
         """Raise JobError if these first outputs show that the result cannot be written."""
@@ -173,25 +186,50 @@ class Results:
                 raise JobError("The outputs of the rows differ in shape. Write a .parquet file.")
             file.write(array.astype(first.dtype).tobytes())
 
+    def _all_ids(self) -> Iterator[Any]:
+        for start in range(0, len(self.spool), MAX_ROWS) if self.id_column else ():
+            yield from self.spool.labels(start, min(start + MAX_ROWS, len(self.spool)))[ID]
+
+    def _arrow_type(self, column: Any, part: Part) -> Any:
+        """Return the type of a column, even if its first values are null or empty lists."""
+        import pyarrow
+
+        model = self.model
+        if column.name == self.id_column:
+            return column.type
+        if column.name in model.task_fields and column.name in TASK_EXAMPLES:
+            return pyarrow.array([TASK_EXAMPLES[column.name]]).type
+        if column.type != pyarrow.null():
+            return column.type
+        if column.name.endswith(PROBABILITY):
+            return pyarrow.float64()
+        for name in model.logits & part.outputs.keys():
+            are_named = len(model.class_names) == part.outputs[name].shape[1]
+            if column.name in (PREDICTION, f"{name}_{PREDICTION}") and not are_named:
+                return pyarrow.int64()
+        return pyarrow.string()
+
     def _write_parquet(self, file: Any) -> None:
         import pyarrow
         from pyarrow import parquet
 
+        id_type = self.ids.result_type(self._all_ids())
+
         def table(start: int, part: Part) -> Any:
             columns = self._columns(start, part)
-            if self.id_type != "string":
-                parse: Any = _as_bytes if self.id_type == "binary" else str
-                columns[self.id_column] = [parse(t) if t else None for t in columns[self.id_column]]
-            return pyarrow.table({name: _as_arrow(each) for name, each in columns.items()})
-
-        types = {ERROR: "string"} if self.has_errors else {}
-        types[self.id_column] = self.id_type
-        for each in (each for each in self.parts() if not each[1].error):
-            schema = pyarrow.schema(
-                (f.name, types.get(f.name, f.type)) for f in table(*each).schema
+            return pyarrow.table(
+                {
+                    name: self.ids.as_arrow(each, id_type)
+                    if name == self.id_column
+                    else _as_arrow(each)
+                    for name, each in columns.items()
+                }
             )
-            if {pyarrow.null(), pyarrow.list_(pyarrow.null())}.isdisjoint(schema.types):
-                break
+
+        start, part = next(each for each in self.parts() if not each[1].error)
+        schema = pyarrow.schema(
+            (each.name, self._arrow_type(each, part)) for each in table(start, part).schema
+        )
         with parquet.ParquetWriter(file, schema, use_dictionary=False) as writer:
             group, num_bytes = [], 0
             for start, part in self.parts():
@@ -206,11 +244,6 @@ class Results:
                 if is_full or start + part.num_rows == len(self.spool):
                     writer.write_table(pyarrow.concat_tables(group))
                     group, num_bytes = [], 0
-
-
-def _as_bytes(text: str) -> bytes:
-    """Return the bytes that Python prints as this text."""
-    return text[2:-1].encode().decode("unicode_escape").encode("latin-1")
 
 
 def _first_row(part: Part) -> Part:

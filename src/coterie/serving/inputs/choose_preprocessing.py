@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
-import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -20,6 +19,7 @@ from coterie.config.images_spec import ImagesSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.config.use_spec import UseSpec
+from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.features.text_tokens import pretrained_tokenizer
 from coterie.data.samples.arrays import TensorSpec
 from coterie.data.samples.images import ImageTransform, convert_image, decode_image, on_white
@@ -156,49 +156,40 @@ def tokenize_texts(
             f"A tokenizer reads one text or a pair, but {len(columns or ())} columns are named. "
             "Name one or two columns."
         )
-    is_encoder = isinstance(module, SentenceEncoder)
     settings = module.settings if isinstance(module, SentenceEncoder) else TextSettings()
     max_tokens = settings.max_tokens or huggingface.max_tokens(module, tokenizer)
     names = {each.name for each in signature.inputs}
     if accepts(module, MASK):  # Padding needs a mask, even if training had none.
         names.add(MASK)
     options = {"return_token_type_ids": SEGMENTS in names} if TOKENS in names else {}
-    lock = threading.Lock()
+    bounded = TextTokenizer(tokenizer)
 
-    def encode(inputs: Arrays, fits: bool) -> Any:
+    def texts_of(inputs: Arrays) -> list[list[str]]:
         first, *second = ([as_text(raw) for raw in each] for each in _text_columns(inputs))
-        with lock:  # Padding and truncation change the tokenizer's settings.
-            return tokenizer(
-                [settings.apply(text) for text in first],
-                *second,
-                padding=fits and len(first) > 1,
-                truncation=fits and max_tokens is not None,
-                max_length=max_tokens if fits else None,
-                verbose=False,
-                **options,
-            )
+        return [[settings.apply(text) for text in first], *second]
 
-    def prepare(inputs: Arrays) -> Mapping[str, Tensor]:
-        kept = (e for e in encode(inputs, True).items() if e[0] in names or TOKENS not in names)
+    def prepare(limit: int | None, inputs: Arrays) -> Mapping[str, Tensor]:
+        texts = texts_of(inputs)
+        encoded = bounded.encode(texts, limit, padding=len(texts[0]) > 1, **options)
+        kept = (e for e in encoded.items() if e[0] in names or TOKENS not in names)
         return {name: torch.from_numpy(np.array(ids, np.int64)) for name, ids in kept}
 
-    def lengths(inputs: Arrays) -> list[int]:
-        return [*map(len, encode(inputs, False)[TOKENS])]
+    def with_max_tokens(limit: int | None) -> Preprocessing:
+        return Preprocessing(
+            TEXTS,
+            functools.partial(prepare, limit),
+            max_tokens=limit,
+            lengths=lambda inputs: bounded.lengths(texts_of(inputs), limit),
+            tokenizes_in_threads=True,
+            tokenizer=bounded,
+        )
 
-    texts = Preprocessing(
-        TEXTS, prepare, (), max_tokens, lengths=lengths, tokenizes_in_threads=True
-    )
+    texts = with_max_tokens(max_tokens)
     if len(columns or ()) == 2:
         return replace(texts, inputs=PAIRS, other_inputs=(NAMED_PAIRS,))
-    if is_encoder:
-        return replace(texts, count_tokens=_token_counter(tokenizer, settings))
+    if isinstance(module, SentenceEncoder):
+        return replace(texts, with_max_tokens=with_max_tokens)
     return replace(texts, other_inputs=(PAIRS, NAMED_PAIRS))
-
-
-def _token_counter(tokenizer: Any, settings: TextSettings) -> Callable[[str], int]:
-    # Padding changes a tokenizer's settings, which fails while another thread uses it.
-    own = deepcopy(tokenizer)
-    return lambda text: len(own(settings.apply(text), verbose=False)[TOKENS])
 
 
 def _text_columns(inputs: Arrays) -> list[Any]:

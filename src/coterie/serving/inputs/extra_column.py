@@ -12,7 +12,7 @@ from coterie.data.files.data_file import DataFile
 from coterie.data.files.pieces import Indivisible, pieces_of
 from coterie.data.files.sources import Data, files_of
 from coterie.data.files.table_folder import is_image_folder
-from coterie.data.samples.sample_files import RECORD_FILES, FileReader, Samples, reading, warn
+from coterie.data.samples.sample_files import RECORD_FILES, Samples, reading, warn
 from coterie.data.tables.csv_table import find_columns
 from coterie.data.tables.records import read_all_columns
 from coterie.errors import JobError
@@ -35,7 +35,9 @@ def read_with_column(data: Data, model: TorchModel, column: str) -> tuple[Sample
     cells = []
     for path in paths:
         num_samples = files.count(str(path)) if files else len(next(iter(samples.values())))
-        cells += matching_cells(reader_for(model, model.inputs), path, column, num_samples)
+        own = reader_for(model, model.inputs).cells(path, column)
+        check_count(path, column, len(own), num_samples)
+        cells += own
     return samples, cells
 
 
@@ -47,14 +49,13 @@ def check_table(path: DataFile, column: str) -> None:
         )
 
 
-def matching_cells(reader: FileReader, path: DataFile, column: str, num_samples: int) -> list[str]:
-    """Return the cells of a column, or raise JobError unless each sample has one."""
-    if len(cells := reader.cells(path, column)) != num_samples:
+def check_count(path: DataFile, column: str, num_cells: int, num_samples: int) -> None:
+    """Raise JobError unless each sample has one cell of a column."""
+    if num_cells != num_samples:
         raise JobError(
-            f"{path} has {num_samples} samples, but {len(cells)} values of {column}. Put "
+            f"{path} has {num_samples} samples, but {num_cells} values of {column}. Put "
             "each sample in one row, and remove rows of totals."
         )
-    return cells
 
 
 def input_columns(form: Form, path: DataFile, column: str) -> tuple[str, ...]:

@@ -217,6 +217,15 @@ def make_up_inputs(module: nn.Module, signature: Signature, num_samples: int) ->
     return next(_successful_calls(module, signature, num_samples)).inputs
 
 
+def accepts_made_up_inputs(module: nn.Module, signature: Signature) -> bool:
+    """Check whether a module computes on inputs of a signature's shapes and types."""
+    try:
+        make_up_inputs(module, signature, 2)
+    except JobError:
+        return False
+    return True
+
+
 def _successful_calls(module: nn.Module, signature: Signature, num_samples: int) -> Iterator[_Call]:
     """Yield up to two successful calls, with different sizes of the dynamic dimensions."""
     has_any_size = any(-1 in each.shape for each in signature.inputs)

@@ -22,6 +22,7 @@ from coterie.data.features.table_encoding import (
     request_table,
     request_values,
 )
+from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.features.text_tokens import Tokenize
 from coterie.data.samples.arrays import TensorSpec
 from coterie.data.samples.images import decode_image
@@ -45,12 +46,14 @@ class Preprocessing:
     other_inputs: tuple[tuple[TensorSpec, ...], ...] = ()  # other forms that `prepare` accepts
     max_tokens: int | None = None  # the length to which texts are truncated
     encoding: tuple[ColumnSpec, ...] = ()  # the columns of a table task
-    count_tokens: Callable[[str], int] | None = None  # before truncation; safe in any thread
-    lengths: Callable[[Arrays], list[int]] | None = None  # each row's tokens before truncation
+    # Counts each row's tokens, and gives any number above `max_tokens` for one that is truncated.
+    lengths: Callable[[Arrays], list[int]] | None = None
     decode: Decode | None = None  # what `prepare` does first with each file; safe in any thread
     tokenizes_in_threads: bool = False  # whether workers may call `prepare` and `lengths`
     # Returns the result of `prepare` on a device, to which it copies a more compact form.
     prepare_on: Callable[[Arrays, torch.device], Any] | None = None
+    tokenizer: TextTokenizer | None = None
+    with_max_tokens: Callable[[int], Preprocessing] | None = None  # for a request's own limit
 
 
 def read_tensors(signature: Signature) -> Preprocessing:

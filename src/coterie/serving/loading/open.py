@@ -28,6 +28,7 @@ from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.choose_batching import generator_batching, model_batching
 from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.choose_preprocessing import choose_preprocessing
+from coterie.serving.inputs.float_inputs import convert_rejected_floats
 from coterie.serving.inputs.made_up_inputs import find_outputs
 from coterie.serving.loading.load import (
     ModelSource,
@@ -183,6 +184,7 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
     found = trained.source
     module = trained.module
     signature = _find_signature(trained, use_spec)
+    convert_rejected_floats(module, signature, use_spec.transform is not None)
     reader = module.trunk if isinstance(module, MultiTaskNet) else module
     preprocessing = choose_preprocessing(found, reader, signature, use_spec)
     content = "" if signature.content else preprocessing.inputs[0].content

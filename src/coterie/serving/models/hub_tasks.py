@@ -36,6 +36,7 @@ from coterie.tasks.datasets.data_signature import INPUT
 
 Predict = Callable[[Arrays], Arrays]
 NO_PAIR = "Only one text is read. A reranker needs a query as `text` and a document as `text_pair`."
+MAX_TAGGED_CHARS = 4_000_000  # The pipeline tokenizes a text in one piece.
 WINDOW_S = 30
 NUM_PROMPT_TOKENS = 4  # with which Whisper begins each window
 
@@ -167,7 +168,12 @@ class Tagging(PipelineTask):
         return {**(found := plain(inputs)), NOTICE: np.full(len(found[OUTPUT]), notice, object)}
 
     def find(self, raw: Any) -> list[dict[str, Any]]:
-        return [each | {"score": float(each["score"])} for each in self.pipeline(as_text(raw))]
+        if len(text := as_text(raw)) > MAX_TAGGED_CHARS:
+            raise JobError(
+                f"The text has {len(text):,} characters, but a tagger reads at most "
+                f"{MAX_TAGGED_CHARS:,}. Divide it into several texts."
+            )
+        return [each | {"score": float(each["score"])} for each in self.pipeline(text)]
 
 
 class Detection(PipelineTask):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.pretrained import loading
 from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.loading import max_positions
@@ -96,7 +98,8 @@ def _image_shape(module: nn.Module) -> tuple[int, ...]:
     if not size:
         return num_channels, -1, -1
     height, width = (size, size) if isinstance(size, int) else size[-2:]
-    other = torch.zeros(1, num_channels, height // 2, width // 2, device=device_of(module))
+    shape = 1, num_channels, height // 2, width // 2
+    other = torch.zeros(shape, device=device_of(module), dtype=getattr(module, "dtype", None))
     try:
         with torch.inference_mode():
             module(other)
@@ -151,12 +154,16 @@ class TextGenerator:
 
     @property
     def preprocessing(self) -> Preprocessing:
-        def lengths(inputs: Arrays) -> list[int]:
-            return [
-                *map(len, self.tokenizer([*map(as_text, inputs[INPUT])], verbose=False)[TOKENS])
-            ]
+        limit = self._input_limit()
 
-        return Preprocessing(self.inputs, dict, max_tokens=self._input_limit(), lengths=lengths)
+        def lengths(inputs: Arrays) -> list[int]:
+            return self._texts.lengths([[*map(as_text, inputs[INPUT])]], limit)
+
+        return Preprocessing(self.inputs, dict, max_tokens=limit, lengths=lengths)
+
+    @cached_property
+    def _texts(self) -> TextTokenizer:
+        return TextTokenizer(self.tokenizer)
 
     def predict_with_notices(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """Also say which texts of an encoder-decoder were cut off."""
@@ -210,13 +217,8 @@ class TextGenerator:
         self.tokenizer.padding_side = "right" if self.module.config.is_encoder_decoder else "left"
         if self.tokenizer.pad_token is None:
             self.tokenizer.pad_token = self.tokenizer.eos_token
-        encoded = self.tokenizer(
-            texts,
-            padding=True,
-            max_length=(limit := self._input_limit()),
-            truncation=limit is not None,
-            verbose=False,
-            return_tensors="pt",
+        encoded = self._texts.encode(
+            [texts], self._input_limit(), padding=True, return_tensors="pt"
         )
         return encoded.to(device_of(self.module))
 

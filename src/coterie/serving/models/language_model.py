@@ -35,6 +35,7 @@ from coterie.llm.responses.parser import ResponseParser
 from coterie.llm.responses.reader import ResponseReader
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, as_text
+from coterie.serving.inputs.prompt_size import check_size
 from coterie.serving.models.huggingface import MASK, TOKENS, TextGenerator
 from coterie.serving.models.model import Arrays, Context
 from coterie.serving.models.torch_model import OUTPUT, TorchModel, as_array
@@ -118,8 +119,11 @@ class LanguageModel(TextGenerator):
     @property
     def context(self) -> Context:
         """The length of the engine's context, and that of the model's whole context."""
-        whole_tokens = model_context_tokens(self.module.config.get_text_config())
-        return Context(self.engine.limits.context_tokens, whole_tokens)
+        return Context(self.engine.limits.context_tokens, self._whole_tokens)
+
+    @cached_property
+    def _whole_tokens(self) -> int:
+        return model_context_tokens(self.module.config.get_text_config())
 
     @cached_property
     def end_tokens(self) -> frozenset[int]:
@@ -161,6 +165,7 @@ class LanguageModel(TextGenerator):
 
     def tokenize(self, text: str) -> tuple[int, ...]:
         """Return the token ids of a text that is to be continued."""
+        check_size(text, self._whole_tokens)
         return tuple(self.tokenizer(text, verbose=False)["input_ids"]) if text else ()
 
     def chat_request(
@@ -175,6 +180,7 @@ class LanguageModel(TextGenerator):
 
         With `continues`, a final message of the assistant is continued instead.
         """
+        check_size([messages, tools], self._whole_tokens)
         request = self.chat_format.request(messages, tools, self.vision, folder, options, continues)
         return replace(request, stop=() if self.tokenizer.chat_template else NEXT_TURNS)
 

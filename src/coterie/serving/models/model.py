@@ -15,7 +15,6 @@ Arrays = Mapping[str, NDArray[Any]]
 EMBEDDING = "sentence_embedding"  # the output of a sentence-transformers model
 NOTICE = "\0notice"  # an output that says for each row what was cut
 RERANKING, SPEECH = "reranking", "speech recognition"
-MAX_BYTES_PER_TOKEN = 64  # No real text averages more, so a longer one need not be tokenized.
 NO_CONTEXT = "--context needs a causal language model that can chat, which {} is not. Remove it."
 
 

@@ -14,6 +14,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from coterie.config.hub_specs import Seq2SeqSpec
 from coterie.config.task_specs import TEST_LOSS
+from coterie.data.features.text_tokenizer import TextTokenizer
 from coterie.data.files.sources import DataSource
 from coterie.data.pretrained.loading import load_config, load_generation_config, max_positions
 from coterie.data.samples.sample_files import warn
@@ -121,17 +122,20 @@ def tokenize_pairs(
         raise JobError(f"The model reads at most {limit} tokens. Lower --max-length.")
     limit = max_length or limit
     sides, notes = [], []
-    for noun, key, given in (("texts", "text", texts), ("labels", "text_target", labels)):
+    for noun, whole in (("texts", texts), ("labels", labels)):
+        bounded = TextTokenizer(tokenizer, is_target=noun == "labels")
+        given = [bounded.bounded(text, limit) for text in whole]
         parts = (given[n : n + TEXTS_AT_ONCE] for n in range(0, len(given), TEXTS_AT_ONCE))
-        rows = [ids for p in parts for ids in tokenizer(**{key: [*p]}, verbose=False).input_ids]
+        rows = [ids for part in parts for ids in bounded.encode([part], None).input_ids]
         for n in (long := [n for n, ids in enumerate(rows) if len(ids) > limit]):
-            rows[n] = tokenizer(**{key: given[n]}, truncation=True, max_length=limit).input_ids
+            (rows[n],) = bounded.encode([[given[n]]], limit).input_ids
         if long:
             notes.append(f"{len(long):,} of {len(rows):,} {noun} are truncated to {limit} tokens.")
         unknown_id = tokenizer.unk_token_id
         if unknown := [text for text, ids in zip(given, rows, strict=True) if unknown_id in ids]:
-            letters = dict.fromkeys(unknown[0])
-            lost = "".join(c for c in letters if unknown_id in tokenizer(**{key: c}).input_ids)
+            letters = [*dict.fromkeys(unknown[0])]
+            found = zip(letters, bounded.encode([letters], None).input_ids, strict=True)
+            lost = "".join(letter for letter, ids in found if unknown_id in ids)
             notes.append(
                 f"{len(unknown):,} of {len(rows):,} {noun} have characters that the model can "
                 f"neither read nor write, such as {(lost or unknown[0])[:20]!r}. If they matter, "

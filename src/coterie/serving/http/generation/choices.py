@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
-
-import orjson
+from typing import TYPE_CHECKING
 
 from coterie.errors import JobError
 from coterie.llm.chat.history import warn_once
-from coterie.llm.chat.image_parts import is_image_part
 from coterie.llm.generation.request import (
-    ContextExceeded,
     FinishReason,
     InvalidRequest,
     Output,
@@ -22,12 +18,11 @@ from coterie.llm.generation.request import (
 from coterie.llm.responses.events import CallEnd, Event, Reasoning, Text
 from coterie.serving.http.generation.chat import Chat, Decoding
 from coterie.serving.http.parameters import Json
-from coterie.serving.models.model import MAX_BYTES_PER_TOKEN
+from coterie.serving.inputs.prompt_size import check_size
 
 if TYPE_CHECKING:
     from coterie.serving.models.language_model import LanguageModel
 
-MIN_REFUSED_BYTES = 1 << 16  # A shorter prompt is quick to tokenize.
 # With a small stride, requests with consecutive seeds would get some of the same choices.
 SEED_STRIDE = 0x9E3779B97F4A7C15
 
@@ -103,14 +98,6 @@ def count_tokens(chat: Chat, model: LanguageModel) -> int:
     return len(_render(_with_usable_tools(chat, model), model, options).prompt)
 
 
-def check_size(prompt: Any, model: LanguageModel) -> None:
-    """Refuse a huge prompt without tokenizing it, which would take a second for each megabyte."""
-    num_bytes = len(orjson.dumps(prompt))
-    context_tokens = model.engine.limits.context_tokens
-    if num_bytes > max(MIN_REFUSED_BYTES, context_tokens * MAX_BYTES_PER_TOKEN):
-        raise ContextExceeded.of(f"{num_bytes:,} bytes", context_tokens)
-
-
 def _with_usable_tools(chat: Chat, model: LanguageModel) -> Chat:
     if not chat.rules.tools or model.call_format is not None:
         return chat
@@ -126,7 +113,7 @@ def _with_usable_tools(chat: Chat, model: LanguageModel) -> Chat:
 
 
 def _render(chat: Chat, model: LanguageModel, options: Json) -> Request:
-    check_size([[*map(_without_images, chat.messages)], chat.rules.tools], model)
+    check_size([chat.messages, chat.rules.tools], model.engine.limits.context_tokens)
     # Agent libraries ask for typed output after the last response of a conversation.
     needs_whole = chat.rules.schema is not None or chat.rules.must_call
     continues = not needs_whole if chat.continues is None else chat.continues
@@ -141,12 +128,6 @@ def _render(chat: Chat, model: LanguageModel, options: Json) -> Request:
             "messages",
         )
     return request
-
-
-def _without_images(message: Json) -> Json:
-    if not isinstance(parts := message.get("content"), list):
-        return message
-    return {**message, "content": [part for part in parts if not is_image_part(part)]}
 
 
 def _decoded(request: Request, decoding: Decoding, model: LanguageModel) -> Request:

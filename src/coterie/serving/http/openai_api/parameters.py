@@ -198,6 +198,7 @@ class EmbeddingParameters(OpenAiParameters):
     input: Any
     encoding_format: str = "float"
     dimensions: Count | None = None
+    truncate_prompt_tokens: int | None = None  # as in vLLM, where -1 means the model's limit
 
     def texts(self) -> list[str]:
         """Return the texts to embed."""

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 from coterie.llm.generation.request import Request, Sampled
 from coterie.llm.responses.events import Event
-from coterie.serving.http.generation.choices import check_size, text_choices
+from coterie.serving.http.generation.choices import text_choices
 from coterie.serving.http.generation.writer import Identity
 from coterie.serving.http.openai_api.completion import CompletionWriter
 from coterie.serving.http.openai_api.parameters import CompletionParameters
 from coterie.serving.http.parameters import Json, invalid
+from coterie.serving.inputs.prompt_size import check_size
 
 if TYPE_CHECKING:
     from coterie.serving.models.language_model import LanguageModel
@@ -128,7 +129,7 @@ class TextCompletionWriter(CompletionWriter):
 def _request(
     prompt: str | list[int], parameters: CompletionParameters, model: LanguageModel
 ) -> Request:
-    check_size([prompt, parameters.suffix], model)
+    check_size([prompt, parameters.suffix], model.engine.limits.context_tokens)
     if parameters.suffix:
         return _gap_request(prompt, parameters.suffix, model)
     tokens = model.tokenize(prompt) if isinstance(prompt, str) else tuple(prompt)

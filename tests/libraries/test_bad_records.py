@@ -1,0 +1,179 @@
+"""A damaged record is one bad row of `predict`, and IDs keep their types."""
+
+import datetime
+import decimal
+import json
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from coterie.config.chat_options import DEFAULT_OPTIONS
+from coterie.config.column_spec import ColumnSpec
+from coterie.data.features.table_encoding import input_specs
+from coterie.data.files import data_file, pieces
+from coterie.data.files.data_file import DataFile
+from coterie.data.samples.arrays import TensorSpec
+from coterie.errors import JobError
+from coterie.serving.batch.ids import IdColumn
+from coterie.serving.batch.messages import ModelInfo, Part
+from coterie.serving.batch.reading import InputFiles
+from coterie.serving.batch.results import Results
+from coterie.serving.batch.spool import ID, Spool
+
+pa = pytest.importorskip("pyarrow")
+parquet = pytest.importorskip("pyarrow.parquet")
+TEXTS = ModelInfo("model", ((TensorSpec("input", "BYTES", (-1,), "text"),),), ("output",))
+GOOD = [f"café {n}" for n in range(9)]
+
+
+@pytest.fixture
+def read(tmp_path, monkeypatch):
+    """Reads files into a spool, as `predict` does."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(pieces, "MAX_ROWS", 4)
+
+    def read(*names, model=TEXTS, ids="", max_errors=2, encoding=""):
+        files = [DataFile(Path(name), name, encoding=encoding) for name in names]
+        ids = IdColumn(ids) if isinstance(ids, str) else ids
+        InputFiles(spool := Spool(file), files, ids, max_errors).read(model, DEFAULT_OPTIONS)
+        return spool
+
+    with tempfile.TemporaryFile() as file:
+        yield read
+
+
+def texts_of(spool):
+    rows = (n for n in range(len(spool)) if n not in spool.errors)
+    return [text for n in rows for (text,) in spool.inputs(n, n + 1).values()]
+
+
+def write_with(name, bad, encoding="utf-8"):
+    """Write the good texts with their IDs, and a bad one as the sixth row."""
+    form = {"a.csv": "{},{}\n", "a.jsonl": '{{"id": {}, "text": "{}"}}\n', "a.txt": "{1}\n"}[name]
+    lines = [form.format(*row) for row in enumerate([*GOOD[:5], "BAD", *GOOD[5:]])]
+    text = "id,text\n" * (name == "a.csv") + "".join(lines)
+    Path(name).write_bytes(text.encode(encoding).replace(b"BAD", bad))
+
+
+@pytest.mark.parametrize("whole_bytes", [0, 1 << 20])
+@pytest.mark.parametrize("name", ["a.jsonl", "a.csv", "a.txt"])
+@pytest.mark.parametrize("bad", [b"caf\xe9", b"a\0b"])
+def test_a_damaged_byte_costs_one_row(read, monkeypatch, bad, name, whole_bytes):
+    monkeypatch.setattr(pieces, "WHOLE_BYTES", whole_bytes)
+    write_with(name, bad)
+    spool = read(name, ids="id" * (name != "a.txt"))
+    assert (texts_of(spool), [*spool.errors]) == (GOOD, [5])
+    assert f"Line {6 + (name == 'a.csv')} has" in spool.errors[5]
+    if name != "a.txt":
+        assert [*map(int, spool.labels(0, 10)[ID])] == [*range(10)]
+    with pytest.raises(JobError, match=r"(?i)line [67]"):
+        read(name, max_errors=0)
+
+
+@pytest.mark.parametrize("encoding", ["gb18030", "utf-8"])
+def test_a_damaged_byte_costs_one_row_if_an_encoding_is_named(read, encoding):
+    write_with("a.csv", b"\xff\xff", encoding)
+    spool = read("a.csv", encoding="gb18030")
+    assert (texts_of(spool), [*spool.errors]) == (GOOD, [5])
+
+
+def test_another_encoding_is_not_taken_for_damage(read):
+    Path("a.txt").write_bytes("元\n城市的河流\n".encode("gbk"))  # The first line is valid UTF-8.
+    with pytest.raises(JobError, match="not in UTF-8"):
+        read("a.txt")
+
+
+@pytest.mark.parametrize("later", [b"", b'"x\ny"'])
+def test_an_open_quote_costs_one_row(read, later):
+    write_with("a.csv", b'"open')
+    with open("a.csv", "ab") as file:
+        file.write(b"10," + (later or b"z"))
+    spool = read("a.csv")
+    assert (texts_of(spool), [*spool.errors]) == ([*GOOD, "x\ny" if later else "z"], [5])
+    assert "quote in line 7" in spool.errors[5]
+
+
+def test_a_record_beyond_the_limit_costs_one_row(read, monkeypatch):
+    monkeypatch.setattr(data_file, "MAX_RECORD_BYTES", 50)
+    monkeypatch.setattr(pieces, "WHOLE_BYTES", 0)
+    write_with("a.jsonl", b"x" * 200)
+    spool = read("a.jsonl")
+    assert (texts_of(spool), [*spool.errors]) == (GOOD, [5])
+    assert "line 6 exceeds" in spool.errors[5]
+
+
+def test_a_damaged_text_in_parquet_costs_one_row(read):
+    texts = pa.array([b"a", b"caf\xe9", b"b"]).view(pa.string())
+    parquet.write_table(pa.table({"text": texts}), "a.parquet")
+    spool = read("a.parquet")
+    assert (texts_of(spool), [*spool.errors]) == (["a", "b"], [1])
+
+
+def test_a_broken_link_costs_one_row(read):
+    model = ModelInfo("model", ((TensorSpec("input", "BYTES", (-1,), "image"),),), ("output",))
+    Path("a.png").symlink_to("missing.png")
+    Path("b.png").touch()
+    spool = read("a.png", "b.png", model=model)
+    assert (texts_of(spool), [*spool.errors]) == ([Path("b.png")], [0])
+    with pytest.raises(JobError, match=r"a\.png.*--max-errors"):
+        read("a.png", "b.png", model=model, max_errors=0)
+
+
+@pytest.mark.parametrize("whole_bytes", [0, 1 << 20])
+def test_a_table_model_of_one_text_reads_lines(read, monkeypatch, whole_bytes):
+    monkeypatch.setattr(pieces, "WHOLE_BYTES", whole_bytes)
+    columns = (ColumnSpec(name="review", type="text"),)
+    model = ModelInfo("model", (input_specs(columns),), ("output",), ("review",), columns)
+    lines = ["Good, really", '"Bad', "Total", "1,5", "review"]
+    Path("a.txt").write_text("\n".join(lines))
+    assert texts_of(read("a.txt", model=model)) == lines
+    Path("a.txt").write_text("id\treview\n1\tGood, really\n")
+    assert texts_of(read("a.txt", model=model)) == lines[:1]
+
+
+def results_of(read, name, suffix, outputs=None, model=TEXTS):
+    ids = IdColumn.find("id", [DataFile(Path(name), name)], suffix)
+    spool = read(name, ids=ids)
+    part = Part(len(spool), {"output": np.ones((len(spool), 2)) if outputs is None else outputs})
+    results = Results(spool, model, suffix, ids, parts=lambda: iter([(0, part)]))
+    results.write(Path(f"out{suffix}"))
+    return parquet.read_table("out.parquet") if suffix == ".parquet" else [*results]
+
+
+@pytest.mark.parametrize(
+    "ids",
+    [
+        pa.array([2**64 - 1, None], "uint64"),
+        pa.array(["", None]),
+        pa.array([0.1, None], "float32"),
+        pa.array([1_700_000_000_123_456_789, None], pa.timestamp("ns", "Asia/Tokyo")),
+        pa.array([datetime.date(2024, 2, 29), None]),
+        pa.array([decimal.Decimal("1.50"), None]),
+        pa.array([b"\xf8\0", None], pa.binary(2)),
+    ],
+    ids=lambda ids: str(ids.type),
+)
+def test_ids_keep_their_type_in_parquet(read, ids):
+    parquet.write_table(pa.table({"id": ids, "text": ["a", "b"]}), "a.parquet")
+    assert results_of(read, "a.parquet", ".parquet")["id"].combine_chunks().equals(ids)
+
+
+@pytest.mark.parametrize("ids", [[7, None], ["007", ""], [0.5, 1.0], [True, False], [7, "a"]])
+def test_ids_keep_their_type_from_json(read, ids):
+    Path("a.json").write_text(json.dumps([{"id": each, "text": "a"} for each in ids]))
+    assert repr([row["id"] for row in results_of(read, "a.json", ".json")]) == repr(ids)
+    wanted = ["7", "a"] if "a" in ids else ids
+    assert repr(results_of(read, "a.json", ".parquet")["id"].to_pylist()) == repr(wanted)
+
+
+@pytest.mark.parametrize("names", [(), ("cat", "dog")])
+def test_missing_predictions_have_the_type_of_others(read, names):
+    Path("a.csv").write_text("id,text\n1,a\n")
+    model = ModelInfo("model", TEXTS.forms, ("output",), class_names=names, logits={"output"})
+    missing, found = (
+        results_of(read, "a.csv", ".parquet", np.full((1, 2), logit), model)
+        for logit in (np.nan, 1.0)
+    )
+    assert (missing["prediction"].to_pylist(), missing.schema) == ([None], found.schema)
