@@ -181,7 +181,7 @@ def shifted_in_numpy(row):
 
 
 @pytest.mark.parametrize(
-    ("name", "use"), [("Precise", {}), ("single", {"transform": f"{__name__}:shifted_in_numpy"})]
+    ("name", "use"), [("Precise", {}), ("single", {"transform": f"{__name__}:shifted_in_numpy", "content": "numbers"})]
 )
 def test_only_inputs_that_a_model_rejects_are_converted(name, use):
     safetensors.torch.save_file({"weight": torch.ones(1, 1)}, "net.safetensors")

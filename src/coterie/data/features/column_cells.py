@@ -19,6 +19,7 @@ MISSING, UNKNOWN = -1, -2  # in place of the index of a category
 # These mark missing inputs, but as labels they are more often classes.
 CLASS_WORDS = ("none", "-")
 MAX_WRONG_SHARE = 0.1  # Up to this share of words among numbers or dates are taken for mistakes.
+MAX_SAMPLED_CHARS = 50_000
 NUM_SAMPLED = 1000
 FEW_VALUES = 20
 
@@ -96,7 +97,11 @@ def count_cells(cells: Column, rows: NDArray[Any] | slice = slice(None)) -> Coun
 
 
 def sample_cells(cells: Column) -> list[str]:
-    """Return cells from all over a column, without missing values."""
+    """Return the starts of cells from all over a column, without missing values."""
+    return [cell[:MAX_SAMPLED_CHARS] for cell in _whole_cells(cells)]
+
+
+def _whole_cells(cells: Column) -> list[str]:
     if len(cells) <= NUM_SAMPLED:
         return [cell for cell in cells if not is_blank(cell)]
     rows = np.random.RandomState(0).randint(len(cells), size=NUM_SAMPLED)

@@ -22,6 +22,7 @@ Tokenize = Callable[[Sequence[str], int], list[list[int]]]  # of texts and a lim
 HASHES_PER_CATEGORY = 4  # Two categories almost never collide in all of them.
 SUBWORD_SIZES = 3, 4
 FOREIGN_SHARE = 0.2
+START_CHARS = 50_000
 # Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces between words.
 UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 _MARKS = "\u0300-\u036f\u0591-\u05c7\u064b-\u065f\u0900-\u0963\u0981-\u0dff"  # `\w` omits these.
@@ -37,11 +38,15 @@ def split_words(text: str, subwords: bool = False) -> list[str]:
     >>> split_words("Late, late! 很好"), split_words("дом", subwords=True)
     (['late', ',', '!', '很', '好', '很好'], ['дом', '#<до', '#дом', '#ом>', '#<дом', '#дом>'])
     """
-    text = unicodedata.normalize("NFKC", text).casefold()
+    text = _normalized(text)
     words = [*dict.fromkeys(_WORD.findall(text) + _PAIR.findall(text))]
     if not subwords:
         return words
     return [*dict.fromkeys([*words, *(part for word in words for part in _parts(word))])]
+
+
+def _normalized(text: str) -> str:
+    return unicodedata.normalize("NFKC", text).casefold()
 
 
 @lru_cache(maxsize=1 << 16)
@@ -72,6 +77,10 @@ def count_words(text: str) -> float:
 
 def hash_words(text: str, num_buckets: int, max_tokens: int, subwords: bool = False) -> list[int]:
     """Return the buckets of a text's first distinct words."""
+    # Pairs and parts of words come last, so enough words at the start decide the result.
+    start = text[:START_CHARS].rpartition(" ")[0] if len(text) > START_CHARS else ""
+    if start and len({*_WORD.findall(_normalized(start))}) >= max_tokens:
+        text = start
     words = islice(split_words(text, subwords), max_tokens)
     return [zlib.crc32(word.encode(errors="replace")) % num_buckets for word in words]
 

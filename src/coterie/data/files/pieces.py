@@ -61,14 +61,15 @@ class Piece(DataFile):
     @cached_property
     def _content(self) -> bytes:
         if isinstance(self.rows, list):
-            return self._checked("".join([self.head, *self.rows]))
+            return self._checked(self.head + "".join(self.rows))
         content = io.BytesIO()
         if isinstance(self.rows, np.ndarray):
             np.save(content, self.rows)
         else:
             from pyarrow import parquet
 
-            parquet.write_table(self.rows, content, compression="none", use_dictionary=False)
+            options = {"compression": "none", "use_dictionary": False, "write_statistics": False}
+            parquet.write_table(self.rows, content, **options)
         return content.getvalue()
 
     def _checked(self, text: str) -> bytes:
@@ -143,7 +144,9 @@ def pieces_of(file: DataFile, columns: Sequence[str], are_texts: bool) -> Iterat
 def _num_lines(rows: Any) -> int:
     if not isinstance(rows, list):
         return len(rows)
-    return len("".join(rows).encode(errors="replace").splitlines())
+    text = "".join(rows)
+    num_ends = text.count("\n") + (text.count("\r") - text.count("\r\n") if "\r" in text else 0)
+    return num_ends + (text[-1:] not in "\r\n")
 
 
 def _tables(file: DataFile) -> Iterator[Any]:
@@ -181,7 +184,7 @@ def _grouped(records: Iterable[tuple[str, bool]]) -> Iterator[list[str]]:
         if is_blank:
             blanks += text
             continue
-        if len(rows) == MAX_ROWS or size > CHUNK_BYTES:
+        if rows and (len(rows) == MAX_ROWS or max(size, len(text)) > CHUNK_BYTES):
             yield rows
             rows, size = [], 0
         rows.append(blanks + text)
@@ -194,7 +197,7 @@ def _lines(file: DataFile) -> Iterator[tuple[str, bool]]:
     for number, line in enumerate(file.lines()):
         if not number and re.match(r"\s*([\[{]\s*$|\[\{)", line):  # It is one JSON document.
             raise Indivisible
-        yield line, not line.strip()
+        yield line, line.isspace()
 
 
 def _csv_records(
@@ -202,12 +205,13 @@ def _csv_records(
 ) -> Iterator[tuple[str, bool]]:
     """Yield the head of a table, and then the text of each record and whether it is blank."""
     top = [*islice(lines := file.lines(), NUM_TOP_LINES)]
-    source = csv_table.choose_separator("".join(top), columns, are_texts)
+    start = [*csv_table.preview_lines(top)]
+    source = csv_table.choose_separator("".join(start), columns, are_texts)
     preview = source.preview()
     place = csv_table.find_named_row(preview, columns)
     header = preview[place or 0] if preview else ("",)
     has_header = place is not None or all(map(csv_table.is_word, header))
-    is_plain = source.lines == top and not source.is_padded()
+    is_plain = source.lines == start and not source.is_padded()
     if not (has_header and is_plain and (are_texts or source.separator in ",\t")):
         raise Indivisible
     texts = csv_table.text_places(header, columns if are_texts else ())

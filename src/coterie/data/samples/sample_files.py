@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import sys
 import zipfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -257,8 +256,7 @@ class FileReader:
 
     def _read_parquet(self, file: DataFile) -> Samples:
         self._refuse_for_images("a table")
-        # Values that JSON lacks, such as dates and decimals, become text.
-        records = json.loads(json.dumps(as_python(read_parquet(file, None)), default=str))
+        records = _as_json(as_python(read_parquet(file, None)))
         return self._fit(*JsonSamples(records).inputs(self.specs, self.columns))
 
     def _read_lines(self, file: DataFile) -> Samples:
@@ -292,6 +290,15 @@ def json_column(file: DataFile, column: str) -> list[Any]:
     rows = [[as_id(cell)] for (cell,) in found.rows([column])]
     json_cells(JsonSamples(rows, found.lines), [column])
     return [cell for (cell,) in rows]
+
+
+def _as_json(value: Any) -> Any:
+    """Turn values that JSON lacks, such as dates and decimals, into texts."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, dict):
+        return {name: _as_json(each) for name, each in value.items()}
+    return [*map(_as_json, value)] if isinstance(value, list | tuple) else str(value)
 
 
 def _filled_lines(file: DataFile) -> dict[int, str]:

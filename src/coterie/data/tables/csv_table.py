@@ -31,6 +31,7 @@ from coterie.runs.log.event_text import join_some
 SEPARATORS = "\t;|,"  # the comma comes last, because it also occurs inside numbers
 MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
 NUM_PREVIEW_RECORDS = 200
+MAX_PREVIEW_CHARS = 2_000_000
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
 _AMBIGUOUS_TEXT = re.compile(r'" *([-+]?[1-9]\d?\d?,\d{3}) *"')
@@ -88,7 +89,7 @@ class CsvText:
         Spaces are never a separator if the table `has_text`.
         """
         csv.field_size_limit(MAX_CELL_CHARS)
-        lines = io.StringIO(text, newline="").readlines()
+        lines = _split_lines(text)
         if stated := _SEPARATOR_LINE.match(text):
             return [cls(lines[1:], stated[1], first_line=2)]
         found = [cls(lines, separator) for separator in SEPARATORS]
@@ -102,7 +103,8 @@ class CsvText:
 
     def preview(self, num_extra: int = 0) -> list[Cells]:
         """Return the first rows that are not blank lines, without checking their quotes."""
-        rows = csv.reader(self.lines, delimiter=self.separator, skipinitialspace=self.is_padded())
+        lines = preview_lines(self.lines)
+        rows = csv.reader(lines, delimiter=self.separator, skipinitialspace=self.is_padded())
         filled = (tuple(row) for row in rows if len(row) > 1 or "".join(row).strip())
         return list(islice(filled, NUM_PREVIEW_RECORDS + num_extra))
 
@@ -141,7 +143,7 @@ class CsvText:
 
     def is_padded(self) -> bool:
         """Check whether a space follows the separators, as in `a, "b, c"`."""
-        top = _QUOTED.sub("q", "".join(self.lines[:NUM_PREVIEW_RECORDS]))
+        top = _QUOTED.sub("q", "".join(preview_lines(self.lines[:NUM_PREVIEW_RECORDS])))
         padded = f"{self.separator} "
         return top.partition(self.separator)[2].startswith(" ") and (
             2 * top.count(padded) > top.count(self.separator)
@@ -163,13 +165,29 @@ class CsvText:
         return [quoted.replace('""', '"') or literal for quoted, literal in found]
 
 
+def _split_lines(text: str) -> list[str]:
+    """Split at CR and LF. A `StringIO` needs four bytes for each character, so it comes second."""
+    if not any(each in text for each in "\v\f\x1c\x1d\x1e\x85\u2028\u2029"):
+        return text.splitlines(keepends=True)
+    return io.StringIO(text, newline="").readlines()
+
+
+def preview_lines(lines: Iterable[str]) -> Iterator[str]:
+    """Yield the first lines, up to a size that is quick to parse with every separator."""
+    num_left = MAX_PREVIEW_CHARS
+    for line in lines:
+        yield line[:num_left]
+        if (num_left := num_left - len(line)) <= 0:
+            return
+
+
 def _is_space_separated(lines: Sequence[str]) -> bool:
     """Check whether most lines hold values between spaces, as `numpy.savetxt` writes them.
 
     A column of numbers such as 1 234, in which spaces group the digits, does not count.
     """
     filled = (line for line in lines if line.strip() and not line.startswith("#"))
-    top = [*islice(filled, NUM_PREVIEW_RECORDS)]
+    top = [*preview_lines(islice(filled, NUM_PREVIEW_RECORDS))]
     rows = [
         line
         for line in top

@@ -21,6 +21,7 @@ from coterie.serving.models.model import Arrays
 CHAT, REQUEST, ENCODED, EXAMPLE = "\0chat", "\0request", "\0encoded", "\0example"
 FINISH_REASON = "finish_reason"
 LOCAL_USE = ("transform", "tokenizer")  # These name code or files, so no peer may set them.
+LONG_TEXT_CHARS = 1 << 20  # A longer text travels as a buffer, because JSON is much slower.
 _KIND = "\0"
 _LENGTH = struct.Struct("<Q")
 
@@ -71,6 +72,11 @@ class Part(NamedTuple):
     error: str = ""
 
 
+@dataclass(frozen=True)
+class _LongText:
+    text: str
+
+
 def count_rows(arrays: Arrays) -> int:
     return len(next(iter(arrays.values())))
 
@@ -88,13 +94,19 @@ def pack(value: Any, keeps_paths: bool = False) -> bytes:
     """
     buffers: list[bytes] = []
 
+    def cell(item: Any) -> Any:
+        return _LongText(item) if type(item) is str and len(item) > LONG_TEXT_CHARS else item
+
     def encode(item: Any) -> Any:
         if isinstance(item, np.ndarray):
-            data = item.ravel().tolist() if item.dtype == object else item.tobytes()
+            data = [*map(cell, item.ravel().tolist())] if item.dtype == object else item.tobytes()
             return {_KIND: [item.dtype.str, item.shape, data]}
         if isinstance(item, Path):
             with reading(item):
                 return {_KIND: str(item)} if keeps_paths else item.read_bytes()
+        if isinstance(item, _LongText):
+            buffers.append(item.text.encode(errors="surrogatepass"))
+            return {_KIND: [len(buffers[-1])]}
         buffers.append(item)
         return {_KIND: len(item)}
 
@@ -114,6 +126,9 @@ def unpack(data: bytes, keeps_paths: bool = False) -> Any:
                 return data[end - size : end]
             case str(path) if keeps_paths:
                 return Path(path)
+            case [int(size)]:
+                end += size
+                return str(memoryview(data)[end - size : end], "utf-8", "surrogatepass")
             case [_, shape, list(cells)]:
                 return as_objects(cells).reshape(shape)
             case [dtype, shape, raw]:

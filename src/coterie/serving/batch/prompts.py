@@ -94,6 +94,9 @@ def prompt_reader(
         _check_images(file, options, model.columns)
     if model.columns or not (model.is_language_model or files[0].path.is_file()):
         return None
+    with reading(files[0]):
+        if not (model.is_language_model or files[0].mentions(CUSTOM_ID.encode())):
+            return None
     for file in files if model.is_language_model else files[:1]:
         records = _first_records(file, options)
         if any(isinstance(r, dict) and r.keys() >= {CUSTOM_ID, "url", "body"} for _, r in records):

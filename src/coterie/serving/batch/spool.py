@@ -23,8 +23,8 @@ class Spool:
         self.input_names: list[str] = []
         self._file = file
         self._starts = [0]
-        self._offsets = [0]
-        self._block = lru_cache(maxsize=2)(self._read)
+        self._offsets = [0]  # Each block has its labels and then its inputs, to be read separately.
+        self._block = lru_cache(maxsize=4)(self._read)
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -41,33 +41,36 @@ class Spool:
             self.input_names = [name for name in rows if name not in LABELS]
         with writing("a temporary copy of the inputs"):
             self._file.seek(self._offsets[-1])
-            self._offsets.append(self._offsets[-1] + self._file.write(pack(rows, keeps_paths=True)))
+            for is_label in (True, False):
+                own = {name: each for name, each in rows.items() if (name in LABELS) == is_label}
+                num_bytes = self._file.write(pack(own, keeps_paths=True))
+                self._offsets.append(self._offsets[-1] + num_bytes)
             self._file.flush()
         self._starts.append(len(self) + count_rows(rows))
 
     def truncate(self, num_rows: int) -> None:
         """Return to an earlier length."""
         end = bisect_right(self._starts, num_rows)
-        del self._starts[end:], self._offsets[end:]
+        del self._starts[end:], self._offsets[2 * end - 1 :]
         self.errors = {row: text for row, text in self.errors.items() if row < num_rows}
         self._block.cache_clear()
 
     def inputs(self, start: int, stop: int) -> Arrays:
-        return self._select(start, stop, self.input_names)
+        return self._select(start, stop, self.input_names, 1)
 
     def labels(self, start: int, stop: int) -> Arrays:
-        return self._select(start, stop, [*LABELS])
+        return self._select(start, stop, [*LABELS], 0)
 
     def place(self, row: int) -> str:
         """Name a row's file and its place in that file."""
         return str(self.labels(row, row + 1)[PLACE][0])
 
-    def _select(self, start: int, stop: int, names: list[str]) -> Arrays:
+    def _select(self, start: int, stop: int, names: list[str], half: int) -> Arrays:
         parts = []
         for number in range(
             bisect_right(self._starts, start) - 1, bisect_right(self._starts, stop - 1)
         ):
-            block, first = self._block(number), self._starts[number]
+            block, first = self._block(2 * number + half), self._starts[number]
             rows = slice(max(0, start - first), stop - first)
             parts.append({name: block[name][rows] for name in names if name in block})
         return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
