@@ -133,6 +133,18 @@ def test_a_table_model_of_one_text_reads_lines(read, monkeypatch, whole_bytes):
     assert texts_of(read("a.txt", model=model)) == lines[:1]
 
 
+def test_a_misspelled_column_of_pairs_is_reported(read, capsys):
+    Path("a.csv").write_text("text,Text Pair\na,b\n")
+    Path("a.jsonl").write_text('{"text": "a", "textPair": "b"}')
+    assert texts_of(read("a.csv", "a.jsonl")) == ["a", "a"]
+    assert capsys.readouterr().err.count("rename it to text_pair") == 2
+
+
+def test_a_text_of_megabytes_is_read_whole(read):
+    Path("a.csv").write_text(f'id,text\n1,a\n2,"{(text := "é, " * 700_000)}"\n3,b\n', "utf-8")
+    assert texts_of(read("a.csv")) == ["a", text, "b"]
+
+
 def results_of(read, name, suffix, outputs=None, model=TEXTS):
     ids = IdColumn.find("id", [DataFile(Path(name), name)], suffix)
     spool = read(name, ids=ids)

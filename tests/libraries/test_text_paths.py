@@ -9,7 +9,7 @@ import safetensors.torch
 import torch
 
 import coterie
-from coterie.data.features.text_tokens import pretrained_tokenizer
+from coterie.data.features.text_tokens import hash_words, pretrained_tokenizer
 from coterie.errors import JobError
 from coterie.serving.http.app import ServingApp
 from coterie.serving.loading.open import open_model
@@ -89,6 +89,12 @@ def test_training_tokenizes_only_the_start_of_a_text(sizes):
     pairs, notes = tokenize_pairs([HUGE], [HUGE], tokenizer, config, None)
     assert (pairs, len(notes)) == ([(wanted, wanted)], 2)
     assert max(sizes) < 5000
+
+
+def test_the_first_words_of_a_long_text_are_hashed():
+    varied = " ".join(f"w{n}" for n in range(20_000))
+    assert hash_words(varied, 999, 5) == hash_words(varied[:20], 999, 5)
+    assert hash_words(f"{HUGE}a b c", 999, 5) == hash_words("w7 w8 w9 a b", 999, 5)
 
 
 def test_a_language_model_refuses_a_huge_prompt_and_reports_a_final_response(sizes, capsys):
@@ -181,7 +187,11 @@ def shifted_in_numpy(row):
 
 
 @pytest.mark.parametrize(
-    ("name", "use"), [("Precise", {}), ("single", {"transform": f"{__name__}:shifted_in_numpy", "content": "numbers"})]
+    ("name", "use"),
+    [
+        ("Precise", {}),
+        ("single", {"transform": f"{__name__}:shifted_in_numpy", "content": "numbers"}),
+    ],
 )
 def test_only_inputs_that_a_model_rejects_are_converted(name, use):
     safetensors.torch.save_file({"weight": torch.ones(1, 1)}, "net.safetensors")

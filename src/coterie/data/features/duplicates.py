@@ -15,6 +15,7 @@ from coterie.data.tables.cell_numbers import is_number
 from coterie.data.tables.column import Column
 
 Hashes = NDArray[np.uint64]
+MAX_HASHED_CHARS = 1_000_000  # Texts that agree this far count as duplicates.
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -34,7 +35,8 @@ def hash_cells(cells: Column, rows_S: NDArray[Any]) -> Hashes:
 
 
 def _hash_text(cell: str) -> int:
-    return hash(" ".join(["text", *cell.casefold().split()]))  # "" would have the hash of 0.
+    words = cell[:MAX_HASHED_CHARS].casefold().split()
+    return hash(" ".join(["text", *words]))  # "" would have the hash of 0.
 
 
 def combine(columns: Iterable[Hashes]) -> Hashes:

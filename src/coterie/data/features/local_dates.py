@@ -7,6 +7,8 @@ from __future__ import annotations
 import re
 import unicodedata
 
+from coterie.data.tables.cell_numbers import MAX_VALUE_CHARS
+
 # The year before the first one of each era
 _ERAS = {"令和": 2018, "平成": 1988, "昭和": 1925, "大正": 1911, "民國": 1911, "民国": 1911}
 _MONTHS = {
@@ -50,6 +52,8 @@ def western_form(cell: str) -> str:
     >>> [*map(western_form, ["2026年3月5日 下午3点半", "3月5日", "令和3年4月", "5 марта 2026 г."])]
     ['2026-03-05 15:30', '--03-05', '2021-04-01', '5 mar 2026']
     """
+    if len(cell) > MAX_VALUE_CHARS:
+        return cell
     text = cell.lower()
     if not text.isascii():
         text = unicodedata.normalize("NFKC", text)

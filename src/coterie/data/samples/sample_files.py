@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import io
+import re
 import sys
 import zipfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -229,13 +230,23 @@ class FileReader:
             "file. To choose them by name, add --use 'columns=[NAME, ...]'."
         ]
 
+    def _note_unread_pair(self, names: Iterable[str]) -> list[str]:
+        """Return a warning if single texts are read beside a column such as `Text Pair`."""
+        if self._content != "text" or self.columns or len(self.specs) > 1:
+            return []
+        return [
+            f"The column {name} is not read. If the model reads pairs, rename it to text_pair."
+            for name in names
+            if re.fullmatch(r"\s*text[-_ ]?pair\s*", name, re.IGNORECASE)
+        ]
+
     def _read_text_table(self, file: DataFile) -> Samples:
         wanted = self.text_columns
 
         def parse(text: str) -> CsvTable:
-            return parse_csv(text, wanted, texts=wanted, is_sheet=file.suffix == EXCEL).select(
-                wanted
-            )
+            table = parse_csv(text, wanted, texts=wanted, is_sheet=file.suffix == EXCEL)
+            notes = (*table.notes, *self._note_unread_pair(table.names))
+            return replace(table.select(wanted), notes=notes)
 
         table = file.parse("a table", parse)
         rows = zip(table.line_numbers, table.rows, strict=True)
@@ -249,14 +260,20 @@ class FileReader:
         self._refuse_for_images("JSON")
         is_lines = file.suffix == ".jsonl"
 
-        def inputs(text: str) -> tuple[list[Any], int | None]:
-            return parse_json(text, is_lines).inputs(self.specs, self.columns)
+        def inputs(text: str) -> tuple[tuple[list[Any], int | None], list[str]]:
+            found = parse_json(text, is_lines)
+            values = found.inputs(self.specs, self.columns)
+            first = found.content[0] if isinstance(found.content, list) else found.content
+            return values, self._note_unread_pair(first if isinstance(first, dict) else ())
 
-        return self._fit(*file.parse("JSON", inputs))
+        values, notes = file.parse("JSON", inputs)
+        warn(file, notes)
+        return self._fit(*values)
 
     def _read_parquet(self, file: DataFile) -> Samples:
         self._refuse_for_images("a table")
         records = _as_json(as_python(read_parquet(file, None)))
+        warn(file, self._note_unread_pair(records[0]))
         return self._fit(*JsonSamples(records).inputs(self.specs, self.columns))
 
     def _read_lines(self, file: DataFile) -> Samples:

@@ -6,7 +6,7 @@ import re
 import unicodedata
 from decimal import Decimal
 
-from coterie.data.tables.cell_numbers import is_number, readings
+from coterie.data.tables.cell_numbers import MAX_VALUE_CHARS, is_number, readings
 
 MAX_AMOUNT_CHARS = 48
 # The powers of ten that Chinese, Japanese and Korean write after a number, the longest first
@@ -45,6 +45,8 @@ def split_unit(cell: str) -> tuple[str, str | None]:
     >>> split_unit("($1,200)"), split_unit("3,5 %"), split_unit("89.5㎡"), split_unit("1億200万円")
     (('-1,200', '$'), ('3,5', '%'), ('89.5', 'm2'), ('10200', '万円'))
     """
+    if len(cell) > MAX_VALUE_CHARS:
+        return cell, None
     text = " ".join(unicodedata.normalize("NFKC", cell).split())
     if len(text) > MAX_AMOUNT_CHARS:
         return cell, None

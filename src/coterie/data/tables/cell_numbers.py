@@ -21,6 +21,7 @@ _SPACED = re.compile(r"[-+]?\d{1,3}([ '’]\d{3})+([.,]\d*)?")  # 1 234 567
 _SPELLINGS = str.maketrans("−\uff0d\uff0b\uff0e\u066b\u00a0\u202f\u2009", "--+..   ")
 # Unlike a comma, the full-width and the Arabic separator are never decimal marks.
 _LOCAL_GROUPS = re.compile(r"[-+]?\d{1,3}([\uff0c\u066c]\d{3})+(\.\d*)?")
+MAX_VALUE_CHARS = 100_000  # A longer cell is not searched for a number, an amount or a date.
 _TRUTH = {"true": 1.0, "false": 0.0}
 _MISSING = {"nan", "na", "n/a", "#n/a", "null", "none", "?", "-", "\\n", "inf", "-inf", "infinity"}
 
@@ -31,6 +32,8 @@ def readings(cell: str) -> tuple[float | None, float | None]:
     >>> readings("1.234,5"), readings("1.250"), readings("0.250"), readings("3 kg")
     ((None, 1234.5), (1.25, 1250.0), (0.25, None), (None, None))
     """
+    if len(cell) > MAX_VALUE_CHARS:
+        return None, None
     if cell.isdecimal():
         value = _finite(float(cell))
         return value, value
