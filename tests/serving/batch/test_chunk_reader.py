@@ -140,6 +140,13 @@ def test_bad_files_keep_their_place_and_their_errors(net, monkeypatch):
     assert predict(max_errors=3) == rows
 
 
+def test_a_broken_link_is_a_bad_row(net):
+    Path("photos/03.png").unlink()
+    Path("photos/03.png").symlink_to("missing.png")
+    found = np.load(predict("out.npy", max_errors=1)).ravel()
+    np.testing.assert_equal(found, [np.nan if n == 3 else n for n in range(NUM_PHOTOS)])
+
+
 def test_a_file_that_disappears_ends_the_job_only_at_its_turn(net):
     net.on_photo = lambda _: Path("photos/20.png").unlink(missing_ok=True)
     with pytest.raises(JobError, match=r"Cannot read .*20\.png"):
