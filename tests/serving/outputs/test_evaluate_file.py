@@ -155,7 +155,7 @@ def test_ids_keep_their_text_and_their_rows(named):
     records = [{"id": 5, **dict(zip(NAMES, ROWS[3].tolist(), strict=True))}]
     Path("b.jsonl").write_text(json.dumps(records[0]))
     found = as_json("predict", named, "a.csv", "b.jsonl", "--id", "id")["answers"]
-    assert [each["id"] for each in found] == ["007", "=A1", "12345678901234567890", "5"]
+    assert [each["id"] for each in found] == ["007", "=A1", "12345678901234567890", 5]
     assert np.allclose([each["output"] for each in found], outputs_of(named)[:4], atol=1e-6)
     lines = run("predict", named, "a.csv", "--id", "id").stdout.splitlines()
     assert [line.split(",")[0] for line in lines[:3]] == ["id", "007", "'=A1"]

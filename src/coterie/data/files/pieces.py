@@ -263,9 +263,8 @@ def _split_records(lines: Iterator[str], separator: str) -> Iterator[tuple[str, 
             again.extendleft(reversed(seen[1:]))
             del seen[1:]
             cells = next(csv.reader(seen, delimiter=separator))
-            cells = (
-                cells if "".join(cells).strip() else seen[:1]
-            )  # A lone quote is not a blank row.
+            if not "".join(cells).strip():  # A lone quote is not a blank row.
+                cells = seen[:1]
             reader = csv.reader(remembered(), delimiter=separator, strict=True)
         yield "".join(seen), cells
         seen.clear()
