@@ -48,7 +48,7 @@ from coterie.data.tables.csv_table import (
 from coterie.data.tables.records import (
     JSON_SUFFIXES,
     PARQUET,
-    as_python,
+    as_records,
     json_cells,
     read_parquet,
     read_records,
@@ -272,7 +272,7 @@ class FileReader:
 
     def _read_parquet(self, file: DataFile) -> Samples:
         self._refuse_for_images("a table")
-        records = _as_json(as_python(read_parquet(file, None)))
+        records = _as_json(as_records(read_parquet(file, None)))
         warn(file, self._note_unread_pair(records[0]))
         return self._fit(*JsonSamples(records).inputs(self.specs, self.columns))
 

@@ -181,13 +181,24 @@ def _read_parquet_part(file: DataFile, names: Sequence[str] | None) -> Any:
     return table.select(own_names)
 
 
-def as_python(values: Any) -> list[Any]:
-    """Convert an Arrow table or column to a list, or raise JobError for a damaged text."""
+def as_records(table: Any) -> list[dict[str, Any]]:
+    """Convert the rows of an Arrow table to dictionaries."""
+    names = table.column_names
+    rows = zip(*map(as_python, table.columns), strict=True)
+    return [dict(zip(names, row, strict=True)) for row in rows]
+
+
+def as_python(column: Any) -> list[Any]:
+    """Convert an Arrow column to a list, or raise JobError for a damaged text."""
     try:
-        return list(values.to_pylist())
+        return list(column.to_pylist())
     except UnicodeDecodeError as error:
         near = error.object[max(0, error.start - 20) : error.end].decode(errors="replace")
         raise JobError(f"A text is not valid UTF-8 at the end of {near!r}. Correct it.") from None
+    except ValueError:
+        if getattr(column.type, "unit", "") != "ns":
+            raise
+        return list(column.cast("string").to_pylist())  # Only pandas has a type for nanoseconds.
 
 
 def parquet_cells(table: Any, names: Sequence[str]) -> CsvTable:

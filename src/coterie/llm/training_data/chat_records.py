@@ -12,7 +12,7 @@ from typing import Any
 from coterie.data.files.data_file import DataFile
 from coterie.data.samples.json_samples import parse_json
 from coterie.data.tables.csv_table import MAX_TITLE_ROWS, CsvText, parse_csv
-from coterie.data.tables.records import as_python, read_parquet
+from coterie.data.tables.records import as_records, read_parquet
 from coterie.errors import JobError
 from coterie.llm.training_data.chat_forms import (
     CONTEXTS,
@@ -156,7 +156,7 @@ def _text_records(text: str, forms: Forms) -> tuple[Records, list[str]]:
 
 
 def _parquet_records(file: DataFile) -> Records:
-    rows = as_python(read_parquet(file, None))
+    rows = as_records(read_parquet(file, None))
     return _numbered("row", [{k: without_nulls(v) for k, v in row.items()} for row in rows])
 
 
