@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import io
-import json
+import re
 import sys
 import zipfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -34,15 +36,19 @@ from coterie.data.samples.audio import AUDIO
 from coterie.data.samples.images import IMAGES, list_images
 from coterie.data.samples.json_samples import JsonSamples, as_id, parse_json
 from coterie.data.tables.csv_table import (
+    MAX_TITLE_ROWS,
+    SEPARATORS,
     SKIPPED_AS_EMPTY,
     TEXT_COLUMN,
     CsvTable,
+    find_named_row,
     note_lines,
     parse_csv,
 )
 from coterie.data.tables.records import (
     JSON_SUFFIXES,
     PARQUET,
+    as_records,
     json_cells,
     read_parquet,
     read_records,
@@ -105,9 +111,7 @@ class FileReader:
         is_csv = file.suffix not in (PARQUET, *JSON_SUFFIXES)
         with reading(file):
             if file.suffix in JSON_SUFFIXES:
-                found = file.parse("JSON", lambda text: parse_json(text, file.suffix == ".jsonl"))
-                rows = [[as_id(cell)] for (cell,) in found.rows([column])]
-                return json_cells(JsonSamples(rows, found.lines), [column]).column(column)
+                return ["" if each is None else str(each) for each in json_column(file, column)]
             if not is_csv or self._reads_records:
                 names = dict.fromkeys([*self.columns, column] if is_csv else [column])
                 return read_records(file, [*names], known_values(self.encoding)).column(column)
@@ -125,12 +129,30 @@ class FileReader:
     def _reads_records(self) -> bool:
         return bool(self.encoding) or self._content == "record"
 
+    def reads_lines(self, file: DataFile) -> bool:
+        """Check whether each line of a file is a text for a table's model with only that column."""
+        if file.suffix != ".txt" or [column.kind for column in self.encoding] != ["text"]:
+            return False
+        if isinstance(file, Piece):  # A table in a .txt file is never divided.
+            return True
+        with closing(file.lines()) as lines:
+            top = [*islice(filter(str.strip, lines), MAX_TITLE_ROWS)]
+        # Spreadsheets save tables as .txt files with tabs, and may put a title above the header.
+        rows = [line.split("\t") for line in top if "\t" in line]
+        rows = [*(line.split(each) for line in top[:1] for each in SEPARATORS), *rows]
+        names = [tuple(cell.strip().strip('"') for cell in row) for row in rows]
+        return find_named_row(names, self.columns) is None
+
     def _read_records(self, file: DataFile) -> Samples:
         if file.suffix not in RECORD_FILES:
             raise JobError(
                 "The model reads records by column name. Save them as CSV, Excel, Parquet or JSON."
             )
-        table = read_records(file, self.columns, known_values(self.encoding), by_position=True)
+        if self.reads_lines(file):
+            lines = _filled_lines(file)
+            table = CsvTable((*self.columns,), [(text,) for text in lines.values()], [*lines])
+        else:
+            table = read_records(file, self.columns, known_values(self.encoding), by_position=True)
         table = without_marks(table, {column.name: column.missing for column in self.encoding})
         samples, notes = self._from_records(table)
         warn(file, [*table.notes, *notes, *unfamiliar_values(table, samples, self.encoding)])
@@ -208,13 +230,23 @@ class FileReader:
             "file. To choose them by name, add --use 'columns=[NAME, ...]'."
         ]
 
+    def _note_unread_pair(self, names: Iterable[str]) -> list[str]:
+        """Return a warning if single texts are read beside a column such as `Text Pair`."""
+        if self._content != "text" or self.columns or len(self.specs) > 1:
+            return []
+        return [
+            f"The column {name} is not read. If the model reads pairs, rename it to text_pair."
+            for name in names
+            if re.fullmatch(r"\s*text[-_ ]?pair\s*", name, re.IGNORECASE)
+        ]
+
     def _read_text_table(self, file: DataFile) -> Samples:
         wanted = self.text_columns
 
         def parse(text: str) -> CsvTable:
-            return parse_csv(text, wanted, texts=wanted, is_sheet=file.suffix == EXCEL).select(
-                wanted
-            )
+            table = parse_csv(text, wanted, texts=wanted, is_sheet=file.suffix == EXCEL)
+            notes = (*table.notes, *self._note_unread_pair(table.names))
+            return replace(table.select(wanted), notes=notes)
 
         table = file.parse("a table", parse)
         rows = zip(table.line_numbers, table.rows, strict=True)
@@ -228,25 +260,26 @@ class FileReader:
         self._refuse_for_images("JSON")
         is_lines = file.suffix == ".jsonl"
 
-        def inputs(text: str) -> tuple[list[Any], int | None]:
-            return parse_json(text, is_lines).inputs(self.specs, self.columns)
+        def inputs(text: str) -> tuple[tuple[list[Any], int | None], list[str]]:
+            found = parse_json(text, is_lines)
+            values = found.inputs(self.specs, self.columns)
+            first = found.content[0] if isinstance(found.content, list) else found.content
+            return values, self._note_unread_pair(first if isinstance(first, dict) else ())
 
-        return self._fit(*file.parse("JSON", inputs))
+        values, notes = file.parse("JSON", inputs)
+        warn(file, notes)
+        return self._fit(*values)
 
     def _read_parquet(self, file: DataFile) -> Samples:
         self._refuse_for_images("a table")
-        # Values that JSON lacks, such as dates and decimals, become text.
-        records = json.loads(json.dumps(read_parquet(file, None).to_pylist(), default=str))
+        records = _as_json(as_records(read_parquet(file, None)))
+        warn(file, self._note_unread_pair(records[0]))
         return self._fit(*JsonSamples(records).inputs(self.specs, self.columns))
 
     def _read_lines(self, file: DataFile) -> Samples:
         if self._content != "text":
             return self._read_table(file)  # spreadsheets save tab-separated tables as .txt
-        text = file.parse("texts", lambda text: text)
-        lines = [line.rstrip("\n") for line in io.StringIO(text, newline=None)]
-        filled = {number: line for number, line in enumerate(lines, start=1) if line.strip()}
-        skipped = [n for n in range(1, max(filled, default=0)) if n not in filled]
-        warn(file, note_lines(SKIPPED_AS_EMPTY, skipped))
+        filled = _filled_lines(file)
         return self._fit([[*filled.values()]], len(filled))
 
     def _read_image(self, file: DataFile) -> Samples:
@@ -266,6 +299,34 @@ class FileReader:
             raise JobError(
                 f"The model reads images, not {found}. Give image files, or pixels in a .npy file."
             )
+
+
+def json_column(file: DataFile, column: str) -> list[Any]:
+    """Return a field of each JSON record, or raise JobError unless it holds single values."""
+    found = file.parse("JSON", lambda text: parse_json(text, file.suffix == ".jsonl"))
+    rows = [[as_id(cell)] for (cell,) in found.rows([column])]
+    json_cells(JsonSamples(rows, found.lines), [column])
+    return [cell for (cell,) in rows]
+
+
+def _as_json(value: Any) -> Any:
+    """Turn values that JSON lacks, such as dates and decimals, into texts."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, dict):
+        return {name: _as_json(each) for name, each in value.items()}
+    return [*map(_as_json, value)] if isinstance(value, list | tuple) else str(value)
+
+
+def _filled_lines(file: DataFile) -> dict[int, str]:
+    """Return the lines that are not blank by their numbers, and warn about the others."""
+    lines = file.parse("texts", str).replace("\r\n", "\n").replace("\r", "\n").split("\n")
+    filled = {number: line for number, line in enumerate(lines, start=1) if line.strip()}
+    if not filled:
+        raise JobError("The file has no samples. Check its content.")
+    skipped = [n for n in range(1, max(filled)) if n not in filled]
+    warn(file, note_lines(SKIPPED_AS_EMPTY, skipped))
+    return filled
 
 
 def warn(path: Data, notes: Iterable[str]) -> None:
