@@ -37,6 +37,7 @@ class JobOptions(TypedDict, total=False):
     name: str
     after: str | int | QueuedJob | QueuedSweep | Sequence[str | int | QueuedJob | QueuedSweep]
     resumable: bool
+    time_limit: str
     best: str
     score_file: str | Path
 
@@ -186,9 +187,9 @@ def submit(
         max_devices: The most devices that the job gets.
         sweep: The values of each setting to vary, such as `{"batch": [16, 32]}`. A string is read
             as by `--sweep`, so `{"lr": "1e-5..1e-2"}` is a range.
-        **more: `inputs`, `env`, `secrets`, `name`, `after`, `resumable`, `best` and `score_file`,
-            which are the options of `coterie submit`. `env` maps names to values. `after` takes
-            one or several jobs, sweeps, names or IDs.
+        **more: `inputs`, `env`, `secrets`, `name`, `after`, `resumable`, `time_limit`, `best` and
+            `score_file`, which are the options of `coterie submit`. `env` maps names to values.
+            `after` takes one or several jobs, sweeps, names or IDs.
 
     Keyword Args:
         trials: The number of trials of a search. Without it, a sweep tries all combinations.

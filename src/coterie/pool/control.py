@@ -11,6 +11,7 @@ from coterie.errors import CoterieError, JobError
 from coterie.pool import job_process
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.run_claim import claim_again, is_superseded
+from coterie.pool.time_limit import forget_used_time
 from coterie.pool.versions import pool_problem
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, find_run, is_run
 from coterie.runs.folder.run_lock import check_unused
@@ -89,6 +90,7 @@ def _retry(queue: Queue, entry: Entry) -> None:
     if entry.submission.workspace:
         reopen(entry)
     claim_again(entry.submission)
+    forget_used_time(queue.job_folder(entry.id))
     cleared = dict.fromkeys(("is_cancelled", "is_stopping", "is_held", "is_reported"), False)
     queue.update(
         entry.id,

@@ -16,6 +16,7 @@ from coterie.config.hidden_secrets import hide_values, hide_values_in
 from coterie.errors import EXIT_FAILED, JobError
 from coterie.machine.host.lent_agents import follow_umask
 from coterie.machine.processes.child_process import EXIT_INTERRUPTED
+from coterie.machine.processes.signals import call_on_interrupt
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.queued_command import QueuedCommand
 from coterie.pool.sweeps.results import is_best_so_far
@@ -39,6 +40,10 @@ from coterie.workspaces.visit import REPEAT_S, job_variables, repeat_until
 
 CANCEL_S = 20.0  # in which a cancelled script must have begun to save
 LACKS_SOMETHING = re.compile(r"NotFoundError|ImportError|No module named|No such file|code 12[67]")
+BACKGROUND_STOPPED = (
+    "Its script has ended, but the processes that it had left running were stopped. If they had "
+    "work to finish, submit it again."
+)
 Result = tuple[int, str]
 
 
@@ -78,11 +83,16 @@ def run_hosted(
         try:
             exit_code, text = command.wait(host) if command.words else run()
         finally:
-            problem = host.finish(has_succeeded=not exit_code)
+            with call_on_interrupt(host.dismiss):  # A script's background processes may remain.
+                problem = host.finish(has_succeeded=not exit_code)
             _record_machines(host)
             for log in (*home.run.glob("*.log"), *queue.job_folder(entry.id).glob("*.log")):
                 hide_values_in(log)
     exit_code, text = _checked(host, exit_code, hide_values(text), problem)
+    if not exit_code and any(each.status.exit_code for each in host.last_writers()):
+        home.state.result = (EXIT_FAILED, BACKGROUND_STOPPED)
+        home.save()
+        return (EXIT_INTERRUPTED, "") if queue.get(entry.id).is_cancelled else home.state.result
     if plan.roots and exit_code != EXIT_INTERRUPTED:
         home.state.result = (exit_code, text)
         home.save()
@@ -208,6 +218,8 @@ def reopen(entry: Entry) -> None:
         raise JobError(
             "Its variables were not kept. Submit it again, with --resume if it has saved."
         )
+    if home.state.result == (EXIT_FAILED, BACKGROUND_STOPPED):
+        raise JobError(BACKGROUND_STOPPED)
     has_succeeded = home.state.result and not home.state.result[0]  # Only its delivery has failed.
     if not home.state.initial:
         shutil.rmtree(home.path, ignore_errors=True)  # It holds only links to the project.

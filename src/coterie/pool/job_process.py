@@ -38,10 +38,12 @@ from coterie.machine.processes.fork_client import (
 from coterie.machine.processes.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State, StopCause
 from coterie.pool.run_claim import release_claim, renew_claim
+from coterie.pool.time_limit import limiting_time
 from coterie.pool.versions import await_own_pool
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.folder.written_files import RECORDS_FOLDER, SET_ASIDE
+from coterie.runs.log.event_text import format_duration
 from coterie.transport.control.admission import RUN_KEY_FILE
 from coterie.transport.control.key_files import TOKEN_FILE, write_key_files
 from coterie.transport.pairing.assignments import WorkspaceAccess
@@ -215,7 +217,9 @@ def run(
 
                 at = format_host_port(split_host_port(listen)[0], access.port)
                 work = partial(run_hosted, queue, entry, at, folder / WORKSPACE_KEYS, work)
-            exit_code, text = work()
+            end = partial(_end_overdue, queue, entry)
+            with limiting_time(folder, entry.submission.time_limit_s, end):
+                exit_code, text = work()
         except TrainingError as crash:  # The coordinator has died, which is not the job's fault.
             _requeue(queue, entry, str(crash))
         except CoterieError as refusal:
@@ -227,6 +231,16 @@ def run(
                 _fail(queue, entry, text)
             else:
                 _end(queue, entry, "done", f"{text} {_describe_set_aside(entry)}".strip())
+
+
+def _end_overdue(queue: Queue, entry: Entry) -> None:
+    reason = f"It has reached its time limit of {format_duration(entry.submission.time_limit_s)}"
+    if awaited := [
+        d["awaited"] for d in queue.devices() if d["job"] == entry.id and d.get("awaited")
+    ]:
+        reason += f" while it waited for {awaited[0]}"
+    remedy = "`coterie resume` gives it that time again."
+    give_up(queue, entry, f"{reason}. {remedy}")
 
 
 def _work(
@@ -287,6 +301,9 @@ def _requeue(queue: Queue, entry: Entry, crash: str = "") -> None:
 
 def _fail(queue: Queue, entry: Entry, reason: str) -> None:
     if Path(entry.submission.folder).is_dir():
+        current = queue.get(entry.id)
+        if current.stop_cause is StopCause.FAILED:  # Its own error may be a consequence.
+            reason = f"{current.reason} {reason}"
         _end(queue, entry, "failed", reason)
     else:
         _requeue(queue, entry, reason)

@@ -156,6 +156,7 @@ class PoolLoop:
             port=entry.port,
             key=self._jobs.key_of(entry),
             is_language_model=submission.is_language_model,
+            is_script=submission.is_script,
             workspace=access,
             num_devices=submission.min_devices if submission.is_command else 1,
             **paths,
@@ -337,9 +338,13 @@ class PoolLoop:
         return {name: each.error for name, each in exits if self._now_s < each.avoided_until_s}
 
     def _device(self, report: Report) -> Device:
-        if not report.is_decided and (current := self._working_for(report)):
+        current = self._working_for(report)
+        if current and not report.is_decided:
             report.target = current.job
         state = report.state
+        held = state.held
+        if current and current.is_ending and state.awaited:
+            held = held or f"{self._entries[current.job].name} still has processes there"
         return Device(
             name=state.name,
             memory_bytes=state.memory_bytes,
@@ -347,7 +352,7 @@ class PoolLoop:
             kind=state.kind,
             is_own=report.is_own,
             machine=report.pairing_id,
-            held=state.held,
+            held=held,
             job=report.target if report.target in self._entries else None,
             assigned_s=self._now_s - report.target_since_s,
         )

@@ -22,6 +22,7 @@ UNHEARD = dict[str, Any](kind="", label="", memory_bytes=0, held="", is_present=
 MIN_FREE_BYTES = 16 << 20  # A disk with less space counts as full.
 STATE_ORDER = ("running", "queued", "stopped", "failed", "cancelled", "done", "stopped early")
 STOPPED = "To continue, run: coterie resume {}"
+AWAITED = "Its main process has ended, and it waits for {}. End any that it does not need."
 NO_POOL = "No pool is running, so no job starts or moves. Start one with: coterie pool"
 
 
@@ -75,6 +76,8 @@ def full_disks(queue: Queue, entries: Sequence[Entry]) -> list[str]:
 def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
     """Return a job as JSON values."""
     is_running = entry.state == "running"
+    used = [each for each in devices if is_running and each["job"] == entry.id]
+    reason = describe_awaited(used) or entry.reason
     return {
         "id": entry.id,
         "name": entry.name,
@@ -83,15 +86,23 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
         "command": entry.submission.words,
         "folder": str(entry.submission.run_path),
         "sweep": entry.submission.sweep or None,
-        "devices": [each["name"] for each in devices if is_running and each["job"] == entry.id],
+        "devices": [each["name"] for each in used],
         "fraction": 1.0 if entry.state == "done" else entry.fraction,
         "eta_s": entry.eta_s if is_running else None,
-        "reason": STOPPED.format(entry.name) if entry.shown_state == "stopped" else entry.reason,
+        "reason": STOPPED.format(entry.name) if entry.shown_state == "stopped" else reason,
+        "is_in_background": any(each.get("awaited") for each in used),
         "url": entry.url if is_running and entry.url else None,
         "after": entry.submission.dependencies,
+        "time_limit_s": entry.submission.time_limit_s,
         "submitted_s": entry.submitted_s,
         "ended_s": entry.ended_s,
     }
+
+
+def describe_awaited(devices: Sequence[Row]) -> str:
+    """Name the processes that keep a job on these devices from ending, or return ""."""
+    places = [f"{each['awaited']} on {each['name']}" for each in devices if each.get("awaited")]
+    return AWAITED.format(", and for ".join(places)) if places else ""
 
 
 def fold_sweeps(jobs: Sequence[Row]) -> list[Row]:
@@ -111,6 +122,8 @@ def _sweep_row(trials: Sequence[Row]) -> Row:
         reason += f" {STOPPED.format(first['sweep'])}"
     elif first["state"] in ("queued", "failed") and first["reason"]:
         reason += f" {first['name']}: {first['reason']}"
+    for each in (each for each in trials if each["is_in_background"]):
+        reason += f" {each['name']}: {each['reason']}"
     return {
         **first,
         "id": f"{trials[0]['id']}-{trials[-1]['id']}",

@@ -110,6 +110,7 @@ class Submission(BaseModel):
     after_jobs: list[int] = Field(default_factory=list)  # that `--after` names
     # The files that this job and its dependencies write without a workspace.
     batch_outputs: list[str] = Field(default_factory=list)
+    time_limit_s: float | None = None  # for all its starts together
 
     @property
     def dependencies(self) -> list[int]:

@@ -13,7 +13,10 @@ POLL_S = 0.25
 
 
 def wait_for(
-    queue: Queue, select: Callable[[], list[Entry]], timeout_s: float | None = None
+    queue: Queue,
+    select: Callable[[], list[Entry]],
+    timeout_s: float | None = None,
+    on_wait: Callable[[list[Entry]], object] = lambda entries: None,
 ) -> list[Entry]:
     """Return the selected jobs once none can go on, or as they are when the time is over."""
     deadline_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
@@ -29,6 +32,7 @@ def wait_for(
         for entry in entries:
             if (entry.is_cancelled or entry.is_held) and entry.state == "running":
                 job_process.settle(queue, entry)  # There may be no pool to do it.
+        on_wait(entries)
         time.sleep(POLL_S)
 
 

@@ -82,7 +82,7 @@ def _describe_stop(title: str, was_killed: bool) -> str:
     )
 
 
-def parse_duration_s(text: str) -> float:
+def parse_duration_s(text: str, option: str = "--for") -> float:
     """Return a duration in seconds, or raise JobError if it is invalid.
 
     >>> parse_duration_s("2h"), parse_duration_s("1h30m"), parse_duration_s("0.5 min")
@@ -91,4 +91,4 @@ def parse_duration_s(text: str) -> float:
     parts = re.findall(_PART, text) if re.fullmatch(f"(?:{_PART})+", text) else []
     if duration_s := sum(float(number) * UNIT_S[unit[0]] for number, unit in parts):
         return duration_s
-    raise JobError(f"{text!r:.40} is not a valid time for --for. Write it like 45m, 2h or 1d.")
+    raise JobError(f"{text!r:.40} is not a valid time for {option}. Write it like 45m, 2h or 1d.")

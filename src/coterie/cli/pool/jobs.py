@@ -77,9 +77,10 @@ def wait(names: AnyJobs = None, as_json: AsJson = False) -> None:
         coterie wait support
     """
     with command_output(as_json) as write_output:
-        from coterie.pool.overview import NO_POOL
+        from coterie.pool.overview import NO_POOL, describe_awaited
         from coterie.pool.queue import STOPPED_EARLY, Queue
         from coterie.pool.waiting import mark_reported, wait_for
+        from coterie.runs.log.event_text import printable
 
         jobs = Queue()
         named = [each.id for each in find_jobs(jobs, names or ())]
@@ -91,9 +92,18 @@ def wait(names: AnyJobs = None, as_json: AsJson = False) -> None:
             found = [each for each in jobs.entries() if (each.id, each.ended_s) not in earlier]
             return [e for e in found if e.state == "failed" or not e.submission.is_server]
 
+        explained: set[int] = set()
+
+        def explain(entries: Sequence[Entry]) -> None:
+            devices = jobs.devices()
+            for each in (each for each in entries if each.id not in explained):
+                if text := describe_awaited([d for d in devices if d["job"] == each.id]):
+                    explained.add(each.id)
+                    write_output(None, [printable(f"{each.name}: {text}")])
+
         if any(each.state == "queued" for each in select()) and not jobs.has_pool():
             write_output(None, [NO_POOL])
-        entries = wait_for(jobs, select)
+        entries = wait_for(jobs, select, on_wait=explain)
         _show(entries, write_output)
         mark_reported(jobs, entries)
         is_ok = all(each.state in ("done", STOPPED_EARLY) for each in entries)

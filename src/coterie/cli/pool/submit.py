@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from coterie.cli.help_screen import Command
+from coterie.cli.machines.pause import parse_duration_s
 from coterie.cli.models.batch_options import PredictOptions
 from coterie.cli.models.evaluate import EvaluateOptions, evaluate, needs_one_machine
 from coterie.cli.models.predict import export, predict
@@ -164,6 +165,14 @@ class SubmitOptions:
             "the pool may interrupt it.",
         ),
     ] = False
+    time_limit: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="End the job as failed once it has run for this time, such as `45m` or `2h`. It "
+            "saves first if it can. Each trial of a sweep has this time.",
+        ),
+    ] = None
 
     def overrides(self) -> list[str]:
         """Return the keys of the job that these options set."""
@@ -245,6 +254,9 @@ def submit(
 
         queue = Queue()
         priority = priority_of(options.priority)
+        shared: dict[str, object] = {"on": options.on or []}
+        if options.time_limit is not None:
+            shared["time_limit_s"] = parse_duration_s(options.time_limit, "--time-limit")
         after = _dependencies(queue, options.after or ())
         offered: list[str] = []
         request = _request(words, given["runs"], options, queue, offered)
@@ -258,7 +270,7 @@ def submit(
             job, resumed, _ = _training_job(given, request, write_output)
             _check_not_queued(queue, resumed)
             submissions = [submit_training(job, request, resumed)]
-        submissions = [each.model_copy(update={"on": options.on or []}) for each in submissions]
+        submissions = [each.model_copy(update=shared) for each in submissions]
         submissions = [_ordered_after(each, after) for each in submissions]
         entries = queue.add(submissions, priority)
         if options.remember:

@@ -1,4 +1,4 @@
-"""Runs a queued command unchanged, and hides the job's secrets in its output."""
+"""Runs a queued command unchanged, waits for all its processes, and hides its secrets."""
 
 from __future__ import annotations
 
@@ -16,27 +16,23 @@ import psutil
 
 from coterie.config.hidden_secrets import HIDDEN, secret_values
 from coterie.errors import EXIT_TERMINATED
+from coterie.launch.lending.background import AWAITED_VARIABLE, Background
 from coterie.machine.compute.gpu_health import exit_if_gpu_is_broken
 from coterie.machine.console.output_relay import write_all
-from coterie.machine.host.lent_agents import follow_lender
+from coterie.machine.host.lent_agents import Family, current_loan, follow_lender
 from coterie.machine.processes.child_process import shell_exit_code, start_process
-from coterie.machine.processes.signals import receive_signals, send_signal
+from coterie.machine.processes.signals import receive_signals
 
 EXIT_NOT_FOUND = 127
 
 
 def main(exit_file: str, words: Sequence[str]) -> int:
     """Write the exit code to `exit_file` unless the command was interrupted. An agent has none."""
-    is_interrupted = threading.Event()
-
-    def interrupt(*_: object) -> None:
-        if not is_interrupted.is_set():
-            is_interrupted.set()
-            for child in psutil.Process().children(recursive=bool(exit_file)):
-                send_signal(child.pid, signal.SIGTERM)  # A shell would not pass it on.
-
     receive_signals()
     follow_lender()
+    awaited_file = os.environ.pop(AWAITED_VARIABLE, "")
+    family = Family(os.getpid(), current_loan())
+    background = Background(family, family.members(), awaited_file)
     program = shutil.which(words[0]) or words[0]
     try:
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -45,14 +41,18 @@ def main(exit_file: str, words: Sequence[str]) -> int:
         print(f"Cannot start {words[0]}: {error.strerror}.")
         exit_code = EXIT_NOT_FOUND
     else:
-        signal.signal(signal.SIGTERM, interrupt)
+        # An agent stops its own children, once it has saved.
+        select = None if exit_file else psutil.Process().children
+        signal.signal(signal.SIGTERM, lambda *_: background.interrupt(select))
         assert process.stdout is not None
-        # This also waits for the processes that a shell script has left in the background.
         reader = threading.Thread(target=_copy, args=(process.stdout.fileno(),), daemon=True)
         reader.start()
         exit_code = shell_exit_code(process.wait())
+        if exit_file or (awaited_file and not (exit_code or background.is_interrupted.is_set())):
+            select = None
+            background.wait()
         reader.join(None if exit_file else 1.0)
-    if is_interrupted.is_set():
+    if background.is_interrupted.is_set():
         return EXIT_TERMINATED
     if not exit_file:
         return exit_code

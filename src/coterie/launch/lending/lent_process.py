@@ -15,12 +15,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
-
 from coterie.engines.processes.activity import cpu_seconds
+from coterie.launch.lending import background
 from coterie.launch.start.early_imports import Workload, can_fork
 from coterie.machine.compute.devices import may_use_gpu
-from coterie.machine.host.lent_agents import LOAN_VARIABLE, Family, Loan, forget
+from coterie.machine.host.lent_agents import CLEAN_UP_S, LOAN_VARIABLE, Family, Loan, forget
 from coterie.machine.processes.child_process import last_log_line, start_process
 from coterie.machine.processes.fork_client import (
     ForkServer,
@@ -62,6 +61,8 @@ class Interpreter(NamedTuple):
 
     python: str
     variables: Mapping[str, str]
+    # With this file, the processes that it leaves running are awaited instead of ended.
+    awaited_file: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -106,7 +107,10 @@ class LentProcess:
         variables = {**variables, LOAN_VARIABLE: self._loan.mark}
         if log is not None:
             log.write_bytes(b"")
-        python, base = interpreter or (sys.executable, agent_environment())
+        interpreter = interpreter or Interpreter(sys.executable, agent_environment())
+        python, base, self._awaited_file = interpreter
+        self._keeper: subprocess.Popen[bytes] | None = None  # of the processes that it has left
+        self._exited_s = math.inf
         server = server if is_own_python(python) else None
         self._process = (
             _Command(arguments, {**base, **variables}, log, python).start(server)
@@ -117,10 +121,7 @@ class LentProcess:
 
     def pids(self) -> list[int]:
         """Return the IDs of the process and its descendants. Any thread may call this."""
-        with suppress(psutil.Error):
-            children = psutil.Process(self.pid).children(recursive=True) if self.pid else []
-            return [self.pid, *(each.pid for each in children)]
-        return [self.pid]
+        return [*{self.pid, *(each.pid for each in Family(self.pid, self._loan).members())}]
 
     def stop(self, deadline_s: float = MAX_LEAVE_S) -> None:
         """Ask the process to leave, and have `poll` kill it after a time or once it is silent."""
@@ -131,8 +132,8 @@ class LentProcess:
         self._has_computed()
         if not self._process.pid:
             self._process.kill()  # This withdraws the request from the fork server.
-        elif self._process.poll() is None:
-            send_signal(self._process.pid, signal.SIGTERM)
+        elif (process := self._keeper or self._process).poll() is None:
+            send_signal(process.pid, signal.SIGTERM)
 
     def kill(self) -> None:
         self._find_family().kill()
@@ -141,11 +142,11 @@ class LentProcess:
     def poll(self) -> int | None:
         """Return the exit code once the process and all its descendants have ended."""
         self.pid = self._process.pid
-        if (exit_code := self._process.poll()) is not None:
-            if not self._find_family().clean_up():
+        if (self._keeper or self._process).poll() is not None:
+            if self._awaits_background() or not self._find_family().clean_up():
                 return None
             forget(self._loan)
-            return exit_code
+            return self._process.poll()
         now_s = time.monotonic()
         if now_s >= self._kill_at_s or (now_s >= self._check_at_s and not self._has_computed()):
             self.kill()
@@ -161,6 +162,25 @@ class LentProcess:
                 if line.startswith(ERROR_PREFIX):
                     return line.removeprefix(ERROR_PREFIX)
         return last_log_line(self._log)
+
+    def _awaits_background(self) -> bool:
+        """Return whether the processes that remain after a successful exit may go on."""
+        path = self._awaited_file
+        if path is None or self._keeper or self._process.poll():
+            return False
+        if not (members := self._find_family().members()):
+            return False
+        self._exited_s = min(self._exited_s, time.monotonic())
+        if time.monotonic() < self._exited_s + CLEAN_UP_S:  # Most helpers end with their program.
+            return True
+        background.record_awaited(path, members)
+        if not self.is_leaving:
+            arguments = [background.__name__, str(self.pid), str(path)]
+            nothing = dict.fromkeys(("stdout", "stderr"), subprocess.DEVNULL)
+            variables = {**os.environ, LOAN_VARIABLE: self._loan.mark}
+            with suppress(OSError):
+                self._keeper = _spawn(sys.executable, arguments, variables, **nothing)
+        return self._keeper is not None
 
     def _find_family(self) -> Family:
         if self._family is None or self._family.pid != self._process.pid:

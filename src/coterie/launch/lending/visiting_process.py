@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from coterie.config.hidden_secrets import SECRETS_VARIABLE
-from coterie.errors import EXIT_FAILED, JobError, quoted
+from coterie.errors import EXIT_FAILED, EXIT_TERMINATED, JobError, quoted
+from coterie.launch.lending.background import AWAITED_VARIABLE
 from coterie.launch.lending.lent_process import MAX_LEAVE_S, Interpreter, LentProcess
 from coterie.machine.processes.fork_client import agent_environment
 from coterie.workspaces.inside import EXIT_CANNOT_RUN
@@ -25,6 +28,7 @@ class VisitingProcess:
         arguments: Sequence[str],
         max_threads: int,
         start: Callable[..., LentProcess],
+        is_script: bool = False,
     ) -> None:
         self.began_s = time.monotonic()
         self.is_leaving = False
@@ -35,17 +39,25 @@ class VisitingProcess:
         self._process: LentProcess | None = None
         self._exit_code: int | None = None
         self._error = ""
+        self._is_script = is_script
+        self._awaited_file = visit.own_folder / f"awaited-{secrets.token_hex(4)}"
         visit.users.add(self)
 
     def pids(self) -> list[int]:
         return self._process.pids() if self._process else []
 
+    def awaited(self) -> str:
+        """Describe the processes that outlive the job's command or script, or return ""."""
+        with suppress(OSError):
+            return self._awaited_file.read_text("utf-8")
+        return ""
+
     def stop(self, deadline_s: float = MAX_LEAVE_S) -> None:
         self.is_leaving = True
         self._visit.is_leaving |= all(each.is_leaving for each in self._visit.users)
         if self._process and self._exit_code is None:
-            is_command = self._visit.setup and self._visit.setup.words
-            self._process.stop(min(deadline_s, DISMISSED_S) if is_command else deadline_s)
+            is_agent = not (self._is_command or self._awaited_file.exists())
+            self._process.stop(deadline_s if is_agent else min(deadline_s, DISMISSED_S))
 
     def kill(self) -> None:
         if self._process:
@@ -59,6 +71,9 @@ class VisitingProcess:
         if self._exit_code is None:
             self._exit_code = self._process.poll() if self._process else self._begin()
             if self._exit_code is not None:
+                if self._awaited_file.exists() and not self._is_command:
+                    with suppress(OSError):  # The script's run has ended, but not its work.
+                        (visit.own_folder / EXIT_FILE).write_text(str(EXIT_TERMINATED), "ascii")
                 visit.users.remove(self)
                 if not visit.users:
                     visit.end(has_succeeded=not self._exit_code)
@@ -66,6 +81,10 @@ class VisitingProcess:
 
     def last_words(self) -> str:
         return self._process.last_words() if self._process else self._error
+
+    @property
+    def _is_command(self) -> bool:
+        return bool(self._visit.setup and self._visit.setup.words)
 
     def _begin(self) -> int | None:
         error = self._visit.error
@@ -83,10 +102,12 @@ class VisitingProcess:
 
     def _launch(self, setup: Setup) -> LentProcess:
         options: dict[str, object] = {"folder": setup.folder} if setup.folder else {}
+        awaited = {AWAITED_VARIABLE: str(self._awaited_file)} if self._is_script else {}
         if setup.words:
             folder = self._visit.own_folder
             arguments = [COMMAND_MODULE, str(folder / EXIT_FILE), *setup.words]
-            interpreter = Interpreter(setup.python, {"PYTHONUNBUFFERED": "1", **setup.variables})
+            variables = {"PYTHONUNBUFFERED": "1", **setup.variables, **awaited}
+            interpreter = Interpreter(setup.python, variables)
             options |= {"log": folder / OUTPUT_FILE, "server": None}
             return self._start(arguments, interpreter=interpreter, **options)
         arguments = [*self._arguments]
@@ -96,8 +117,12 @@ class VisitingProcess:
             arguments.append(f"--threads={wanted}")
         if setup.root:
             arguments.append(f"--root={setup.root}")
+        variables = agent_environment(setup.variables)
+        awaited_file = self._awaited_file if self._is_script else None
         if SECRETS_VARIABLE in setup.variables:
             arguments = [COMMAND_MODULE, "", setup.python, "-P", "-m", *arguments]
             options["server"] = None
-        interpreter = Interpreter(setup.python, agent_environment(setup.variables))
+            variables |= awaited
+            awaited_file = None  # Only the wrapper can hide the secrets in command lines.
+        interpreter = Interpreter(setup.python, variables, awaited_file)
         return self._start(arguments, interpreter=interpreter, **options)

@@ -218,6 +218,7 @@ class StayingMachine:
             is_elsewhere = work is not None and not work.obeys(asker)
             elsewhere = "working for a run outside this pool" if is_elsewhere else ""
             held = self._held[device] or (RETIRING if self.is_retiring and not work else "")
+            visiting = work.process if work and not is_elsewhere else None
             state = DeviceState(
                 name=name,
                 kind=device.kind,
@@ -227,6 +228,7 @@ class StayingMachine:
                 held=elsewhere if work and held in ("", UNCHECKED) else held,
                 is_broken=bool(device.problem),
                 run_id="" if work is None or is_elsewhere else work.run_id,
+                awaited=visiting.awaited() if isinstance(visiting, VisitingProcess) else "",
                 last_exit=self._exits.get((owner.id, device)),
             )
             states.append(state)
@@ -498,7 +500,8 @@ class StayingMachine:
             if assignment.workspace is None:
                 return launch(arguments)
             visit = self._visit(asker, assignment.run_id, assignment.workspace, name)
-            return VisitingProcess(visit, arguments, self._num_threads(owner), launch)
+            num_threads = self._num_threads(owner)
+            return VisitingProcess(visit, arguments, num_threads, launch, assignment.is_script)
 
         self._start(asker, assignment.run_id, devices, title, start)
 

@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import time
+import zlib
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 
@@ -27,6 +28,7 @@ OWNER_DEADLINE_S = 5.0  # for an agent to save when the machine's owner wants it
 CLEAN_UP_S = 1.0  # for the processes that an agent leaves behind
 KILL_TIMEOUT_S = 60.0
 POLL_S = 0.05
+MAX_SEARCHES = 5
 
 
 @dataclass(frozen=True)
@@ -43,13 +45,21 @@ class Loan:
         """The value of `LOAN_VARIABLE`."""
         return json.dumps(asdict(self))
 
+    @property
+    def limit_mark(self) -> int:
+        """The value of RLIMIT_LOCKS, which Linux no longer enforces but still passes on.
+
+        Unlike a variable or a session, it also marks a daemon that has given up both.
+        """
+        return (1 << 32) + zlib.crc32(self.id.encode())
+
 
 class Family:
     """An agent and its descendants, including those that have lost their parents."""
 
     def __init__(self, pid: int, loan: Loan) -> None:
         self.pid = pid
-        self._mark = loan.mark
+        self._loan = loan
         self._known: set[psutil.Process] = set()
         self._orphaned_s: float | None = None
         with suppress(psutil.Error):
@@ -57,17 +67,28 @@ class Family:
 
     def members(self) -> list[psutil.Process]:
         """Search all processes for the members that still hold memory."""
-        for pid in psutil.pids():
+        pids = {*psutil.pids()}
+        for _ in range(MAX_SEARCHES):  # A member may fork and exit during a search.
+            if members := self._search(pids):
+                return members
+            if (newer := {*psutil.pids()}) <= pids:
+                break
+            pids = newer
+        return []
+
+    def _search(self, pids: set[int]) -> list[psutil.Process]:
+        known = {*self._known}
+        for pid in pids:
             with suppress(psutil.Error, OSError):
                 process = psutil.Process(pid)
-                # The system shows the fork server's variables for an agent that was forked.
-                if self._is_in_session(pid) or process.environ().get(LOAN_VARIABLE) == self._mark:
-                    self._known.add(process)
-        for process in [*self._known]:
+                if self._is_in_session(pid) or self._is_marked(process):
+                    known.add(process)
+        for process in [*known]:
             with suppress(psutil.Error):
-                if process.ppid() not in {each.pid for each in self._known}:
-                    self._known.update(process.children(recursive=True))
-        self._known = set(filter(_holds_memory, self._known))
+                if process.ppid() not in {each.pid for each in known}:
+                    known.update(process.children(recursive=True))
+        # A signal handler may search too, so the set is replaced instead of changed.
+        self._known = set(filter(holds_memory, known))
         return [*self._known]
 
     def kill(self) -> None:
@@ -91,8 +112,15 @@ class Family:
     def _is_in_session(self, pid: int) -> bool:
         return bool(self.pid) and hasattr(os, "getsid") and os.getsid(pid) == self.pid
 
+    def _is_marked(self, process: psutil.Process) -> bool:
+        if hasattr(psutil, "RLIMIT_LOCKS"):
+            with suppress(psutil.AccessDenied):
+                if process.rlimit(psutil.RLIMIT_LOCKS)[0] == self._loan.limit_mark:
+                    return True
+        return process.environ().get(LOAN_VARIABLE) == self._loan.mark
 
-def _holds_memory(process: psutil.Process) -> bool:
+
+def holds_memory(process: psutil.Process) -> bool:
     """Check for a process that runs, or a zombie whose last threads are still ending."""
     try:
         if not process.is_running():
@@ -102,12 +130,21 @@ def _holds_memory(process: psutil.Process) -> bool:
         return False
 
 
+def current_loan() -> Loan:
+    """Return the loan of a process that a lender has started."""
+    return Loan(**json.loads(os.environ[LOAN_VARIABLE]))
+
+
 def follow_lender() -> None:
     """If a lender has started this agent, enter its folder, and end with the lender."""
     if LOAN_VARIABLE not in os.environ:
         return
-    loan = Loan(**json.loads(os.environ[LOAN_VARIABLE]))
+    loan = current_loan()
     follow_umask()
+    if hasattr(psutil, "RLIMIT_LOCKS"):
+        with suppress(psutil.Error, OSError, ValueError):  # The hard limit may be lower.
+            own = psutil.Process()
+            own.rlimit(psutil.RLIMIT_LOCKS, (loan.limit_mark, own.rlimit(psutil.RLIMIT_LOCKS)[1]))
     if hasattr(os, "setsid"):
         with suppress(OSError):  # It already leads a session.
             os.setsid()
@@ -151,7 +188,7 @@ def stop_lent_agents() -> list[tuple[str, bool]]:
     while families:
         time.sleep(POLL_S)
         for loan, family in [*families.items()]:
-            if not any(map(_holds_memory, agents[loan])):
+            if not any(map(holds_memory, agents[loan])):
                 if family.clean_up():
                     del families[loan]
             elif time.monotonic() > deadline_s:

@@ -19,6 +19,7 @@ from coterie.errors import EXIT_FAILED
 from coterie.machine.compute.devices import gpu_environment
 from coterie.machine.processes.child_process import exit_code_if_silent, kill_group, start_process
 from coterie.machine.processes.signals import SIGABRT
+from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.scripts.ranks.contract import RankSetup
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.transport.control.messages import ScriptOutput
@@ -26,6 +27,7 @@ from coterie.transport.control.rank_messages import RankExit, RankSlot
 
 # With -P, files in the user's folder cannot shadow the modules that Coterie imports.
 RANK_COMMAND = (sys.executable, "-u", "-P", "-m", "coterie.scripts.ranks")
+RELAY_COMMAND = (sys.executable, "-P", "-m", "coterie.machine.console.output_relay")
 READ_BYTES = 1 << 16
 DRAIN_S = 5.0  # A daemon that the script has started may keep its output open.
 FAILED_EXIT_S = 10.0  # A rank that has raised may wait for the other ranks while it exits.
@@ -59,6 +61,7 @@ class RankProcess:
     ) -> None:
         self.rank = setup.network.rank
         self.exit: RankExit | None = None  # set once all reports and output have been passed on
+        self._is_queued = WORKSPACE_VARIABLE in os.environ
         self._error: dict[str, Any] = {}
         self._has_script_ended = False
         self._failed_s = float("inf")
@@ -76,10 +79,10 @@ class RankProcess:
             is_detached=True,
         )
         self.request(TypeAdapter(RankSetup).dump_json(setup))
-        pipes = {"stdout": self._popen.stdout, "stderr": self._popen.stderr}
+        self._pipes = {"stdout": self._popen.stdout, "stderr": self._popen.stderr}
         self._readers = [
             threading.Thread(target=_forward, args=(pipe, name, send), daemon=True)
-            for name, pipe in pipes.items()
+            for name, pipe in self._pipes.items()
         ]
         for reader in self._readers:
             reader.start()
@@ -120,8 +123,13 @@ class RankProcess:
 
     def kill(self) -> None:
         """Kill the rank and the processes that it has started, such as its loaders' workers."""
-        if not self._reports.closed:
+        if not (self._reports.closed or self._keeps_children):
             kill_group(self._popen)
+
+    @property
+    def _keeps_children(self) -> bool:
+        """Whether the rank has finished in a queued job, which waits for all its processes."""
+        return self._is_queued and self._popen.poll() == 0 and not self._error
 
     def close(self) -> None:
         """Kill the rank, and pass on the rest of its output."""
@@ -130,6 +138,9 @@ class RankProcess:
         self._popen.wait()
         while self._readers:
             self._readers.pop().join(DRAIN_S)
+        for pipe in self._pipes.values() if self._keeps_children else ():
+            with suppress(OSError, ValueError):  # A pipe that is still open must outlive the agent.
+                start_process(RELAY_COMMAND, stdin=pipe, stdout=subprocess.DEVNULL)
         self._popen.stdin.close()
         self._reports.close()
 

@@ -31,6 +31,7 @@ class DeviceState(BaseModel):
     held: Text = ""  # why the owner keeps it, such as "paused until 18:00"
     is_broken: bool = False  # whether it is held because it cannot compute
     run_id: Hex = ""  # of the run for which its agent works, also while that agent leaves
+    awaited: Text = ""  # the processes that outlive the job's command or script
     last_exit: AgentExit | None = None
 
 
@@ -51,6 +52,7 @@ class Assignment(BaseModel):
     port: int = Field(gt=0, lt=1 << 16)  # on the host at which the machine has reached the pool
     key: str = Field(repr=False)
     is_language_model: bool = False  # whether its agents import transformers
+    is_script: bool = False  # whether the job includes the processes that it leaves running
     agent: Name | None = None  # the device's name in the pool, which the pool's port fills in
     workspace: WorkspaceAccess | None = None  # Jobs of release 0.16 have none.
     num_devices: int = 1  # of this machine, which one process uses together
