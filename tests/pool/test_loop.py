@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from coterie.pool import job_process
+from coterie.pool.dashboard import DashboardQueue
 from coterie.pool.loop import RETURN_S, SILENCE_S
 from coterie.pool.moves import MAX_VAIN_EXITS
 from coterie.pool.overview import overview, overview_lines
@@ -273,3 +274,11 @@ def test_the_queue_says_when_the_files_of_a_finished_job_were_set_aside(make_poo
     assert set(states(pool).values()) == {"done"}
     assert not pool.entry("plain").reason
     assert "set-aside" in pool.entry("script").reason
+
+
+def test_the_dashboard_names_the_project_and_the_machine_of_an_ended_job(make_pool):
+    pool = make_pool("own")
+    pool.submit("job", 5)
+    pool.drain()
+    (job,) = DashboardQueue(pool.queue).describe()["jobs"]
+    assert (job["project"], job["devices"]) == (str(pool.folder), ["own"])

@@ -47,6 +47,7 @@ def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path)
         assert desk.run("pool", "remove", "laptop") == "laptop has left the pool.\n"
         desk.wait_until(lambda: not processes(laptop) and len(desk.queue.devices()) == 1)
         assert not (laptop.home / ".local/share/coterie").exists()
+        assert not (laptop.home / ".local/bin/coterie").is_symlink()
         assert sorted((laptop.home / "env").rglob("*-info")) == before
 
 

@@ -19,6 +19,7 @@ from coterie.pool.consent import Consent
 from coterie.pool.freezing import freeze
 from coterie.pool.queue import Queue, Submission
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.folder.overview import overview_of
 from coterie.runs.log import events
 from coterie.runs.log.event_log import EventLog
 from coterie.runs.recorder import RunRecorder
@@ -91,7 +92,13 @@ def test_rewards_are_copied_and_paths_above_the_project_still_work(project, monk
         ("train job.yaml --invite", "do not support --invite"),
         ("train job.yaml --speeds 2,1", "agents.speeds"),
         ("train job.yaml --resume", "no run named small"),
-        ("job.yaml", "Name one of the commands"),
+        ("job.yaml", "coterie submit train job.yaml"),
+        ("shop.py --lr 1", "coterie submit run shop.py --lr 1"),
+        ("pyhton shop.py", "Name one of the commands"),
+        ("SEED=3 python shop.py", "Write `--env SEED=VALUE`"),
+        ("a&&b", " 'a&&b'"),
+        ("python -u shpo.py", "no script shpo.py"),
+        ("--time-limit 5 python shop.py", "not a valid time for --time-limit"),
         ("run missing.py", "no script"),
         ("serve missing", "neither a run folder"),
         ("serve missing --host 0.0.0.0", "--token-file"),
@@ -238,3 +245,55 @@ def test_a_job_that_must_stay_here_is_refused_for_other_machines(project, tmp_pa
     assert {*Path("runs").iterdir()} == before
     command("submit", "--on", "laptop", "--on", "desk", *words)
     command("submit", "--on", "laptop", "train", "job.yaml")
+
+
+def test_a_script_that_an_earlier_job_writes_may_be_missing(project):
+    command("submit", "--name", "first", "--time-limit", "1h30m", "python", "-c", "pass")
+    command("submit", "--after", "first", "python", "written.py")
+    assert [job["time_limit_s"] for job in command("queue")["jobs"]] == [5400, None]
+
+
+@pytest.mark.parametrize(
+    ("facts", "message"),
+    [({"has_files": False}, "might read job.yaml"), ({"accepts_code": False}, "--accept-code")],
+)
+def test_a_machine_that_cannot_run_a_command_is_refused_at_once(project, facts, message):
+    devices = [{"name": "laptop", "is_own": False, **facts}, {"name": "copy", "is_own": False}]
+    Queue().set_fact("devices", devices)
+    assert message in command("submit", "--on", "laptop", "python", "shop.py", code=2)["error"]
+    assert not Queue().entries()
+    command("submit", "--on", "laptop", "--on", "copy", "python", "shop.py")
+
+
+def test_a_sweep_is_found_by_the_name_that_it_was_given(project):
+    command("submit", "--name", "sw", "train", "job.yaml")
+    command("submit", "--name", "sw", "--sweep", "batch=8,16", "train", "job.yaml")
+    assert command("submit", "--after", "sw", "python", "shop.py")["jobs"][0]["after"] == [2, 3]
+    assert command("trials", "sw")["sweep"] == "sw-sweep"
+
+
+@pytest.mark.parametrize(
+    ("words", "warning"),
+    [
+        ("--best loss python shop.py", "ignores --best"),
+        ("--max-devices 2 python shop.py", "only --min-devices"),
+        ("python shop.py --time-limit 1h", "Your program gets --time-limit"),
+        ("train job.yaml --set loss_reduction=sum", "ignore `loss_reduction`"),
+    ],
+)
+def test_an_option_without_an_effect_is_reported(project, words, warning):
+    assert warning in " ".join(command("submit", *words.split())["sent"])
+
+
+def test_a_run_that_is_stopped_between_two_coordinators_is_interrupted(project, monkeypatch):
+    def launch(*_, **__):
+        with EventLog(folder / "events.jsonl") as log:
+            log.write("run", agents=1)
+        return RunResult(folder, 130, {})
+
+    command("submit", "train", "job.yaml")
+    folder = Queue().get(1).submission.run_path
+    Queue().update(1, {}, num_awaited=1)
+    monkeypatch.setattr(queued_run, "launch", launch)
+    assert queued_run.train(Queue().get(1), "127.0.0.1:0", folder, None)[0] == 130
+    assert overview_of(folder).state == "interrupted"

@@ -143,6 +143,20 @@ _SCRIPTS = (
             "Call the training function directly, and read `RANK` and `WORLD_SIZE` in it.",
         ),
         _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
+        Restriction(
+            "loss_reduction",
+            "`loss_reduction` together with real ranks",
+            "Each rank trains on its own whole batches.",
+            is_ignored=True,
+            applies=lambda job: job.script_mode == "real-ranks" and _value(job, "loss_reduction"),
+        ),
+        Restriction(
+            "restore_from",
+            "`restore_from` together with shared batches",
+            "It applies only to restarted real ranks.",
+            is_ignored=True,
+            applies=lambda job: job.script_mode == "shared-batches" and _value(job, "restore_from"),
+        ),
     )
     + _group(
         "no-script",
@@ -151,6 +165,7 @@ _SCRIPTS = (
         _setting("ranks", "It sets the world size of a script that was written for torchrun."),
         _setting("script_mode", "It chooses how a script runs."),
         _setting("restore_from", "It chooses between a script's checkpoint and Coterie's."),
+        _setting("loss_reduction", "It describes the loss of a script.", is_ignored=True),
     )
     + _group(
         "real-ranks",

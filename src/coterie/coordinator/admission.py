@@ -168,6 +168,11 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
         else SampleLedger(num_train=ready.num_train)
     )
     run.results.last_saved_round = run.progress.ledger.committed
+    if steps := ready.script_steps:
+        num_before = max(0, steps.first - run.progress.ledger.num_steps)
+        run.progress.script_steps = steps.model_copy(update={"first": num_before})
+        if steps.total > num_before:
+            run.limits.expected = {"steps": steps.total - num_before}
     _adopt_data(run, ready)
     num_parameters = run.layout.size
     run.outbox.log(events.TaskBuilt(num_train=ready.num_train, num_parameters=num_parameters))

@@ -28,6 +28,7 @@ from typing import IO, Any
 
 MARK = "coterie-host: "  # Login scripts may print other lines.
 CURRENT = "current"
+COMMAND_LINK = "~/.local/bin/coterie"
 SCRIPT = "on_host.py"
 LENDER = "coterie.launch.lending.added_machine"
 FIRST_PORTS = range(20_000, 32_000, 100)  # below those of outgoing connections
@@ -63,6 +64,10 @@ def install(folder: str, archive: str, needs: dict[str, Any], settings: dict[str
     for path in (home / "coterie", release / "bin/coterie"):
         path.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
         path.chmod(0o700)
+    with suppress(OSError):  # An existing command stays, and `pause` works with either.
+        if home.is_relative_to(Path.home() / ".local"):
+            (link := Path(COMMAND_LINK).expanduser()).parent.mkdir(exist_ok=True)
+            link.symlink_to(home / "coterie")
     return {"folder": str(home), "port": settings["port"], "machine_id": machine_id}
 
 
@@ -124,6 +129,9 @@ def remove(folder: str, is_forced: bool) -> None:
         while not _take(lock):
             time.sleep(0.1)
         shutil.rmtree(home)
+    with suppress(OSError):
+        if (link := Path(COMMAND_LINK).expanduser()).readlink() == home / "coterie":
+            link.unlink()
     with suppress(OSError):
         home.parent.rmdir()
 

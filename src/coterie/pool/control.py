@@ -22,6 +22,10 @@ def resolve(queue: Queue, name: str, runs: Path) -> list[Entry] | Path:
     """Return the jobs that an ID, a name or a folder refers to, or the folder of a direct run."""
     if not queue.path.exists():
         return find_run(name, runs)
+    # A waiting or running sweep that was given this name takes precedence over an earlier run.
+    own = [e for e in queue.active() if e.submission.folder == os.getcwd()]
+    if name and any(e.submission.sweep_alias == name for e in own):
+        return queue.find(name)
     if is_run(name, runs) or Path(name, CLAIM_FILE).is_file():
         folder = find_run(name, runs) if is_run(name, runs) else Path(name)
         newest = jobs_in(queue, folder)[-1:]

@@ -47,8 +47,14 @@ class DashboardQueue:
             for turn in shown_turns
             if (job := entries.get(turn["job"]))
         ]
+
+        def last_devices(job: dict[str, Any]) -> list[str]:
+            own = (turn for turn in turns if turn["job"] == job["id"] and job["ended_s"])
+            return [*dict.fromkeys(turn["device"] for turn in own)]
+
         jobs = [
             {key: job[key] for key in JOB_KEYS}
+            | {"project": job["project"], "devices": job["devices"] or last_devices(job)}
             | {"reason": hide_secrets(job["reason"]).partition("\n")[0], "url": job["url"]}
             for job in state["jobs"]
         ]

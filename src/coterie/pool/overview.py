@@ -85,6 +85,7 @@ def job_row(entry: Entry, devices: Sequence[Row] = ()) -> dict[str, Any]:
         "priority": PRIORITY_NAMES[entry.priority],
         "command": entry.submission.words,
         "folder": str(entry.submission.run_path),
+        "project": entry.submission.folder,
         "sweep": entry.submission.sweep or None,
         "devices": [each["name"] for each in used],
         "fraction": 1.0 if entry.state == "done" else entry.fraction,

@@ -96,6 +96,7 @@ class Submission(BaseModel):
     http_port: int = 0  # on which a server listens for requests
     grpc_port: int | None = None
     sweep: str = ""  # the name of the sweep of which it is a trial
+    sweep_alias: str = ""  # the value of `--name`, which also refers to that sweep
     settings: dict[str, Any] = Field(default_factory=dict)  # of that trial
     search: str = ""  # the space from which the pool chooses these settings, as JSON
     score_file: str = ""  # the JSON file, relative to the working folder, with a trial's score
@@ -180,6 +181,11 @@ class Entry:
     @property
     def name(self) -> str:
         return Path(self.submission.run_folder).name
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The job's own name, and those of its sweep."""
+        return self.name, self.submission.sweep, self.submission.sweep_alias
 
 
 class Queue:
@@ -299,7 +305,7 @@ class Queue:
         entries = self.entries()
         if found := [each for each in entries if str(each.id) == text]:
             return found
-        named = [each for each in entries if text and text in (each.name, each.submission.sweep)]
+        named = [each for each in entries if text and text in each.names]
         named = [each for each in named if each.submission.folder == os.getcwd()] or named
         if not named:
             raise JobError(
@@ -308,6 +314,8 @@ class Queue:
         if len({each.submission.folder for each in named}) > 1:
             ids = ", ".join(str(each.id) for each in named)
             raise JobError(f"Several projects have a job named {text}. Use one of the IDs {ids}.")
+        if named[-1].submission.sweep_alias == text:
+            return self.trials_with(named[-1])
         return [each for each in named if each.submission.sweep == text] or named[-1:]
 
     def update(self, job_id: int, expected: Mapping[str, object], **changes: object) -> bool:

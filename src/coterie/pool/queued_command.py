@@ -18,6 +18,13 @@ from coterie.workspaces.host import POLL_S, WorkspaceHost
 from coterie.workspaces.messages import Status
 
 LOG = "agent-0"
+EXIT_MEANINGS = {
+    134: ", which means that compiled code has aborted.",
+    137: ", which means that it was killed. The system does that when memory runs out, so lower "
+    "its memory use, or choose another machine with --on.",
+    139: ", which means a segmentation fault in compiled code.",
+    143: ", which means that another program has sent it SIGTERM.",
+}
 
 
 class QueuedCommand:
@@ -57,5 +64,17 @@ class QueuedCommand:
             if not exit_code:
                 return run.finish(f"the command has ended on {machine}").exit_code, ""
             output = last_log_line(self._folder / f"{LOG}{LOG_SUFFIX}")
-            run.fail(text := f"It has ended with code {exit_code} on {machine}. {output}".strip())
+            run.fail(text := f"{describe_failure(exit_code, machine)} {output}".strip())
             return EXIT_FAILED, text
+
+
+def describe_failure(exit_code: int, machine: str) -> str:
+    """Explain the exit code of a command.
+
+    >>> describe_failure(3, "pi")
+    'It has ended with code 3 on pi.'
+    >>> describe_failure(139, "pi")
+    'It has ended with code 139 on pi, which means a segmentation fault in compiled code.'
+    """
+    meaning = EXIT_MEANINGS.get(exit_code)
+    return f"It has ended with code {exit_code} on {machine}{meaning or '.'}"

@@ -10,14 +10,16 @@ from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, dump_job, load_job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.yaml_io import read_yaml
-from coterie.errors import JobError
+from coterie.errors import CoterieError, JobError
 from coterie.launch.finetuning import show_logged_comparison
 from coterie.launch.start.choose_trainer import launch
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.pool.queue import Entry
 from coterie.pool.run_claim import renew_claim
 from coterie.pool.submission import in_pool
+from coterie.runs.checkpoints.checkpoint import newest_checkpoint
 from coterie.runs.folder.find_run import EVENTS_FILE, reserve_folder
-from coterie.runs.folder.overview import delete_run
+from coterie.runs.folder.overview import delete_run, overview_of
 from coterie.runs.folder.run_folder import (
     finished_summary,
     is_resumable,
@@ -25,7 +27,8 @@ from coterie.runs.folder.run_folder import (
     write_job_file,
 )
 from coterie.runs.folder.run_lock import check_unused
-from coterie.runs.log.event_log import StoredEvents, count_events
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log.event_log import EventLog, StoredEvents, count_events
 from coterie.workspaces.tree import JOB_MARK
 
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
@@ -47,9 +50,20 @@ def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple
         result = launch(job, folder.parent, _prepare(entry), lambda event: None, reserved=folder)
     finally:
         _restore_keys(folder, submitted)
+    if result.exit_code == EXIT_INTERRUPTED:
+        _record_interruption(folder)
     if result.exit_code:
         return result.exit_code, hide_secrets(str(result.summary.get("error", "")))
     return 0, _verdict(submitted, folder)
+
+
+def _record_interruption(folder: Path) -> None:
+    """End the log of a run that was stopped between two coordinators, as after a pause."""
+    with suppress(CoterieError, OSError):
+        if overview_of(folder).state == "cut short":
+            with EventLog(folder / EVENTS_FILE) as log:
+                is_saved = newest_checkpoint(folder) is not None
+                log.write("stopped", reason=INTERRUPTED, ok=False, resumable=is_saved)
 
 
 def _run_folder(entry: Entry) -> Path:

@@ -6,10 +6,11 @@ import glob
 import os
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from coterie.agents.whole_model import least_whole_bytes
 from coterie.config.data_names import is_on_hub, split_part
@@ -20,6 +21,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import check_named_code
 from coterie.config.overrides import with_overrides
 from coterie.config.run_names import run_name_like
+from coterie.config.support import ignored_settings
 from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import JobError
 from coterie.launch.jobs.open_job import can_ship
@@ -27,6 +29,7 @@ from coterie.launch.start.choose_trainer import check_launch
 from coterie.pool.consent import Consent
 from coterie.pool.freezing import Frozen, code_files, freeze, freeze_environment
 from coterie.pool.queue import Queue, Submission
+from coterie.pool.refusals import why_not_on
 from coterie.pool.run_claim import release_claim, reserve_run
 from coterie.runs.folder.backup_job import portable_job
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -49,7 +52,7 @@ class Request:
     is_command: bool = False
     is_resumable: bool = False
     obstacle: str = ""  # why the job stays on this machine
-    excludes_home: bool = False  # whether --on names only other machines
+    only_on: Sequence[Mapping[str, Any]] = ()  # the devices of --on, unless one is the pool's own
     awaits_jobs: bool = False  # which may have yet to write its data
     consent: Consent = field(default_factory=Consent)
     on_frozen: Callable[[Job, Frozen], object] = lambda job, frozen: None
@@ -63,13 +66,10 @@ class Request:
             frozen = replace(
                 frozen, plan=frozen.plan.model_copy(update={"obstacle": self.obstacle})
             )
-        if self.excludes_home and frozen.plan.obstacle:
+        if self.only_on and (problem := why_not_on(self.only_on, frozen)):
             if frozen.plan.snapshot:
                 shutil.rmtree(path_of(frozen.plan.snapshot), ignore_errors=True)
-            raise JobError(
-                "This job can run only on the pool's own machine, which --on excludes. "
-                f"{frozen.plan.obstacle} To run it here, remove --on."
-            )
+            raise JobError(problem)
         self.on_frozen(jobs[0], frozen)
         return frozen.with_extras([*task_extras(jobs[0])])
 
@@ -131,11 +131,6 @@ def submit_at_home(name: str, request: Request, queue: Queue) -> Submission:
 
 def command_job(words: Sequence[str], overrides: Sequence[str]) -> Job:
     """Describe a command as a job, whose script's arguments are the whole command line."""
-    if not (shutil.which(words[0]) or words[0] == "python"):
-        raise JobError(
-            f"There is no program {words[0]}. Name one of the commands train, finetune, run, "
-            "serve, predict, evaluate or export before it, or a program such as python or bash."
-        )
     files = [Path(each).stem for each in words if CODE.search(each) and os.path.isfile(each)]
     modules = [module for flag, module in pairwise(words) if flag == "-m"]
     name = run_name_like([*files, *modules, Path(words[0]).stem][0])
@@ -210,8 +205,11 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
         lines.append(f"They do not get {others}.")
     if (job.ranks or 1) > 1:
         lines.append("If you give its ranks several machines, they cannot read each other's files.")
-    if plan.warning:
-        lines.append(f"{WARNING_PREFIX}{plan.warning}")
+    warnings = [
+        plan.warning,
+        *(ignored_settings(in_pool(job, 1)) if plan.kind != "command" else ()),
+    ]
+    lines += [f"{WARNING_PREFIX}{text}" for text in warnings if text]
     if plan.obstacle:
         lines.append(f"It stays on this machine. {plan.obstacle}")
     elif needed:

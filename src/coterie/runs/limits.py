@@ -36,6 +36,8 @@ class Limits:
 
     until: Mapping[str, float]
     _start: tuple[float, Mapping[str, float]] | None = None
+    # Where a script ends by itself. This only improves the figures of its progress.
+    expected: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def has_goals(self) -> bool:
@@ -55,6 +57,15 @@ class Limits:
         parts = (min(1.0, done[key] / limit) for key, limit in self.until.items() if key in done)
         return max(parts, default=None)
 
+    def shown_fraction(self, done: Mapping[str, float]) -> float | None:
+        """Return how much is done of the nearest limit or of what is expected."""
+        return Limits(self._ends).fraction(done)
+
+    @property
+    def _ends(self) -> dict[str, float]:
+        nearest = {key: min(end, self.until.get(key, end)) for key, end in self.expected.items()}
+        return {**self.until, **nearest}
+
     def time_left_s(self, now_s: float, done: Mapping[str, float]) -> float | None:
         """Estimate the time until the first limit, or return None if it is not known yet.
 
@@ -63,8 +74,9 @@ class Limits:
         start_s, at_start = self._start = self._start or (now_s, dict(done))
         spent_s = now_s - start_s
         estimates_s = []
-        for key in self.until.keys() & done.keys():
-            left = self.until[key] - done[key]
+        ends = self._ends
+        for key in ends.keys() & done.keys():
+            left = ends[key] - done[key]
             gained = done[key] - at_start[key]
             is_observed = gained > MIN_OBSERVED_FRACTION * left or spent_s >= MIN_OBSERVED_S
             if left <= 0:

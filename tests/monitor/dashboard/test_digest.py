@@ -22,3 +22,10 @@ def test_a_server_keeps_its_replicas_and_answers_nothing_while_it_reports_nothin
     shown = sections(digest_of(*start, *reports))
     assert shown["curve:serving/requests_per_s"]["mean"] == [5, 5, 0, 0, 5]
     assert (shown["summary"]["totals"]["answered"], shown["agents"][0]["state"]) == (30, "ready")
+
+
+def test_an_agent_that_leaves_for_a_pause_has_not_failed():
+    paused = event("agent", 20, member="slow", state="lost", reason="it received SIGTERM")
+    shown = sections(digest_of(event("run"), paused))
+    assert [(row["state"], row["num_lost"]) for row in shown["agents"]] == [("left", 0)]
+    assert not shown["marks"]["failure"]

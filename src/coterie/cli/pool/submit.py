@@ -57,6 +57,7 @@ REFUSED_OPTIONS = {
     *("--invite", "--dashboard", "--alone", "--dry-run", "--continue", "--keys", "--listen"),
     *("--ship", "--wait", "--device", "--ray-address", "--guests"),
 }
+MISPLACED_OPTIONS = {"--priority", "--after", "--sweep", "--time-limit"}
 Options = TypeVar("Options")
 
 
@@ -312,13 +313,14 @@ def _request(
 ) -> Request:
     """Check the options before anything is written. `offered` later receives lines to print."""
     from coterie.pool.consent import Consent
+    from coterie.pool.refusals import check_command
     from coterie.pool.submission import Request, describe_offer
     from coterie.pool.versions import await_restart, pool_problem
 
     await_restart(queue)
     if problem := pool_problem(queue):
         raise JobError(problem)
-    _check_machines(queue, options.on or [])
+    chosen = _chosen_devices(queue, options.on or [])
     is_command = words[0] not in COMMANDS
     consent = Consent(
         inputs=options.inputs or [], env=options.env or [], secrets=options.secret or []
@@ -327,46 +329,61 @@ def _request(
         from coterie.pool.on_ray import NO_WORKSPACES
 
         raise JobError(NO_WORKSPACES)
-    if options.resumable and not is_command:
-        raise JobError(f"The pool finds out whether `{words[0]}` can resume. Remove --resumable.")
-    if words[0] == "serve" and options.overrides():
-        raise JobError("A server has no --best, and takes --name after `serve`. Correct that.")
-    if options.score_file and not options.sweep:
-        raise JobError("--score-file ranks the trials of a sweep. Add --sweep, or remove it.")
+    _check_effects(words[0], options)
     if not Path(options.score_file).resolve().is_relative_to(Path.cwd()):
         raise JobError("All trials would share that score file. Write it within this folder.")
     consent = consent if options.remember else consent.with_remembered()
     variables = consent.variables()
     for name in (each for each in consent.secrets if variables[each] in " ".join(words)):
         raise JobError(f"The queue stores arguments. Let the job read the variable {name} instead.")
+    if is_command:
+        check_command(words, awaits_jobs=bool(options.after))
     with suppress(OSError):
         if is_command and os.fstat(0).st_size:
             offered.append("A job has no standard input. Redirect it within `sh -c` instead.")
-    for name in sorted({"--priority", "--after", "--sweep"} & {w.partition("=")[0] for w in words}):
+    if is_command and options.best and not options.sweep:
+        offered.append("warning: A command ignores --best. Add --sweep, or remove it.")
+    if is_command and (options.max_devices or 1) > (options.min_devices or 1):
+        offered.append(
+            "warning: A command gets only --min-devices devices. To give it more, raise that."
+        )
+    for name in sorted(MISPLACED_OPTIONS & {w.partition("=")[0] for w in words}):
         offered.append(f"Your program gets {name}. If it is meant for the pool, put it first.")
     return Request(
         *(words, runs, options.min_devices, options.max_devices),
         score_file=options.score_file,
         is_command=is_command,
         is_resumable=options.resumable,
-        excludes_home=bool(options.on) and _own_names(queue).isdisjoint(options.on or ()),
+        only_on=() if any(each.get("is_own") for each in chosen) else chosen,
         awaits_jobs=bool(options.after),
         consent=consent,
         on_frozen=lambda job, frozen: offered.extend(describe_offer(job, frozen)),
     )
 
 
-def _own_names(queue: Queue) -> set[str]:
-    return {device["name"] for device in queue.devices() if device["is_own"]}
-
-
-def _check_machines(queue: Queue, names: Sequence[str]) -> None:
+def _chosen_devices(queue: Queue, names: Sequence[str]) -> list[dict[str, Any]]:
+    """Return what is known about the devices that `--on` names."""
     from coterie.pool.hosts.records import Hosts
 
-    known = {host.name for host in Hosts(queue.folder).all()}
-    known |= {device["name"] for device in queue.devices()}
-    for name in sorted({*names} - known):
-        raise JobError(f"The pool has no machine {name}. List its machines with: coterie queue")
+    added = {host.name for host in Hosts(queue.folder).all()}
+    devices = queue.devices()
+    chosen = []
+    for name in names:
+        found = [d for d in devices if name in (d["name"], d.get("site", {}).get("machine"))]
+        if not (found or name in added):
+            raise JobError(f"The pool has no machine {name}. List its machines with: coterie queue")
+        chosen += found or [{"name": name}]
+    return chosen
+
+
+def _check_effects(command: str, options: SubmitOptions) -> None:
+    """Refuse the options that this kind of job would ignore."""
+    if options.resumable and command in COMMANDS:
+        raise JobError(f"The pool finds out whether `{command}` can resume. Remove --resumable.")
+    if command == "serve" and options.overrides():
+        raise JobError("A server has no --best, and takes --name after `serve`. Correct that.")
+    if options.score_file and not options.sweep:
+        raise JobError("--score-file ranks the trials of a sweep. Add --sweep, or remove it.")
 
 
 def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
@@ -457,7 +474,7 @@ def _sweep(
     submissions = submit_sweep(job, space, request, {e.submission.sweep for e in queue.entries()})
     if space.num_searched:
         write_output(None, [f"The search tries {axis.describe()}." for axis in space.axes])
-    return submissions
+    return [each.model_copy(update={"sweep_alias": options.name}) for each in submissions]
 
 
 def _check_not_queued(queue: Queue, resumed: Path | None) -> None:

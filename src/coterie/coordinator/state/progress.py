@@ -24,7 +24,13 @@ from coterie.runs.checkpoints.weights_file import WeightsFile
 from coterie.runs.limits import RecentLoss
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.messages import BatchDivision, MovePrepared, RoundReport, Scores
+from coterie.transport.control.messages import (
+    BatchDivision,
+    MovePrepared,
+    RoundReport,
+    Scores,
+    ScriptSteps,
+)
 
 MAX_KEPT_BREAKS = 8  # only those between two rounds can overlap a recovery
 
@@ -70,6 +76,7 @@ class TrainingProgress:
         self.recovery_pauses: list[dict[str, float]] = []  # for each failure, by surviving agent
         # Users' training loops.
         self.num_script_epochs = 0  # epochs that the scripts have started
+        self.script_steps: ScriptSteps | None = None  # whose `first` precedes the run's steps
         self.passed_barrier = -1  # the step at which they last met under timed rounds
         self.batch_division: BatchDivision | None = None  # once a script has reported it
         self.restored_division: BatchDivision | None = None  # for which the scripts have restarted

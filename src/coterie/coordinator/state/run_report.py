@@ -21,6 +21,9 @@ def progress_report(run: Run) -> events.Progress:
     queues = run.progress.queues
     done["steps"] += queues.num_trained // run.job.batch  # The screen moves within a timed round.
     done["epochs"] += queues.num_trained / max(1, run.progress.ledger.num_train)
+    epochs = done["epochs"]
+    if (counted := run.progress.script_steps) and counted.per_epoch:  # It may shorten its epochs.
+        epochs = (counted.first + done["steps"]) / counted.per_epoch
     throughput = run.measurements.throughput
     in_group = set(run.membership.group.members)
     members = [name for name in run.membership.members if name in in_group]
@@ -29,7 +32,7 @@ def progress_report(run: Run) -> events.Progress:
         round=run.progress.ledger.committed,
         steps=int(done["steps"]),
         data_epoch=run.progress.ledger.num_epochs,
-        epochs=done["epochs"],
+        epochs=epochs,
         loss=run.progress.recent_loss.report(),
         learning_rate=run.progress.learning_rate,
         per_s=0.0 if run.planning.waiting_reason else throughput.recent_samples_per_s(),
@@ -43,7 +46,7 @@ def progress_report(run: Run) -> events.Progress:
         can_resume=run.has_begun if run.job.script else events.OPTIONAL,
         at_work_s=dict(run.membership.at_work_s),
         eta_s=run.limits.time_left_s(run.now_s, done),
-        fraction=run.limits.fraction(done),
+        fraction=run.limits.shown_fraction(done),
         metrics=run.results.scores.metrics if run.results.scores else {},
     )
 

@@ -79,7 +79,7 @@ from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.run_folder import first_step_s, resumes_without_checkpoint, write_job_file
 from coterie.runs.folder.run_lock import share_lock
-from coterie.runs.limits import INTERRUPTED
+from coterie.runs.limits import BUDGET_KEYS, INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.audit import UNAUDITED_KINDS, audit
 from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
@@ -100,6 +100,11 @@ from coterie.transport.fetch.broker import FetchBroker
 TICK_S = 0.1
 MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
 HEARTBEAT_S = 2.0
+LATE_DRILL_WARNING = "The run ended before `drill` had killed an agent. Lower `drill.at`."
+ENDLESS_DRILL_WARNING = (
+    "`drill` kills no agent, because the length of this run is unknown. Set `until.steps`, "
+    "`until.epochs` or `until.minutes`."
+)
 MAX_FILE_NOTES = 10  # in the summary
 SAVE_TIMEOUT_S = 10.0  # how long saving may stall after the user's command was killed
 UNREPLAYED_KINDS = frozenset({"pace", "said", "work"})  # the frequent ones
@@ -407,11 +412,17 @@ class CoordinatorProcess:
         """Kill the drill's agent, within a second after the drill's point in the run."""
         drill = self.job.drill
         now_s = time.monotonic()
-        if drill is None or not self.coordinator.run.has_begun:
+        run = self.coordinator.run
+        if drill is None or not run.has_begun or self._kill_at_s == math.inf:
             return
-        if self._kill_at_s is None and self.coordinator.run.fraction() >= drill.at:
+        fraction = run.limits.shown_fraction(run.done()) if isinstance(run, Run) else run.fraction()
+        has_length = run.limits.expected or run.limits.until.keys() & BUDGET_KEYS
+        if self._kill_at_s is None and (fraction or 0.0) >= drill.at:
             self._kill_at_s = now_s + random.Random(self.job.seed).random()
-        if self._kill_at_s is not None and now_s >= self._kill_at_s:
+        if run.is_done or not (has_length or self._kill_at_s):
+            self._kill_at_s = math.inf
+            self._recorder.warn(LATE_DRILL_WARNING if has_length else ENDLESS_DRILL_WARNING)
+        elif self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = float("inf")
             self._recorder.log(events.FaultInjected(member=drill.kill, action="kill -9"))
             self._agents.kill(drill.kill)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import shutil
 import socket
@@ -72,6 +73,12 @@ def retry_delay_s(previous_delay_s: float, worked_s: float) -> float:
     if worked_s > MAX_RETRY_S:
         return MIN_RETRY_S
     return min(max(MIN_RETRY_S, 2 * previous_delay_s), MAX_RETRY_S)
+
+
+def _has_files(folder: str) -> bool:
+    with suppress(OSError), os.scandir(folder or ".") as entries:
+        return any(entries)
+    return True
 
 
 @dataclass(eq=False)
@@ -212,6 +219,7 @@ class StayingMachine:
         owner = asker.owner
         size = owner.option("memory")
         limit = parse_size(size) if size else own_limit_bytes()
+        has_files = self._is_own or bool(owner.option("root")) or _has_files(owner.folder)
         states = []
         for name, device in self._lent_to(owner).items():
             work = self._work_on(device)
@@ -227,6 +235,8 @@ class StayingMachine:
                 flops=device.flops or 0.0,
                 held=elsewhere if work and held in ("", UNCHECKED) else held,
                 is_broken=bool(device.problem),
+                accepts_code="--accept-code" in owner.arguments,
+                has_files=has_files,
                 run_id="" if work is None or is_elsewhere else work.run_id,
                 awaited=visiting.awaited() if isinstance(visiting, VisitingProcess) else "",
                 last_exit=self._exits.get((owner.id, device)),

@@ -48,7 +48,7 @@ class AgentRecord:
         """Record a new state. Being suspected and then lost counts as one failure."""
         if state in ABSENT_STATES and not self.is_absent:
             self.absences = [*self.absences, (elapsed_s, None)][-MAX_ABSENCES:]
-            self.num_lost += state != "refused"
+            self.num_lost += state not in ("refused", "left")
         elif state not in ABSENT_STATES and self.is_absent:
             self.absences[-1] = self.absences[-1][0], elapsed_s
         self.state = state

@@ -23,6 +23,7 @@ from coterie.runs.log.event_text import (
     texts_of,
 )
 from coterie.runs.log.plan_text import describe_plan, strategy_name, with_strategy_names
+from coterie.transport.control.messages import LeaveRequest
 
 MAX_ALTERNATIVES = 8
 SETTLED_S = 10.0
@@ -207,6 +208,8 @@ class Digest:
         if kind == "work":  # These are most of the events of a large run.
             self._add_work(event)
         elif kind not in IGNORED_KINDS:
+            if kind == "agent" and event.get("reason") == LeaveRequest.REASON:
+                event = {**event, "state": "left"}  # It has left in order, as for a pause.
             self._begin_again(kind, event)
             self._advance(event)
             self._add_figures(kind, event)
@@ -320,7 +323,7 @@ class Digest:
         at = self.position
         note = Note(at.step, at.elapsed_s, line.label, line.text[:MAX_NOTE_LETTERS])
         _append(self.notes, note, MAX_NOTES)
-        if line.label in ABSENT_STATES or kind in ("error", "coordinator"):
+        if line.label in ABSENT_STATES - {"left"} or kind in ("error", "coordinator"):
             _append(self.failures, note, MAX_NOTES)
         elif kind in ("decision", "homes"):
             _append(self.plans, note, MAX_DECISIONS)

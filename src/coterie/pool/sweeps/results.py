@@ -112,7 +112,7 @@ def find_trials(queue: Queue, name: str = "") -> list[Entry]:
     newest = trials[-1].submission.sweep
     if not name:
         return queue.trials_with(trials[-1])
-    if any(name in (each.submission.sweep, each.name, str(each.id)) for each in trials):
+    if any(name in (*each.names, str(each.id)) for each in trials):
         found = queue.find(name)[0]
         if found.submission.sweep:
             return queue.trials_with(found)

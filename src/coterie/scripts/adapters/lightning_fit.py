@@ -29,6 +29,7 @@ from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.move_obstacles import LoopStatus
 from coterie.scripts.user_loop.proxies import OptimizerProxy
+from coterie.transport.control.messages import ScriptSteps
 
 T = TypeVar("T")
 Closure = Callable[[], Any]
@@ -198,6 +199,9 @@ class LightningFit:
         batches.begin_epoch(step)
         model = trainer.lightning_module
         (optimizer,) = trainer.optimizers
+        counts = trainer.estimated_stepping_batches, trainer.num_training_batches / accumulate
+        total, per_epoch = (math.ceil(each) if 0 < each < math.inf else 0 for each in counts)
+        self.me.script_steps = ScriptSteps(first=step, total=total, per_epoch=per_epoch)
         self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step)
         self._progress = FitProgress(trainer)
         self.has_begun = True

@@ -39,6 +39,7 @@ from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
 from coterie.scripts.user_loop.move_obstacles import LoopStatus
 from coterie.tasks.datasets.samples import to_device
+from coterie.transport.control.messages import ScriptSteps
 
 Original = Callable[..., Any]
 REPLACED = (
@@ -230,6 +231,8 @@ class TrainerLoop(AcceleratedTraining):
         batches = ScriptBatches(loader)
         batches.begin_epoch(step, num_skipped)
         self.me.max_steps = max(0, trainer.state.max_steps - step)
+        total = int(trainer.state.max_steps)
+        self.me.script_steps = ScriptSteps(first=step, total=total, per_epoch=steps_per_epoch)
         self.join(trainer.model, trainer.optimizer, batches, accumulate, step)
         self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._losses]
         self._losses.logged_step = step

@@ -87,6 +87,7 @@ from coterie.transport.control.messages import (
     PrepareMove,
     Scores,
     ScriptOutput,
+    ScriptSteps,
     SharedValue,
     StepLoss,
     TrackersWanted,
@@ -143,6 +144,7 @@ class GroupAgent(ScriptAgent):
     restores_loop = True  # whether a returning script is led to the step that the group has reached
 
     max_steps = 0  # after which the script ends, if an adapter knows that
+    script_steps: ScriptSteps | None = None
     barriers: ScriptBarriers | None = None  # if its adapter can follow timed rounds
     begins_job = False  # whether this agent runs the first set-up of a queued script
     trains_by_itself = False  # whether a queued script has begun a training that is not shared
@@ -656,6 +658,7 @@ class GroupAgent(ScriptAgent):
         worker.prepare_move = self._prepare_move
         learner.warm_up([0])
         stated = {"max_steps": self.max_steps, "division": loop.first_division}
+        stated["script_steps"] = self.script_steps
         context.send(learner.ready().model_copy(update=stated))
         request = loop.handoff.start_worker(lambda: self._run_worker(worker))
         if not isinstance(request, EndRequest):

@@ -134,6 +134,14 @@ class BatchDivision(WireMessage):
     restart_reason: str = ""  # set if the current step was divided otherwise and cannot be repeated
 
 
+class ScriptSteps(WireMessage):
+    """How a framework counts its steps, which screens show. 0 means that a number is unknown."""
+
+    first: Count = 0  # which is later if the script has loaded its own checkpoint
+    total: Count = 0
+    per_epoch: Count = 0
+
+
 class TaskReady(WireMessage):
     """The agent has built the task."""
 
@@ -155,6 +163,7 @@ class TaskReady(WireMessage):
     num_test: Count = 0  # if agents can divide the test samples
     score_batch_size: Count = 0  # if it is known before the first evaluation
     max_steps: Count = 0  # after which a script's loop ends, if that is known
+    script_steps: ScriptSteps | None = None
     counts_steps: bool = False  # whether a framework passes through every step on every agent
     needs_common_steps: bool = False  # whether the agents exchange values within each step
     division: BatchDivision | None = None  # of a script, before its first step

@@ -38,6 +38,7 @@ function jobs(pool) {
   return table("Jobs", rows, [
     ["Job", "name", ({ name, run }) => (run ? html("button", { "data-show": run, class: "link", title: run }, name) : name)],
     ["State", null, (job) => pill(job.state)],
+    ["Project", "text", ({ project }) => html("span", { title: project }, project.split(/[/\\]/).at(-1))],
     ["ID", "number muted", (job) => `${job.id}`],
     ["Priority", "number", (job) => job.priority],
     ["Progress", "share", (job) => job.fraction != null && progress(job)],
