@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.coordinator.state.run_report import progress_report
-from coterie.transport.control.messages import ScriptSteps
+from coterie.transport.control.messages import BatchDivision, Block, ScriptSteps
 from tests.support.coordinator_harness import SCRIPT_JOB, CoordinatorHarness
 
 
@@ -21,3 +21,24 @@ def test_epochs_and_percentage_follow_the_framework(first, until, epochs, fracti
     progress = progress_report(harness.run)
     assert (progress.epochs, progress.fraction) == (epochs, fraction)
     assert not harness.run.reached_limit()
+
+
+@pytest.mark.parametrize("stable_shares", [True, False])
+def test_the_screen_says_when_one_agent_computes_each_step(stable_shares):
+    harness = CoordinatorHarness(2, **SCRIPT_JOB, exact=True)
+    harness.num_script_epochs = 30
+    stated = {
+        "division": BatchDivision(cuts="untested", num_parts=1),
+        "stable_shares": stable_shares,
+    }
+    for name in harness.names:
+        harness.send_hello(name)
+        harness.send(name, harness.task_ready().model_copy(update=stated))
+    harness.run_until_sent(Block)
+    assert len(harness.run.planning.plan.shares) == 2
+    harness.send("a", BatchDivision(cuts="never", num_parts=1))
+    harness.run_until(lambda: harness.run.progress.ledger.num_epochs > 20)
+    notes = [each["text"] for each in harness.events if "stay whole" in each.get("text", "")]
+    is_plan_right = sum(map(bool, harness.run.planning.plan.shares.values())) == 1
+    assert [each.endswith(": a 32.") for each in notes] == ([] if is_plan_right else [True])
+    assert is_plan_right != stable_shares

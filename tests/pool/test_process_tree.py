@@ -17,6 +17,7 @@ from coterie.machine.host.identity import machine_id
 from coterie.machine.host.pause import lending_folder
 from coterie.machine.processes.parent_process import is_alive
 from coterie.pool import time_limit
+from coterie.pool.hosting import BACKGROUND_STOPPED, home_of
 from coterie.workspaces.visit import EXIT_FILE, Setup
 from tests.support import like_windows
 from tests.support.paused_pool import PausedPool, until
@@ -216,3 +217,18 @@ def test_a_time_limit_ends_all_processes_and_delivers_what_they_saved(site, prog
     assert job.reason.startswith("It has reached its time limit of 45.0 s while it waited for `")
     assert (site.desk.folder / "saved").exists()
     assert not is_alive(int((site.desk.folder / "pid").read_text()))
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_script_whose_background_is_lost_in_a_reboot_is_not_done(site):
+    site.desk.run("submit", "run", "main.py", "never")
+    site.desk.run("pause", "--end")
+    until(lambda: home_of(site.queue.get(1)).state.result)
+    site.desk.power_off()
+    site.desk.start("pool")
+    until(lambda: not site.queue.active())
+    job = site.queue.get(1)
+    assert job.state == "failed"
+    assert job.reason.startswith(BACKGROUND_STOPPED)
+    assert "submit it again" in site.desk.run("resume", "main", exit_code=2)

@@ -25,6 +25,7 @@ def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path)
         before = sorted((laptop.home / "env").rglob("*-info"))
         desk.start_pool(listen=f"{desk.host.address}:7391")
         assert "laptop has joined the pool with CPU" in desk.run("pool", "add", "laptop")
+        assert (laptop.home / ".local/bin/coterie").readlink().name == "coterie"
         desk.run("submit", "--min-devices", 2, "train", desk.job("both", 2))
         desk.run("wait")
         check_run(desk, "both", 2)

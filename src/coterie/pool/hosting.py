@@ -83,13 +83,12 @@ def run_hosted(
         try:
             exit_code, text = command.wait(host) if command.words else run()
         finally:
-            with call_on_interrupt(host.dismiss):  # A script's background processes may remain.
-                problem = host.finish(has_succeeded=not exit_code)
+            problem = _finish(queue, entry, host, has_succeeded=not exit_code)
             _record_machines(host)
             for log in (*home.run.glob("*.log"), *queue.job_folder(entry.id).glob("*.log")):
                 hide_values_in(log)
     exit_code, text = _checked(host, exit_code, hide_values(text), problem)
-    if not exit_code and any(each.status.exit_code for each in host.last_writers()):
+    if not exit_code and _has_lost_background(host):
         home.state.result = (EXIT_FAILED, BACKGROUND_STOPPED)
         home.save()
         return (EXIT_INTERRUPTED, "") if queue.get(entry.id).is_cancelled else home.state.result
@@ -97,6 +96,29 @@ def run_hosted(
         home.state.result = (exit_code, text)
         home.save()
     return exit_code, text
+
+
+def _finish(queue: Queue, entry: Entry, host: WorkspaceHost, has_succeeded: bool) -> str:
+    """Wait for the job's last processes and files, and return why some cannot be sent, if so."""
+    home = host.home
+
+    def expect_loss() -> None:
+        """Keep a start after a reboot from finding the run finished, and ending as done."""
+        is_awaited = any(d["job"] == entry.id and d.get("awaited") for d in queue.devices())
+        if is_awaited and has_succeeded and home.plan.kind == "script" and not home.state.result:
+            with host.lock:
+                home.state.result = (EXIT_FAILED, BACKGROUND_STOPPED)
+                home.save()
+
+    with call_on_interrupt(host.dismiss), _repeating(expect_loss):
+        return host.finish(has_succeeded)
+
+
+def _has_lost_background(host: WorkspaceHost) -> bool:
+    """Return whether the processes that outlived a script were stopped, or lost their lender."""
+    was_awaited = host.home.state.result is not None
+    statuses = (each.status for each in host.last_writers())
+    return any(each.exit_code or (was_awaited and each.phase != "left") for each in statuses)
 
 
 def create_workspace(home: HomeWorkspace, entry: Entry) -> None:

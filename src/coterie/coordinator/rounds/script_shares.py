@@ -6,7 +6,9 @@ from collections.abc import Mapping
 
 from coterie.coordinator.state.run_state import Run
 from coterie.leases import absorb_single_samples
+from coterie.planner.listing import format_shares
 from coterie.planner.partition.batch_shares import round_to_micro_batches
+from coterie.runs.log import events
 from coterie.transport.control.messages import BatchDivision
 from coterie.transport.control.script_barriers import ScriptBarriers
 
@@ -34,9 +36,23 @@ def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, in
         whole = dict.fromkeys(shares, 0) | {first: sum(shares.values())}
     is_balanced = all(whole[name] <= MAX_WHOLE_SLOWDOWN * shares[name] for name in shares)
     keeps_agents = all(whole[name] for name in shares if shares[name])
+    if division.cuts == "never" and not (keeps_agents or run.planning.replan_cause):
+        _correct_plan(run, whole)
     if division.cuts in ("untested", "never") or (is_balanced and keeps_agents):
         return whole, division.cuts != "exact" or sum(map(bool, whole.values())) == 1
     return shares, False
+
+
+def _correct_plan(run: Run, whole: Mapping[str, int]) -> None:
+    """Say once that fewer agents compute than the plan names."""
+    working = {name: share for name, share in whole.items() if share}
+    if working != run.progress.announced_shares:
+        run.progress.announced_shares = working
+        text = (
+            "Micro-batches stay whole, so fewer agents compute than the plan names. Their batch "
+            f"sizes are: {format_shares(working)}."
+        )
+        run.outbox.log(events.ScriptMode(text=text))
 
 
 def _can_take_all(run: Run, name: str, shares: Mapping[str, int], is_trial: bool) -> bool:

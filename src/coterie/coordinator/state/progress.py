@@ -81,6 +81,7 @@ class TrainingProgress:
         self.batch_division: BatchDivision | None = None  # once a script has reported it
         self.restored_division: BatchDivision | None = None  # for which the scripts have restarted
         self.script_shares: dict[str, int] = {}  # of the newest block
+        self.announced_shares: dict[str, int] = {}  # where they differ from the plan's
         self.busy_until_s = 0.0  # the expected end of the issued rounds, if agents keep samples
         self.epoch_orders: dict[int, tuple[str, int]] = {}  # the first agent and its checksum
         self.edits_gradients = False  # whether a loop changes computed gradients

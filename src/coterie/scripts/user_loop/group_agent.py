@@ -658,8 +658,8 @@ class GroupAgent(ScriptAgent):
         worker.prepare_move = self._prepare_move
         learner.warm_up([0])
         stated = {"max_steps": self.max_steps, "division": loop.first_division}
-        stated["script_steps"] = self.script_steps
-        context.send(learner.ready().model_copy(update=stated))
+        ready = learner.ready().model_copy(update={"script_steps": self.script_steps})
+        context.send(ready.model_copy(update=stated))
         request = loop.handoff.start_worker(lambda: self._run_worker(worker))
         if not isinstance(request, EndRequest):
             self._schedules.begin(request.data_epoch)
