@@ -25,6 +25,7 @@ def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path)
         before = sorted((laptop.home / "env").rglob("*-info"))
         desk.start_pool(listen=f"{desk.host.address}:7391")
         assert "laptop has joined the pool with CPU" in desk.run("pool", "add", "laptop")
+        assert (laptop.home / ".local/bin/coterie").readlink().name == "coterie"
         desk.run("submit", "--min-devices", 2, "train", desk.job("both", 2))
         desk.run("wait")
         check_run(desk, "both", 2)
@@ -47,6 +48,7 @@ def test_a_machine_returns_after_faults_and_is_removed_without_a_trace(tmp_path)
         assert desk.run("pool", "remove", "laptop") == "laptop has left the pool.\n"
         desk.wait_until(lambda: not processes(laptop) and len(desk.queue.devices()) == 1)
         assert not (laptop.home / ".local/share/coterie").exists()
+        assert not (laptop.home / ".local/bin/coterie").is_symlink()
         assert sorted((laptop.home / "env").rglob("*-info")) == before
 
 

@@ -11,6 +11,7 @@ from coterie.errors import CoterieError, JobError
 from coterie.pool import job_process
 from coterie.pool.queue import Entry, Queue
 from coterie.pool.run_claim import claim_again, is_superseded
+from coterie.pool.time_limit import forget_used_time
 from coterie.pool.versions import pool_problem
 from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE, find_run, is_run
 from coterie.runs.folder.run_lock import check_unused
@@ -21,6 +22,10 @@ def resolve(queue: Queue, name: str, runs: Path) -> list[Entry] | Path:
     """Return the jobs that an ID, a name or a folder refers to, or the folder of a direct run."""
     if not queue.path.exists():
         return find_run(name, runs)
+    # A waiting or running sweep that was given this name takes precedence over an earlier run.
+    own = [e for e in queue.active() if e.submission.folder == os.getcwd()]
+    if name and any(e.submission.sweep_alias == name for e in own):
+        return queue.find(name)
     if is_run(name, runs) or Path(name, CLAIM_FILE).is_file():
         folder = find_run(name, runs) if is_run(name, runs) else Path(name)
         newest = jobs_in(queue, folder)[-1:]
@@ -89,6 +94,7 @@ def _retry(queue: Queue, entry: Entry) -> None:
     if entry.submission.workspace:
         reopen(entry)
     claim_again(entry.submission)
+    forget_used_time(queue.job_folder(entry.id))
     cleared = dict.fromkeys(("is_cancelled", "is_stopping", "is_held", "is_reported"), False)
     queue.update(
         entry.id,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import shutil
 import socket
@@ -72,6 +73,12 @@ def retry_delay_s(previous_delay_s: float, worked_s: float) -> float:
     if worked_s > MAX_RETRY_S:
         return MIN_RETRY_S
     return min(max(MIN_RETRY_S, 2 * previous_delay_s), MAX_RETRY_S)
+
+
+def _has_files(folder: str) -> bool:
+    with suppress(OSError), os.scandir(folder or ".") as entries:
+        return any(entries)
+    return True
 
 
 @dataclass(eq=False)
@@ -212,12 +219,14 @@ class StayingMachine:
         owner = asker.owner
         size = owner.option("memory")
         limit = parse_size(size) if size else own_limit_bytes()
+        has_files = self._is_own or bool(owner.option("root")) or _has_files(owner.folder)
         states = []
         for name, device in self._lent_to(owner).items():
             work = self._work_on(device)
             is_elsewhere = work is not None and not work.obeys(asker)
             elsewhere = "working for a run outside this pool" if is_elsewhere else ""
             held = self._held[device] or (RETIRING if self.is_retiring and not work else "")
+            visiting = work.process if work and not is_elsewhere else None
             state = DeviceState(
                 name=name,
                 kind=device.kind,
@@ -226,7 +235,10 @@ class StayingMachine:
                 flops=device.flops or 0.0,
                 held=elsewhere if work and held in ("", UNCHECKED) else held,
                 is_broken=bool(device.problem),
+                accepts_code="--accept-code" in owner.arguments,
+                has_files=has_files,
                 run_id="" if work is None or is_elsewhere else work.run_id,
+                awaited=visiting.awaited() if isinstance(visiting, VisitingProcess) else "",
                 last_exit=self._exits.get((owner.id, device)),
             )
             states.append(state)
@@ -498,7 +510,8 @@ class StayingMachine:
             if assignment.workspace is None:
                 return launch(arguments)
             visit = self._visit(asker, assignment.run_id, assignment.workspace, name)
-            return VisitingProcess(visit, arguments, self._num_threads(owner), launch)
+            num_threads = self._num_threads(owner)
+            return VisitingProcess(visit, arguments, num_threads, launch, assignment.is_script)
 
         self._start(asker, assignment.run_id, devices, title, start)
 
