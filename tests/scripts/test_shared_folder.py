@@ -1,17 +1,12 @@
 """The files that scripts write reach the other machines, and no other file does."""
 
 import os
-import random
-import shutil
 import subprocess
 import sys
 import textwrap
 import threading
 import time
-from contextlib import chdir, closing, contextmanager
-from functools import cache
-from pathlib import Path
-from unittest import mock
+from contextlib import closing
 
 import pytest
 
@@ -19,10 +14,7 @@ from coterie.coordinator.files import script_files
 from coterie.coordinator.files.script_files import FolderHub
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
 from coterie.scripts import folder_sync
-from coterie.scripts.folder_moves import FolderMoves
 from coterie.scripts.folder_sync import FolderSync
-from coterie.scripts.write_watcher import WriteWatcher
-from coterie.transport.data.address_store import AddressStore, AddressStoreServer
 from coterie.transport.fetch import shared_folder
 from coterie.transport.fetch.shared_folder import Entry, SharedFolder
 from tests.support.fetch_channel import FetchChannel
@@ -163,49 +155,21 @@ def test_later_versions_replace_earlier_ones_after_a_resume(machines):
     assert not set_aside(m.top)
 
 
-@pytest.mark.parametrize("has_arrived", [True, False])
 @pytest.mark.parametrize("first", ["desk", "pi"])
-def test_shards_follow_a_folder_that_rank_0_renames_or_deletes(machines, has_arrived, first):
+def test_shards_follow_a_folder_that_rank_0_renames_or_deletes_after_a_barrier(machines, first):
     m = machines
     m.join("pi")
     m.run("laptop", "write('step-1/shard-1'); write('tmp/shard-1', 'new')")
-    if has_arrived:
-        m.send()
-    m.run(
-        first,
-        "write('step-1/shard-0'); write('tmp/shard-0'); os.rename('tmp', 'step-2')\n"
-        "shutil.rmtree('step-1')",
-    )
-    m.syncs["pi"].send(is_last=False)
+    m.run(first, "write('step-1/shard-0'); write('tmp/shard-0')")
+    for fetches in (False, True):
+        for sync in m.syncs.values():
+            sync.pass_barrier(fetches)
+    m.run(first, "os.rename('tmp', 'step-2'); shutil.rmtree('step-1')")
     m.exchange()
     for folder in (m.desk, m.laptop, m.top / "pi"):
         assert contents(folder) == {"step-2/shard-0": "x", "step-2/shard-1": "new"}
         assert not (folder / "step-1").exists()
         assert not (folder / "tmp").exists()
-
-
-@pytest.mark.parametrize(
-    ("change", "folder"), [("os.rename('tmp', 'final')", "final"), ("shutil.rmtree('tmp')", "")]
-)
-def test_a_shard_follows_a_folder_that_moves_while_it_is_stored(
-    machines, monkeypatch, change, folder
-):
-    m = machines
-    m.run("desk", "write('tmp/shard-0')")
-    m.run("laptop", "write('tmp/shard-1')")
-    store = SharedFolder._store
-
-    def store_late(*arguments):
-        monkeypatch.setattr(SharedFolder, "_store", store)
-        m.run("desk", change)
-        return store(*arguments)
-
-    monkeypatch.setattr(SharedFolder, "_store", store_late)
-    m.send()
-    m.exchange()
-    for project in (m.desk, m.laptop):
-        assert contents(project) == {f"{folder}/shard-{rank}": "x" for rank in (0, 1) if folder}
-        assert not (project / "tmp").exists()
 
 
 def test_only_the_scripts_deletions_delete(machines):
@@ -274,7 +238,7 @@ def test_received_files_replace_nothing_and_code_is_set_aside(machines, writer, 
     assert contents(folder).keys() == {"config.json", "same.txt", "model.pth"}
 
 
-@pytest.mark.parametrize("state", ["finished", "deleted", "moved", "link"])
+@pytest.mark.parametrize("state", ["finished", "deleted", "moved", "link", "folder"])
 @pytest.mark.parametrize(
     "name", ["../x", "/x", "a/../../x", "a\\x", "", ".git/config", "runs/train/job.yaml"]
 )
@@ -455,249 +419,8 @@ def test_an_agent_in_the_folder_of_the_run_shares_its_records(machines):
     assert not (machines.desk / ".coterie").exists()
 
 
-@pytest.fixture
-def _one_clock(machines, monkeypatch):
-    """Keep the delay of a request, which depends on load, out of the order of changes."""
-    exact = property(lambda sync: 0, lambda sync, value: None)
-    monkeypatch.setattr(FolderSync, "_clock_offset_ns", exact, raising=False)
-
-
-@pytest.mark.processes
-@pytest.mark.usefixtures("_one_clock")
-@pytest.mark.parametrize("is_sent_in_time", [False, True])
-@pytest.mark.parametrize("first", ["desk", "pi"])
-def test_a_shard_that_was_overwritten_in_a_reused_folder_is_named(
-    machines, monkeypatch, first, is_sent_in_time
-):
-    monkeypatch.setattr(shared_folder, "CLOCK_ERROR_NS", 0)
-    m = machines
-    m.join("pi")
-    for step in 1, 2, 3:
-        m.run("laptop", f"write('tmp/shard-1', '{step}')")
-        m.run(first, f"write('tmp/shard-0'); os.rename('tmp', 'step-{step}')")
-        if is_sent_in_time:
-            m.send()
-            m.syncs["pi"].send(is_last=False)
-    m.exchange()
-    shards = [contents(m.desk).get(f"step-{step}/shard-1") for step in (1, 2, 3)]
-    assert shards == (["1", "2", "3"] if is_sent_in_time else [None, None, "3"])
-    assert bool(m.screen) != is_sent_in_time
-    assert is_sent_in_time or "step-1/shard-1, step-2/shard-1" in m.screen
-
-
-@pytest.mark.processes
-@pytest.mark.usefixtures("_one_clock")
-@pytest.mark.parametrize("first", ["desk", "pi"])
-def test_a_shard_written_just_after_a_rename_replaces_no_earlier_one(machines, monkeypatch, first):
-    monkeypatch.setattr(shared_folder, "CLOCK_ERROR_NS", 10**12)
-    m = machines
-    m.join("pi")
-    for step in 1, 2:
-        m.run("laptop", f"write('tmp/shard-1', '{step}')")
-        m.send()
-        m.run(first, f"write('tmp/shard-0', '{step}'); os.rename('tmp', 'step-{step}')")
-        m.syncs["pi"].send(is_last=False)
-    m.exchange()
-    assert contents(m.desk) == {f"step-{k}/shard-{rank}": k for k in "12" for rank in "01"}
-    assert "keeps its earlier version of step-1/shard-1" in m.screen
-
-
-@pytest.fixture
-def as_rank(machines, _one_clock):
-    """Return a context in which this thread acts as the lasting rank of one machine."""
-    machines.join("pi")
-    store = AddressStore(AddressStoreServer("127.0.0.1").endpoint)
-    records = {"desk": machines.files} | {n: sync.files for n, sync in machines.syncs.items()}
-    moves_of = cache(lambda name, attempt, _: FolderMoves(records[name], lambda: store, attempt))
-
-    @contextmanager
-    def act(name, attempt=0, local_rank=0, has_trained=False):
-        moves = moves_of(name, str(attempt), local_rank)
-        if has_trained:
-            moves.note_step()
-        watcher = WriteWatcher(records[name], moves=moves)
-        with chdir(records[name].project), watcher.install():
-            yield
-
-    return act
-
-
-def save_shard(name, step, manner="overwrite"):
-    path = Path("tmp", name)
-    if manner == "unlink":
-        path.unlink(missing_ok=True)
-    path.parent.mkdir(exist_ok=True)
-    if manner == "replace":
-        Path("tmp/partial").write_text(str(step))
-        os.replace("tmp/partial", path)
-    else:
-        path.write_text(str(step))
-
-
-def keep_three(step):
-    os.rename("tmp", f"step-{step}")
-    shutil.rmtree(f"step-{step - 3}", ignore_errors=True)
-    return {f"step-{k}": k for k in range(step - 2, step + 1)}
-
-
-def keep_previous(step):
-    shutil.rmtree("previous", ignore_errors=True)
-    if step:
-        os.rename("latest", "previous")
-    os.rename("tmp", "latest")
-    return {"previous": step - 1, "latest": step}
-
-
-@pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("rotate", [keep_three, keep_previous])
-@pytest.mark.parametrize("first", ["desk", "pi"])
-def test_checkpoints_from_a_reused_folder_are_whole_whenever_shards_are_sent(
-    machines, as_rank, first, rotate, seed
-):
-    m, names, chance = machines, ("desk", "laptop", "pi"), random.Random(seed)
-
-    def send_some():
-        for sync in m.syncs.values():
-            if chance.random() < seed % 3 / 4:
-                sync.send(is_last=False)
-
-    restart_step = chance.randrange(1, 9)
-    for step in range(5):
-        attempt = int(step >= restart_step)
-        if step == restart_step:
-            m.exchange()
-        for name in names:
-            with as_rank(name, attempt, has_trained=seed % 2):
-                save_shard(name, step, chance.choice(["overwrite", "replace", "unlink"]))
-            send_some()
-        with as_rank(first, attempt):
-            folders = rotate(step)
-        send_some()
-    m.exchange()
-    expected = {f"{folder}/{name}": str(k) for folder, k in folders.items() for name in names}
-    for name in names:
-        assert contents(m.top / name) == expected, name
-    assert "incomplete" not in m.screen
-
-
-@pytest.mark.parametrize("clears", [True, False])
-def test_each_save_finds_the_temporary_folder_empty(machines, as_rank, clears):
-    expected = {}
-    for step in "123":
-        if clears:
-            with as_rank("laptop"):
-                shutil.rmtree("tmp", ignore_errors=True)
-        for rank, name in enumerate(("laptop", "laptop", "desk")):
-            with as_rank(name, local_rank=rank, has_trained=True):
-                os.makedirs(f"tmp/{rank}")
-                for file, mode in (f"shard-{step}", "w"), ("log", "a"), ("done", "x"):
-                    with open(f"tmp/{rank}/{file}", mode) as opened:
-                        opened.write(step)
-                    expected[f"step-{step}/{rank}/{file}"] = step
-        with as_rank("desk"):
-            os.rename("tmp", f"step-{step}")
-    machines.exchange()
-    assert (contents(machines.desk), machines.screen) == (expected, "")
-
-
-@pytest.mark.parametrize("has_trained", [False, True])
-def test_each_machine_can_rename_its_own_folder(machines, as_rank, has_trained):
-    with as_rank("laptop"):
-        save_shard("laptop", "draft")
-        save_shard("early", 1)
-    for name in "desk", "laptop":
-        with as_rank(name, has_trained=has_trained):
-            save_shard(name, 1)
-            assert has_trained or (machines.laptop / "tmp/early").exists()
-            os.rename("tmp", "final")
-    machines.exchange()
-    assert contents(machines.desk) == {f"final/{n}": "1" for n in ("desk", "laptop", "early")}
-
-
 def test_two_ranks_of_a_machine_can_try_the_same_rename(machines):
     machines.run("laptop", "write('tmp/shard'); sys.audit('os.rename', 'tmp', 'final', -1, -1)")
     machines.run("laptop", "os.rename('tmp', 'final')")
     machines.exchange()
     assert (contents(machines.desk), machines.screen) == ({"final/shard": "x"}, "")
-
-
-def test_a_rank_saves_although_the_store_is_lost(machines, as_rank, monkeypatch):
-    calls = []
-
-    def fail(*arguments):
-        calls.append(arguments)
-        raise RuntimeError
-
-    monkeypatch.setattr(AddressStore, "add", fail)
-    with as_rank("laptop"):
-        save_shard("laptop", 1)
-        os.rename("tmp", "final")
-    machines.exchange()
-    assert (contents(machines.desk), len(calls)) == ({"final/laptop": "1"}, 1)
-
-
-def test_a_delayed_report_does_not_move_a_shard_behind_the_rename(machines, monkeypatch):
-    m = machines
-    m.run("laptop", "write('tmp/shard-1')")
-    m.run("desk", "write('tmp/shard-0'); os.rename('tmp', 'final')")
-    with monkeypatch.context() as patch:
-        delays_ns = iter([60 * 10**9, 0])
-        patch.setattr(folder_sync, "timestamp_ns", lambda: time.time_ns() - next(delays_ns))
-        m.syncs["laptop"].report()
-    m.send()
-    assert contents(m.desk).keys() == {"final/shard-0", "final/shard-1"}
-
-
-@pytest.mark.parametrize("has_arrived", [False, True])
-@pytest.mark.parametrize(
-    "copy",
-    [
-        lambda: shutil.copytree("tmp", "best"),
-        lambda: shutil.make_archive("best", "tar", "tmp"),
-        lambda: [os.rename(f"tmp/{name}", name) for name in os.listdir("tmp")],
-    ],
-)
-def test_a_shard_that_a_copy_of_its_folder_lacks_is_named(machines, as_rank, copy, has_arrived):
-    with as_rank("laptop"):
-        save_shard("laptop", 1)
-    if has_arrived:
-        machines.send()
-    with as_rank("desk"):
-        save_shard("desk", 1)
-        copy()
-    machines.exchange()
-    assert ("before tmp/laptop had arrived" in machines.screen) != has_arrived
-
-
-def test_a_file_that_moves_here_while_it_is_sent_is_not_deleted_elsewhere(machines, monkeypatch):
-    sync = machines.syncs["laptop"]
-    machines.run("laptop", "write('latest/shard')")
-    upload = sync._upload
-
-    def upload_and_move(entries):
-        upload(entries)
-        if record := sync.files.own("latest/shard"):
-            sync.files.rename(record, "previous/shard")
-
-    monkeypatch.setattr(sync, "_upload", upload_and_move)
-    machines.send()
-    assert "latest/shard" in contents(machines.desk)
-
-
-def test_a_signal_handler_can_save_while_its_rank_waits_for_the_store(machines, as_rank):
-    def save_in_handler(*_):
-        Path("tmp/emergency").write_text("saved")
-        return 0
-
-    with as_rank("laptop"), mock.patch.object(AddressStore, "add", save_in_handler):
-        save_shard("laptop", 1)
-    machines.send()
-    assert contents(machines.desk) == {"tmp/emergency": "saved", "tmp/laptop": "1"}
-
-
-def test_a_rank_saves_on_a_file_system_without_locks(machines, as_rank):
-    no_locks = mock.patch("coterie.scripts.folder_moves.FileLock", side_effect=NotImplementedError)
-    with as_rank("laptop"), no_locks:
-        save_shard("laptop", 1)
-    machines.send()
-    assert contents(machines.desk) == {"tmp/laptop": "1"}

@@ -24,6 +24,7 @@ from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import SERVER
 from coterie.types import Layout
 
+NUM_RETRIES = 3  # in a row, of a returning agent whose script fails in its set-up
 MAX_PARAMETERS = 1 << 50
 GRADIENT_HOOK_WARNING = (
     "A parameter has a gradient hook, which sees only one agent's part of the gradient. If the "
@@ -67,7 +68,7 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
         return
     if is_same and hello.name in membership.awaiting_reconnect:  # the welcome was lost
         membership.awaiting_reconnect.discard(hello.name)
-        outbox.send(hello.name, run.make_welcome(hello.name))
+        outbox.send(hello.name, _welcome(run, hello.name))
         return
     if run.is_ending or known:
         duplicate = f"an agent named {hello.name} is already connected"
@@ -83,7 +84,7 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
     outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
     membership.absent.discard(hello.name)
     files = files_for_welcome(run)
-    outbox.send(hello.name, run.make_welcome(hello.name, len(files)))
+    outbox.send(hello.name, _welcome(run, hello.name, len(files)))
     for file, data in files.items():
         for chunk in split_file(-1, file, data):
             outbox.send(hello.name, chunk)
@@ -98,6 +99,12 @@ def _admit_server(run: Run, hello: messages.Hello) -> None:
     server.hello, server.detector = hello, FailureDetector(run.now_s)
     run.outbox.log(events.Server(state="joined", pid=hello.pid, seconds=server.startup_s))
     run.outbox.send(SERVER, messages.Welcome(job={}))
+
+
+def _welcome(run: Run, name: str, num_files: int = 0) -> messages.Welcome:
+    """Welcome an agent. If its script has worked before, a failed set-up may be an accident."""
+    may_retry = run.has_begun and run.membership.num_retries_left.get(name, 0) > 0
+    return run.make_welcome(name, num_files).model_copy(update={"may_retry": may_retry})
 
 
 def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
@@ -122,6 +129,7 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
             run.outbox.log(events.RunWarning(text=GRADIENT_HOOK_WARNING))
     member = membership.members[name]
     member.ready = ready
+    membership.num_retries_left[name] = NUM_RETRIES
     libraries = {other: each.libraries for other, each in _first_ready(run).items()}
     if warning := library_warning(name, libraries | {name: ready.libraries}):
         run.outbox.log(events.RunWarning(text=warning))
@@ -145,7 +153,12 @@ def handle_refused(run: Run, name: str, message: messages.JobRefused) -> None:
     if not run.has_begun:
         report_output(run, name, message.traceback)
         raise JobError(f"{name}: {message.reason}")
-    run.outbox.log(events.Agent(member=name, state="refused", reason=message.reason))
+    if message.will_retry and run.membership.num_retries_left.get(name, 0) > 0:
+        run.membership.num_retries_left[name] -= 1
+        reason = f"{message.reason.removesuffix('.')}. It tries again."
+        run.outbox.log(events.Agent(member=name, state="left", reason=reason))
+    else:
+        run.outbox.log(events.Agent(member=name, state="refused", reason=message.reason))
     del run.membership.members[name]
 
 

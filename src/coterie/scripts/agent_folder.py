@@ -14,11 +14,14 @@ from pathlib import Path
 from coterie.agents.runtime.preemption import before_leaving
 from coterie.runs.folder.run_folder import first_step_s
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles, stamp_of
+from coterie.scripts.folder_scan import FolderScan
 from coterie.scripts.folder_sync import FolderSync
 from coterie.scripts.ranks.contract import SnapshotSettings
+from coterie.scripts.ranks.files.requests import FileRequestServer
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
 from coterie.scripts.ranks.restore.quiet import QuietScript
+from coterie.scripts.saving import await_checkpoint
 from coterie.scripts.write_watcher import WriteWatcher, is_unwatched, unwatched
 from coterie.transport.fetch.client import FetchClient
 
@@ -37,15 +40,16 @@ class AgentFolder:
     connect: Callable[[], FetchClient] | None  # of a joined agent
 
     @contextmanager
-    def for_ranks(self) -> Iterator[WrittenFiles | None]:
-        """Yield the records for the agent's ranks, and send their last files afterwards."""
+    def for_ranks(self) -> Iterator[tuple[WrittenFiles | None, str]]:
+        """Yield the ranks' records and the address for their barriers. Then send the last files."""
         if self.connect is None:
-            yield self._local_files()
+            yield self._local_files(), ""
             return
         with closing(sync := FolderSync(self.connect(), Path.cwd())):
             before_leaving.append(sync.close)
             sync.start()
-            yield sync.files
+            with closing(FileRequestServer(sync.pass_barrier)) as server:
+                yield sync.files, server.address
 
     def watch_script(
         self, is_main: Callable[[], bool], is_resumed: bool, name: str
@@ -59,29 +63,32 @@ class AgentFolder:
         if self.connect is None:
             if (files := self._local_files()) is None:
                 return list
-            WriteWatcher(files).install()
+            (watcher := WriteWatcher(files)).install()
             root = files.folder.with_name(KEPT_FOLDER)
             since_s = first_step_s(files.folder.parent)
-            return _guard_set_up(files, root / name, since_s, is_resumed)
+            return _guard_set_up(watcher, root / name, since_s, is_resumed)
         sync = FolderSync(self.connect(), Path.cwd(), is_main)
         script = os.getpid(), threading.get_ident()
 
-        def catch_up() -> None:
-            if script == (os.getpid(), threading.get_ident()):
+        def catch_up(path: str) -> None:
+            is_inside = f"{path}{os.sep}".startswith(f"{sync.files.project}{os.sep}")
+            if is_inside and script == (os.getpid(), threading.get_ident()):
                 sync.await_files()
 
         if is_resumed:  # The script may read its files before it is known who is the main process.
             sync.fetch()
         atexit.register(lambda: sync.close() if os.getpid() == script[0] else None)
         before_leaving.append(sync.close)
-        watcher = WriteWatcher(sync.files, is_main, catch_up)
+        # A workspace finds and sends the files of child processes itself.
+        scan = None if sync.files.is_workspace else FolderScan(sync.files, is_joined=True)
+        watcher = WriteWatcher(sync.files, is_main, catch_up, scan=scan)
         watcher.exchange = sync.exchange
         watcher.install()
+        if scan is not None:
+            watcher.start_scanning()
         sync.start()
         since_s = min(_change_times_s(sync.files), default=None)
-        return _guard_set_up(
-            sync.files, sync.files.folder / KEPT_FOLDER / name, since_s, is_resumed
-        )
+        return _guard_set_up(watcher, sync.files.folder / KEPT_FOLDER / name, since_s, is_resumed)
 
     def _local_files(self) -> WrittenFiles | None:
         staging = self.staging_folder
@@ -89,6 +96,30 @@ class AgentFolder:
 
 
 def _guard_set_up(
+    watcher: WriteWatcher, root: Path, since_s: float | None, is_resumed: bool
+) -> Callable[[], list[str]]:
+    """Guard the script's set-up, and return the function that ends this.
+
+    The set-up may look for the newest checkpoint while the main process is writing one.
+    """
+    usual = watcher.before_access
+
+    def wait(path: str) -> None:
+        if usual is not None:
+            usual(path)
+        await_checkpoint(watcher.files, path)
+
+    watcher.before_access = wait
+    put_back = _keep_files(watcher.files, root, since_s, is_resumed)
+
+    def end() -> list[str]:
+        watcher.before_access = usual
+        return put_back()
+
+    return end
+
+
+def _keep_files(
     files: WrittenFiles, root: Path, since_s: float | None, is_resumed: bool
 ) -> Callable[[], list[str]]:
     """Keep the run's files while the script sets up, and return the function that ends this.

@@ -53,6 +53,7 @@ class Calls(Enum):
     EXISTS = ("os:path.exists", "os:path.isfile")  # They are native on Windows.
     LIST_NAMES = ("os:listdir",)
     LIST_ENTRIES = ("os:scandir",)
+    RUN_PROGRAM = ("subprocess:run", "subprocess:call", "os:system")  # They wait for its end.
 
 
 _FILE_POSITIONS = {

@@ -22,18 +22,27 @@ from coterie.runs.folder.written_files import (
     JOINED_FOLDER,
     Record,
     WrittenFiles,
+    folder_of,
     identity_of,
     key_of,
     stamp_of,
     timestamp_ns,
 )
+from coterie.scripts.saving import paths_being_saved
 from coterie.scripts.write_watcher import unwatched
 from coterie.transport.fetch import shared_folder as shared
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.endpoint import ProviderUnavailable
 from coterie.transport.fetch.files import BLOCK_BYTES, block_hash, describe
-from coterie.transport.fetch.shared_folder import Entries, Entry, FolderOrder, FolderStatus
+from coterie.transport.fetch.shared_folder import (
+    Entries,
+    Entry,
+    FolderOrder,
+    FolderStatus,
+    FolderUse,
+    as_unicode,
+)
 
 POLL_S = 0.25
 ABSENCE_S = 15.0  # of the run, after which a transfer is given up until the next try
@@ -42,6 +51,7 @@ CLOCK_DRIFT_NS = 50_000  # between two reports
 MAX_OPEN_BLOCKS = 16
 MAX_OFFERED = 200
 MAX_ANNOUNCED = 1000
+WITHOUT_CONTENT = ("link", "moved", "folder")
 
 
 class FolderSync:
@@ -56,6 +66,9 @@ class FolderSync:
         self._client = client
         self._clock_offset_ns = 2**63  # The first response lowers it.
         self._order = ""
+        self._reporting = threading.Lock()
+        self._reported_uses: dict[tuple[str, str], tuple[str, bool]] = {}
+        self._set_aside: dict[str, str] = {}  # the versions of such files, by name
         order = self._report(FolderStatus(), wait_s=None)
         # In the run's own folder, the script's files are already in place, and share its records.
         records = Path(order.records)
@@ -110,6 +123,15 @@ class FolderSync:
             else:
                 self.send(is_last=True)
 
+    def pass_barrier(self, fetches: bool) -> None:
+        """Send this machine's files while its ranks wait at a barrier, or fetch the others'."""
+        with self._lock:
+            if fetches:
+                self.fetch(is_at_barrier=True)
+            else:
+                self.send(is_last=False, is_at_barrier=True)
+                self.report()
+
     def close(self) -> None:
         """Send the last files, and leave. Any thread may call it."""
         with self._closing, unwatched():
@@ -119,7 +141,7 @@ class FolderSync:
             with self._lock, suppress(CoterieError, OSError):
                 self.send(is_last=True)
             self._left.set()
-            status = self._status()
+            status = self._status(self._new_uses())
             with suppress(CoterieError):
                 self._report(status, wait_s=2.0)
             self._client.close()
@@ -136,7 +158,26 @@ class FolderSync:
 
     def report(self) -> None:
         """Tell the run which files it lacks, and learn what it asks for."""
-        self._report(self._status())
+        with self._reporting:
+            uses = self._new_uses()
+            self._report(self._status(uses))
+            for use, version in uses:
+                self._reported_uses[use.action, use.folder] = version, use.is_sent
+
+    def _new_uses(self) -> list[tuple[FolderUse, str]]:
+        """Return the uses of folders that the run does not know yet, each with its version."""
+        # A file has its record before its folder does, so this order misses no unsent file.
+        records = [*self.files.filled.all().values(), *self.files.taken.all().values()]
+        if self._is_at_hub or not records:
+            return []
+        unsent = {folder_of(each.name) for each in self._unsent() if each.state != "folder"}
+        uses = []
+        for record in records:
+            is_sent = record.reason == "filled" and record.name not in unsent
+            use = FolderUse.of(record, is_sent)
+            if self._reported_uses.get((use.action, use.folder)) != (record.version, is_sent):
+                uses.append((use, record.version))
+        return uses
 
     def work(self) -> None:
         """Do what the run has asked for, or else send the files that are due."""
@@ -158,18 +199,22 @@ class FolderSync:
                 self._notes.append(f"{problem}: {quoted(error)}")
             self._done_order = order
 
-    def _status(self) -> FolderStatus:
+    def _status(self, uses: Sequence[tuple[FolderUse, str]]) -> FolderStatus:
         done_order = self._done_order  # It is read first, because the notes must precede it.
         unsent = [each for each in self._unsent() if self._can_send(each)][:MAX_ANNOUNCED]
         self._may_write |= bool(unsent or (self.is_main and self.is_main()))
         if self._may_write:
             self.files.mark_as_writer()
         return FolderStatus(
-            folder=_unicode(str(self.files.project)),
-            unsent={_unicode(each.name): each.version * (each.state != "open") for each in unsent},
-            notes=[*map(_unicode, [*self._notes])],
+            folder=as_unicode(str(self.files.project)),
+            unsent={
+                as_unicode(each.name): each.version * (each.state != "open") for each in unsent
+            },
+            notes=[*map(as_unicode, [*self._notes])],
+            uses=[use for use, _ in uses],
             done_order=done_order,
             may_write=self._may_write,
+            has_ranks=self.is_main is None,
             is_sending=self._is_sending,
             is_leaving=self._left.is_set(),
         )
@@ -226,29 +271,39 @@ class FolderSync:
         num_bytes = int(record.stamp.partition(" ")[0] or 0)
         return num_bytes <= shared.MAX_FILE_BYTES and self.files.own(record.name) is not None
 
-    def _due(self, is_last: bool) -> list[Record]:
+    def _due(self, is_awaited: bool) -> list[Record]:
+        if is_awaited:
+            return self._unsent()
+        if paths_being_saved(self.files):  # A checkpoint leaves this machine only as a whole.
+            return []
         return [
             each
             for each in self._unsent()
-            if is_last or each.state not in ("open", "withheld")
-            if is_last or self._retries.get(each.version, (0.0,))[0] <= time.monotonic()
+            if each.state not in ("open", "withheld")
+            if self._retries.get(each.version, (0.0,))[0] <= time.monotonic()
         ]
 
-    def send(self, is_last: bool) -> None:
+    def send(self, is_last: bool, is_at_barrier: bool = False) -> None:
         """Offer the new files. `is_last` says that no script here continues to write."""
         self.files.close_abandoned(is_idle=is_last and self.is_main is None)
-        if self._is_at_hub or not (self._due(is_last) or (is_last and self._deleted())):
+        is_awaited = is_last or is_at_barrier
+        if self._is_at_hub or not (self._due(is_awaited) or (is_awaited and self._deleted())):
             return
+        empty = Entries(entries=[], is_last_chance=is_last, is_at_barrier=is_at_barrier)
         with self._turn():
-            records = sorted(self._due(is_last), key=lambda each: each.written_ns)
-            last = [each for each in records if each.state in ("link", "moved")]
-            first = [each for each in records if each.state not in ("link", "moved")]
+            # A rename records the new names first, so each of these has its successor in `records`.
+            deleted = self._deleted() if is_awaited or not paths_being_saved(self.files) else []
+            records = sorted(self._due(is_awaited), key=lambda each: each.written_ns)
+            last = [each for each in records if each.state in WITHOUT_CONTENT]
+            first = [each for each in records if each.state not in WITHOUT_CONTENT]
             is_complete = True
             for start in range(0, len(first), MAX_OFFERED):
-                is_complete &= self._offer(self._describe(first[start:][:MAX_OFFERED]), is_last)
+                is_complete &= self._offer(self._describe(first[start:][:MAX_OFFERED]), empty)
             # The run keeps an old checkpoint until the new one has arrived.
-            entries = [*self._describe(last), *self._deleted()]
-            self._offer([each for each in entries if is_complete or each.state == "link"], is_last)
+            entries = [*self._describe(last), *deleted]
+            if not is_complete:
+                entries = [each for each in entries if each.state in ("link", "folder")]
+            self._offer(entries, empty)
 
     def _describe(self, records: Sequence[Record]) -> list[Entry]:
         entries = []
@@ -270,17 +325,18 @@ class FolderSync:
         return [
             Entry(name=name, state="deleted", base=record.version)
             for name, record in self.files.exchanged.all().items()
-            if name not in records and not stamp_of(self.files.project / name)
+            if name not in records and not name.endswith("/")
+            if not stamp_of(self.files.project / name)
         ]
 
-    def _offer(self, entries: Sequence[Entry], is_last: bool) -> bool:
-        """Upload what the run wants, and return whether all of that has arrived."""
+    def _offer(self, entries: Sequence[Entry], empty: Entries) -> bool:
+        """Fill an empty offer, upload what the run wants, and return whether that has arrived."""
         entries = shared.in_order(entries)
         is_complete = True
         for may_upload in (True, False):
             if not entries:
                 break
-            offer = Entries(entries=[*entries], is_last_chance=is_last)
+            offer = empty.model_copy(update={"entries": [*entries]})
             response = self._client.request(shared.OFFERS, offer.encode(), ABSENCE_S).result()
             verdicts = shared.Verdicts.decode(response).verdicts
             wanted = []
@@ -293,7 +349,7 @@ class FolderSync:
                     wanted.append(entry)
                 else:
                     self._put_off(entry.version)
-                    is_complete &= verdict == "later" and not is_last
+                    is_complete &= verdict == "later" and not empty.is_last_chance
             self._upload(entries := wanted)
         return is_complete
 
@@ -320,11 +376,17 @@ class FolderSync:
 
     # -- fetching ---------------------------------------------------------------------------------
 
-    def fetch(self) -> None:
+    def fetch(self, is_at_barrier: bool = False) -> None:
         """Bring this folder up to date with that of the run's machine."""
-        own = filter(None, map(self.files.own, self.files.records.all()))
-        versions = {each.name: each.version for each in own if _unicode(each.name) == each.name}
-        request = shared.KnownVersions(versions=versions).encode()
+        versions = {
+            name: record.version
+            for name, record in self.files.records.all().items()
+            if as_unicode(name) == name
+            if self.files.own(name) or (record.state == "folder" and self._is_folder(name))
+        }
+        if is_at_barrier:  # A file that was set aside is not downloaded again at each barrier.
+            versions = self._set_aside | versions
+        request = shared.KnownVersions(versions=versions, is_at_barrier=is_at_barrier).encode()
         listing = Entries.decode(self._client.request(shared.LISTING, request, ABSENCE_S).result())
         if self._is_at_hub:  # The response only says that earlier writers have sent their files.
             return
@@ -339,6 +401,9 @@ class FolderSync:
             for entry in entries:
                 self._folder.refuse(entry, error.strerror or str(error))
             self._notes.extend(self._folder.take_notes())
+
+    def _is_folder(self, name: str) -> bool:
+        return (self.files.project / name).is_dir()
 
     def _receive(self, entries: Sequence[Entry]) -> None:
         folder = self._folder
@@ -360,7 +425,9 @@ class FolderSync:
             content = folder.incoming / key_of(entry.name)
             if not problem or (content.is_file() and describe(content) == entry.info):
                 os.utime(content, ns=(entry.mtime_ns, entry.mtime_ns))
-                folder.receive(entry, content, True, False)
+                is_done = folder.receive(entry, content, True, False) == "done"
+                if is_done and not self.files.own(entry.name):
+                    self._set_aside[entry.name] = entry.version
             else:
                 folder.refuse(entry, problem)
         for entry in () if problem else entries[len(files) :]:
@@ -372,7 +439,3 @@ def _await_block(response: Future[bytes]) -> None:
     """Wait for an upload. A block that the run could not store makes it ask for the file again."""
     if isinstance(error := response.exception(), ProviderUnavailable):
         raise error
-
-
-def _unicode(text: str) -> str:
-    return text.encode(errors="replace").decode()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,6 +24,8 @@ from coterie.transport.connection.locator import addresses_environment
 from coterie.transport.control.channel import ControlClient, identity_environment
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.rank_messages import Relaunch
+
+RETRY_AFTER_S = 5.0
 
 
 class JoinCommand:
@@ -65,9 +68,17 @@ class Relauncher:
         """Start again if the coordinator has ordered that, or falls back to a checkpoint."""
         if self.client.stop_reason != Relaunch.STOP_REASON and not self.client.should_rejoin:
             return
+        self._start_again(0.0)
+
+    def retry(self) -> None:
+        """Start again after a pause, in which the cause of a failure may pass."""
+        self._start_again(RETRY_AFTER_S)
+
+    def _start_again(self, pause_s: float) -> None:
         self.client.close()
         flush_open_files()
         for child in psutil.Process().children(recursive=True):
             with suppress(psutil.Error):
                 child.terminate()
+        time.sleep(pause_s)
         self.restart()

@@ -1,7 +1,8 @@
 """Observes which files a script's process writes, renames and deletes.
 
 Audit events announce each change, but not its end. That is known from the `close` of a file object,
-from the return of a native writer, or else from the process's list of open files.
+from the return of a native writer, or else from the process's list of open files. A `FolderScan`
+finds the changes of child processes and of other native code.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ import atexit
 import functools
 import os
 import sys
+import tempfile
 import threading
 import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,21 +26,33 @@ import psutil
 
 from coterie.machine.files.open_files import flush_open_files
 from coterie.runs.folder.written_files import (
+    UNWATCHED,
     Record,
+    State,
     WrittenFiles,
+    folder_of,
     new_record,
+    next_version,
     stamp_of,
     timestamp_ns,
 )
-from coterie.scripts.file_layer import Calls, Policy, absolute_path, intercept
-from coterie.scripts.folder_moves import FolderMoves
+from coterie.scripts.file_layer import Calls, Handler, Policy, absolute_path, intercept
+from coterie.scripts.folder_scan import FolderScan, SkipsOpen
+from coterie.scripts.ranks.files.folder_uses import FolderUses
+from coterie.scripts.saving import SavedPaths
 
 MAX_FILES = 10_000  # in one folder and its subfolders
 MAX_LOGS = 100
-MAX_EARLIER_TARGETS = 100
 POLL_S = 0.5
+SCAN_S = 2.0
+SCAN_SHARE = 0.02  # of one core, at most
 CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
+ELSEWHERE = "the script has saved it outside the project folder"
+UNKNOWN_WRITER = (
+    "a child process or native code may have written it outside the script's output folders. Save "
+    "it in a subfolder that the script creates"
+)
 CROWDED = f"the script has written more than {MAX_FILES:,} files, and only the first are shared"
 
 
@@ -79,6 +93,13 @@ def writing(path: object) -> Iterator[None]:
         yield
 
 
+@contextmanager
+def saving_checkpoint() -> Iterator[None]:
+    """Keep other agents from reading or receiving what this process writes within the block."""
+    with _watchers[-1].saving() if _watchers else nullcontext():
+        yield
+
+
 @dataclass(eq=False)
 class _Write:
     record: Record
@@ -86,6 +107,7 @@ class _Write:
     error: BaseException | None  # which was being handled when the write began
     began_s: float
     pid: int
+    thread: int = field(default_factory=threading.get_ident)
     is_followed: bool = False  # whether its end will be reported
 
 
@@ -95,23 +117,27 @@ class WriteWatcher:
     Args:
         files: The records.
         is_main: Returns whether other machines should get what is written now.
-        before_access: Is called before the script opens or lists something in the project folder.
-        moves: The renames of all ranks, if this process is one of several.
+        before_access: Is called with the absolute path of whatever the script opens or lists.
+        uses: The uses of folders, if this process is a rank that exchanges files at barriers.
+        scan: Finds the changes that raise no audit event, if other machines need them.
     """
 
     def __init__(
         self,
         files: WrittenFiles,
         is_main: Callable[[], bool] = lambda: True,
-        before_access: Callable[[], None] | None = None,
-        moves: FolderMoves | None = None,
+        before_access: Callable[[str], None] | None = None,
+        uses: FolderUses | None = None,
+        scan: FolderScan | None = None,
     ) -> None:
         self.files = files
-        self._moves = moves
-        if moves:  # A signal handler of the script may save while the rank waits for the network.
-            moves.waiting = functools.partial(unwatched, is_ignored=False)
+        self.uses = uses
+        self._scan = scan
+        self._scanning = threading.RLock()
+        self._pid = os.getpid()
+        self._saved: SavedPaths | None = None
         self._is_main = is_main
-        self._before_access = before_access
+        self.before_access = before_access
         self._prefix = os.path.join(files.project, "")
         self._writes: list[_Write] = []
         self._created: dict[str, None] = {}  # the newest absolute paths, also outside the project
@@ -122,8 +148,6 @@ class WriteWatcher:
         self._crowded = set[Path]()
         self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
         self._open_logs = weakref.WeakKeyDictionary[Any, str]()
-        self._last_listed = ""
-        self._last_step_s = 0.0
         self._poller: threading.Thread | None = None
 
     def install(self) -> ExitStack:
@@ -135,19 +159,25 @@ class WriteWatcher:
             "os.link": functools.partial(self._on_rename, keeps_source=True),
             "os.symlink": self._on_symlink,
             **dict.fromkeys(("os.remove", "shutil.rmtree"), self._on_remove),
+            "os.rmdir": self._on_rmdir,
             **dict.fromkeys(("os.utime", "os.truncate"), self._on_touch),
             **dict.fromkeys(("os.listdir", "os.scandir"), self._on_listing),
-            "shutil.copytree": self._on_copy,
-            "shutil.make_archive": self._on_archive,
         }
         stack = intercept(
             Policy.RECORD,
             {
                 Calls.OPEN: self._open,
                 Calls.NATIVE_WRITE: self._save,
+                Calls.NATIVE_READ: self._load,
                 **{name: functools.partial(_on_event, each) for name, each in events.items()},
             },
         )
+        if (scan := self._scan) is not None:
+            handlers: dict[Calls | str, Handler] = {
+                Calls.RUN_PROGRAM: scan.run_program,
+                **dict.fromkeys(("subprocess.Popen", "os.posix_spawn"), scan.note_child),
+            }
+            stack.enter_context(intercept(Policy.RECORD, handlers))
         atexit.register(self.finish)
         _watchers.append(self)
         stack.callback(_watchers.remove, self)
@@ -160,6 +190,89 @@ class WriteWatcher:
         with unwatched(), suppress(OSError):
             for write in writes:
                 self._record_end(write, is_finished=True)
+            self.scan(skips_open="none")
+            if self._scan and self._scan.is_joined and not self.files.is_workspace:
+                self._withhold_outside()
+
+    def _withhold_outside(self) -> None:
+        """Have the run name the results that stay on this machine, outside the project folder."""
+        scratch = os.path.realpath(tempfile.gettempdir()), "/dev", os.path.realpath(sys.prefix)
+        for path in map(Path, list(self._created) if self._is_main() else ()):
+            is_elsewhere = not any(map(path.is_relative_to, (self.files.project, *scratch)))
+            is_cache = any(UNWATCHED.fullmatch(each) or each == "AppData" for each in path.parts)
+            if is_elsewhere and not is_cache and path.is_file():
+                self._withhold(path.as_posix(), ELSEWHERE)
+
+    @contextmanager
+    def saving(self) -> Iterator[None]:
+        """Keep other agents from reading or receiving what is written within the block."""
+        if self._saved is not None:
+            yield
+            return
+        with unwatched():
+            self._on_access(self.files.project)  # A new main process first fetches the files.
+            self._saved = SavedPaths(self.files)
+        try:
+            yield
+            self.scan(skips_open="all")
+        finally:
+            self._saved.close()
+            self._saved = None
+
+    def prepare_barrier(self, is_thorough: bool) -> None:
+        """Record all that has been written so far, before the ranks exchange their files.
+
+        A thorough call also scans the folders, and includes the files that this thread has open.
+        """
+        self.end_closed(float("inf"))
+        if is_thorough or (self._scan and self._scan.has_run_program):
+            self.scan(skips_open="children")
+        for write in list(self._writes) if is_thorough else ():
+            if (write.pid, write.thread) == (os.getpid(), threading.get_ident()):
+                with unwatched(), suppress(OSError):
+                    self._record_flushed(write)
+
+    def _record_flushed(self, write: _Write) -> None:
+        stamp = stamp_of(self.files.project / write.record.name)
+        if stamp not in ("", write.record.stamp) and not stamp.startswith("0 "):
+            record = next_version(replace(write.record, is_appended=True), "open", stamp)
+            write.record = replace(record, pid=write.pid, was_finished=True, is_flushed=True)
+            write.is_new = False
+            self._put(write.record)
+
+    # -- changes that raise no audit event --------------------------------------------------------
+
+    def start_scanning(self) -> None:
+        """Scan in the background, so that a killed process has sent the files of its children."""
+
+        def repeat() -> None:
+            while True:
+                began_s = time.thread_time()
+                self.scan(skips_open="all", min_age_s=POLL_S)
+                time.sleep(max(SCAN_S, (time.thread_time() - began_s) / SCAN_SHARE))
+
+        threading.Thread(target=repeat, name="script scans", daemon=True).start()
+
+    def scan(
+        self, skips_open: SkipsOpen, min_age_s: float = 0.0, state: State = "finished"
+    ) -> None:
+        """Record what child processes and native code have changed since the last scan."""
+        if self._scan is None or self._pid != os.getpid():
+            return
+        with self._scanning, unwatched(), suppress(OSError):
+            found = self._scan.find(skips_open, min_age_s)
+            for each in found.written:
+                if self._has_room(each.name):
+                    record = new_record(each.name, state, each.stamp)
+                    record = replace(record, written_ns=self._now_ns(), overwritten=each.earlier)
+                    self._put(record)
+                    self._note_filled(each.name, int(each.stamp.split()[1]))
+            for name in found.deleted:
+                self._forget(self._prefix + name.replace("/", os.sep), "")
+            for name in found.deleted_folders:
+                self._record_move(name, "")
+            for name in found.unexplained if self._is_main() else ():
+                self._withhold(name, UNKNOWN_WRITER)
 
     def claim_files(self) -> None:
         """Count this process as the main one, also for the files that it has already written."""
@@ -169,14 +282,6 @@ class WriteWatcher:
             for record in self.files.records.all().values():
                 if record.version and not record.written_ns:
                     self.files.records.put(replace(record, written_ns=timestamp_ns()))
-
-    def note_step(self) -> None:
-        """Note a training step. The files that were closed before it count as older."""
-        if self._moves:
-            if any(write.began_s >= self._last_step_s for write in self._writes):
-                self.end_closed(float("inf"))
-            self._last_step_s = time.monotonic()
-            self._moves.note_step()
 
     def add_log(self, name: str) -> None:
         """Count a file as a log, even while it is closed."""
@@ -198,7 +303,6 @@ class WriteWatcher:
         if not _thread.is_ignored:
             with unwatched(), suppress(OSError, ValueError):
                 self._on_access(path)
-                self._follow_moves(path, destroys=True)
                 if write := self._begin(path, truncates=True):
                     write.is_followed = True
         try:
@@ -213,6 +317,10 @@ class WriteWatcher:
     def _save(self, save: Any, file: object) -> Any:
         with self.writing(file):
             return save(file)
+
+    def _load(self, load: Any, file: object) -> Any:
+        _on_event(self._on_open, file, None, os.O_RDONLY)
+        return load(file)
 
     def _open(self, original: Any, file: Any, *args: Any, **options: Any) -> Any:
         if _thread.is_ignored:
@@ -257,46 +365,51 @@ class WriteWatcher:
 
     def _on_open(self, path: object, mode: str | None, flags: int) -> None:
         self._on_access(path)
+        if self.uses and not flags & (os.O_WRONLY | os.O_TRUNC):
+            self.uses.note_read(self._name_of_output(path))
         # An opener may choose another path and other flags, and raises an event of its own.
         if not flags & (os.O_WRONLY | os.O_RDWR) or (mode and _thread.has_opener):
             return
-        self._follow_moves(path, destroys=bool(flags & os.O_TRUNC))
         if flags & os.O_EXCL and os.path.lexists(absolute_path(path)):
             return
-        if write := self._begin(path, truncates=bool(flags & os.O_TRUNC)):
+        if write := self._begin(path, bool(flags & os.O_TRUNC), bool(flags & os.O_APPEND)):
             if _thread.opened is None:
                 self._start_polling()
             else:
                 write.is_followed = True
                 _thread.opened.append(write)
 
-    def _on_mkdir(self, path: object, *_: object) -> None:
-        self._note_touched(os.path.realpath(absolute_path(path)))
-        if _is_folder(absolute_path(path)):
-            self._follow_moves(path, makes_folder=True)
+    def _on_mkdir(self, path: object, mode: int, dir_fd: int) -> None:
+        self._note_touched(folder := os.path.realpath(absolute_path(path)))
+        if dir_fd != -1 or not (name := self.name_of(os.path.join(folder, "x")).removesuffix("x")):
+            return
+        if self._scan:
+            self._scan.add_output(name.removesuffix("/"))
+        if self.uses and (not os.path.lexists(folder) or _is_folder(folder)):
+            # Another machine may have renamed a folder that still exists here.
+            known = self.files.records.get(name)
+            record = replace(new_record(name, "folder"), interval=self.uses.interval)
+            if not os.path.lexists(folder):
+                if self._has_room(name):
+                    self._put(record)
+            elif not (known and (known.state, known.interval) == ("folder", record.interval)):
+                self.files.records.put(record)
 
     def _on_touch(self, path: object, *_: object) -> None:
-        self._follow_moves(path)
         record = self.files.own(self.name_of(os.path.realpath(absolute_path(path))))
         if record and record.state != "open" and self._begin(path, truncates=False):
             self._start_polling()
 
     def _on_listing(self, path: object) -> None:
-        self._last_listed = absolute_path(path)
         self._on_access(path)
-
-    def _on_copy(self, folder: object, *_: object) -> None:
-        if name := self.name_of(os.path.realpath(absolute_path(folder))):
-            self.files.copied.put(new_record(name, "moved"))
-
-    def _on_archive(self, name: object, kind: object, root: str | None, base: str | None) -> None:
-        self._on_copy(os.path.join(os.fsdecode(root or ""), os.fsdecode(base or "")))
+        if self.uses:
+            self.uses.note_listed(self._name_of_output(path))
 
     def _on_access(self, path: object) -> None:
-        if self._before_access and f"{absolute_path(path)}{os.sep}".startswith(self._prefix):
-            self._before_access()
+        if self.before_access and self._saved is None and (absolute := absolute_path(path)):
+            self.before_access(absolute)
 
-    def _begin(self, file: object, truncates: bool) -> _Write | None:
+    def _begin(self, file: object, truncates: bool, appends: bool = False) -> _Write | None:
         given = absolute_path(file)
         path = os.path.realpath(given)
         if not given or (os.path.exists(path) and not os.path.isfile(path)):
@@ -321,7 +434,16 @@ class WriteWatcher:
             record.state == "open" and record.was_finished
         )
         record = replace(record, state="open", pid=os.getpid(), was_finished=was_finished)
+        record = replace(record, is_flushed=False)
+        if own is None:
+            record = replace(record, overwritten=stamp)
+        if self.uses:
+            interval = self.uses.interval
+            is_earlier = own is not None and (own.is_continued or own.interval != interval)
+            record = replace(record, interval=interval, is_appended=appends)
+            record = replace(record, is_continued=appends and is_earlier)
         self.files.records.put(record)
+        self._note_filled(name)
         write = _Write(record, truncates, sys.exception(), time.monotonic(), os.getpid())
         self._writes.append(write)
         return write
@@ -338,6 +460,8 @@ class WriteWatcher:
         closed = self.files.close(write.record, is_finished, is_new)
         if closed and closed.version != write.record.version and not self._is_main():
             self.files.records.put(replace(closed, written_ns=0))
+        if self.uses:
+            self.files.count_change()
 
     def _start_polling(self) -> None:
         def poll() -> None:
@@ -368,12 +492,12 @@ class WriteWatcher:
             return
         self._on_access(target)
         self.end_closed(float("inf"))
-        self._follow_moves(target, destroys=os.path.isfile(source) and not os.path.islink(target))
-        is_listed = os.path.dirname(source) == self._last_listed != os.path.dirname(target)
-        if is_listed and os.path.isfile(source):
-            self._on_copy(self._last_listed)
-        if name := self.name_of(target):
-            self._announce(source, name)
+        if _is_folder(source) or not self.files.own(self.name_of(source)):
+            self.scan(skips_open="none")  # Native code may have written there.
+        if self.uses and _is_folder(source):
+            self.uses.note_moved(self.name_of(source), self.name_of(target))
+        elif self.uses:
+            self.uses.note_read(self._name_of_output(source))
         for path in _files_at(source):
             self._copy_record(path, target + path[len(source) :], keeps_source)
         if not keeps_source:
@@ -396,7 +520,10 @@ class WriteWatcher:
         if name and record and self._has_room(name):
             moved = new_record(name, record.state, record.stamp, record.target)
             moved = replace(moved, written_ns=self._now_ns(), origin=record.origin, pid=record.pid)
-            self.files.records.put(replace(moved, replaced=stamp_of(target)))
+            earlier = self.files.own(name)
+            overwritten = earlier.overwritten if earlier else stamp_of(target)
+            self._put(replace(moved, replaced=stamp_of(target), overwritten=overwritten))
+            self._note_filled(name)
             for write in () if keeps_source else self._writes:
                 if write.record.name == old_name:
                     write.record = moved
@@ -408,27 +535,18 @@ class WriteWatcher:
         target = self.name_of(_entry(os.path.join(os.path.dirname(link), os.fsdecode(src))))
         name = self.name_of(link)
         if name and target and not os.path.lexists(link) and self._is_main():
-            self.files.records.put(new_record(name, "link", target=target))
+            self._put(new_record(name, "link", target=target))
 
     def _on_remove(self, path: object, dir_fd: int | None = None) -> None:
         if entry := _entry(path, dir_fd):
             self._on_access(entry)
-            record = self.files.own(self.name_of(entry))
-            self._follow_moves(entry, destroys=not os.path.islink(entry))
-            if record and record.state == "finished" and not os.path.lexists(entry):
-                Path(entry).touch()  # The script's call still needs a file to delete.
-            self._announce(entry, "")
+            if self.uses and _is_folder(entry):
+                self.uses.note_moved(self.name_of(entry), "")
             self._forget(entry, "")
 
-    def _follow_moves(self, path: object, **change: bool) -> None:
-        if self._moves:
-            name = self.name_of(os.path.realpath(absolute_path(path)))
-            if self._crowded.isdisjoint(Path(name).parents):
-                self._moves.before_change(name, **change)
-
-    def _announce(self, path: str, target: str) -> None:
-        if self._moves and _is_folder(path) and (name := self.name_of(path)):
-            self._moves.announce(name, target)
+    def _on_rmdir(self, path: object, dir_fd: int | None = None) -> None:
+        if self.uses and _is_folder(entry := _entry(path, dir_fd)) and not os.listdir(entry):
+            self._forget(entry, "")
 
     def _forget(self, path: str, target: str | None) -> None:
         """Drop the records at a path, which is renamed to `target`, or deleted if that is empty."""
@@ -440,12 +558,28 @@ class WriteWatcher:
                     self.files.exchanged.drop(name)
                 self._counts.subtract(Path(name).parents)
         name = self.name_of(path)
-        if name and _is_folder(path) and target is not None and self._is_main():
-            move = new_record(f"{name}/", "moved", target=target)
-            if last := self.files.records.get(move.name):
-                targets = [*filter(None, (*last.earlier_targets, last.target))]
-                move = replace(move, earlier_targets=targets[-MAX_EARLIER_TARGETS:])
-            self.files.records.put(move)
+        if name and _is_folder(path) and target is not None:
+            self._record_move(name, target)
+        elif name and self.uses:
+            self.files.count_change()
+
+    def _record_move(self, folder: str, target: str) -> None:
+        if self._is_main():
+            self._put(new_record(f"{folder}/", "moved", target=target))
+
+    def _put(self, record: Record) -> None:
+        """Record a change that the next barrier must pass on."""
+        if self.uses is None:
+            self.files.records.put(record)
+        else:
+            self.files.records.put(replace(record, interval=self.uses.interval))
+            self.files.count_change()
+
+    def _note_filled(self, name: str, changed_ns: int | None = None) -> None:
+        if self._scan:
+            self._scan.add_output(folder_of(name))
+        if self.uses:
+            self.uses.note_written(name, changed_ns)
 
     # -- which files count ------------------------------------------------------------------------
 
@@ -454,10 +588,19 @@ class WriteWatcher:
         name = path[len(self._prefix) :].replace(os.sep, "/")
         return name if path.startswith(self._prefix) and self.files.is_watched(name) else ""
 
+    def _name_of_output(self, path: object) -> str:
+        """Return the name of a path at, in or above an output folder, or else ""."""
+        absolute = absolute_path(path)
+        name = absolute[len(self._prefix) :].replace(os.sep, "/")
+        is_inside = absolute.startswith(self._prefix)
+        return name if is_inside and self._scan and self._scan.is_near_output(name) else ""
+
     def _now_ns(self) -> int:
         return timestamp_ns() if self._is_main() else 0
 
     def _note_touched(self, path: str, is_replaced: bool = False) -> None:
+        if self._saved is not None and path not in self._saved.paths:
+            self._saved.add(path)
         if len(self.touched) < MAX_FILES:
             self.touched.setdefault(path, is_replaced)
 
@@ -469,7 +612,7 @@ class WriteWatcher:
 
     def _withhold(self, name: str, reason: str, stamp: str = "") -> None:
         if (record := self.files.records.get(name)) is None or record.state != "withheld":
-            self.files.records.put(Record(name, "withheld", stamp, reason=reason))
+            self._put(Record(name, "withheld", stamp, reason=reason))
 
     def _has_room(self, name: str) -> bool:
         """Return whether a file fits within `MAX_FILES`. A full folder does not block others."""
@@ -485,6 +628,15 @@ class WriteWatcher:
             self._counts.subtract(dict.fromkeys(folder.parents, self._counts[folder]))
             self._withhold(f"{folder.as_posix()}/", CROWDED)
         return not full
+
+
+def record_after_kill(files: WrittenFiles, scan: FolderScan) -> None:
+    """Record what the children of killed ranks have written since the ranks' last scans."""
+    for name, record in files.records.all().items():
+        if record.state in ("folder", "open", "finished", "unfinished") and not record.origin:
+            scan.add_output(folder_of(name))
+    watcher = WriteWatcher(files, uses=FolderUses(files, attempt=""), scan=scan)
+    watcher.scan(skips_open="none", state="unfinished")
 
 
 def _on_event(handler: Callable[..., object], *args: Any) -> None:

@@ -9,21 +9,25 @@ import shutil
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from coterie.coordinator.files.folder_order import FolderOrderCheck
 from coterie.errors import CoterieError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.planner.listing import format_names
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.written_files import (
+    FILE_TIME_ERROR_NS,
     RECORDS_FOLDER,
     Record,
     WrittenFiles,
+    folder_of,
     identity_of,
     key_of,
+    stamp_of,
     timestamp_ns,
 )
 from coterie.runs.log import events
@@ -40,7 +44,13 @@ REPORT_S, SEND_DELAY_S = 2.5, 0.5  # within which an agent normally reports, and
 NOTICE_AFTER_S = 5.0
 IDLE_TIMEOUT_S = 30.0  # at the end, for agents that neither send a file nor leave
 POLL_S = 0.05
+UNREPORTED_S = 60.0  # by which the ranks of two machines may save one checkpoint apart
 HOME = "the run's machine"
+INCOMPLETE_NOTE = (
+    "{} may be incomplete, because a rank has renamed, copied, read or deleted a folder before "
+    "another machine's files had arrived in it. Those files keep their original names. Call "
+    "`torch.distributed.barrier()` after all ranks have saved, and do not save into hidden folders."
+)
 
 
 @dataclass
@@ -50,6 +60,10 @@ class _Peer:
     uploads: dict[str, tuple[Entry, set[int]]] = field(default_factory=dict)  # with missing blocks
     reported: set[str] = field(default_factory=set)  # as lost
     received: dict[str, str] = field(default_factory=dict)  # versions by name
+    blocks: BlockServer = field(default_factory=BlockServer)  # of its last listing
+    complete_ns: int = 0  # the last time at which the run had all of its files
+    undeleted: set[str] = field(default_factory=set)  # by it, but not yet on this machine
+    is_loss_named: bool = False
 
 
 class FolderHub:
@@ -71,7 +85,7 @@ class FolderHub:
         self._log = log
         self._is_idle = is_idle
         self._peers: dict[str, _Peer] = {}
-        self._blocks = BlockServer()
+        self._order_check = FolderOrderCheck(self.files)
         self._lock = threading.Lock()
         self._new_notes = deque[str]()
         self.notes: list[str] = []  # for the summary
@@ -87,7 +101,7 @@ class FolderHub:
         broker.provide(shared.OFFERS, self._on_offer)
         broker.provide(shared.UPLOADS, self._on_block)
         broker.provide(shared.LISTING, self._on_listing)
-        broker.provide(shared.BLOCKS, lambda agent, block: self._blocks.respond(agent, block))
+        broker.provide(shared.BLOCKS, self._on_download)
 
     def tick(self) -> None:
         """Log new problems, and the files that silent agents have not sent."""
@@ -104,7 +118,7 @@ class FolderHub:
         if attempt != self._attempt:
             self._attempt, self._order = attempt, f"send {secrets.token_hex(4)}"
             self._begin_wait()
-        peers = {name: self._peers.setdefault(name, _Peer(time.monotonic())) for name in names}
+        peers = {name: self._peer(name) for name in names}
         late = [name for name, peer in peers.items() if peer.status.done_order != self._order]
         if awaited := [name for name in late if self._is_present(peers[name])]:
             self._notify(awaited)
@@ -116,8 +130,10 @@ class FolderHub:
             self._new_notes.append(f"{name} is silent, and may lack some of the script's files.")
         for name in [*self._peers.keys() - peers.keys()]:
             self._report_loss(name, self._peers[name])
-        self._attempt, self._order, self._blocks = -1, "", BlockServer()
-        self._report_overwritten()
+        for name in peers.keys() - late:
+            peers[name].complete_ns = timestamp_ns()
+        self._attempt, self._order = -1, ""
+        self._report_incomplete()
         self.tick()
         return True
 
@@ -141,9 +157,13 @@ class FolderHub:
             time.sleep(POLL_S)
         for name, peer in [*self._peers.items()]:
             self._report_loss(name, peer)
-        self._report_overwritten()
+        self._report_incomplete()
         self.tick()
+        self._summarize_incomplete()
         shutil.rmtree(self._folder.incoming, ignore_errors=True)
+
+    def _peer(self, name: str) -> _Peer:
+        return self._peers.setdefault(name, _Peer(time.monotonic()))
 
     def _is_present(self, peer: _Peer) -> bool:
         return not peer.status.is_leaving and time.monotonic() - peer.heard_s < SILENCE_S
@@ -173,12 +193,52 @@ class FolderHub:
             text = f"Waiting for {format_names(names)} to exchange the script's files."
             self._log(events.ScriptMode(text=text))
 
-    def _report_overwritten(self) -> None:
+    def _report_incomplete(self) -> None:
         with self._lock:
-            self._folder.report_overwritten()
-            self._new_notes.extend(self._folder.take_notes())
+            offered = {name: peer.received.keys() for name, peer in [*self._peers.items()]}
+            if folders := self._order_check.find_incomplete(offered):
+                self._new_notes.append(INCOMPLETE_NOTE.format(_name_folders(folders)))
+
+    def _summarize_incomplete(self) -> None:
+        """Name all incomplete folders in the last note, because the summary omits early notes."""
+        ending = INCOMPLETE_NOTE.format("")
+        self.notes = [text for text in self.notes if not text.endswith(ending)]
+        if folders := [*filter(self._exists, self._order_check.incomplete)]:
+            self.notes.append(printable(INCOMPLETE_NOTE.format(_name_folders(folders))))
+
+    def _exists(self, name: str) -> bool:
+        return os.path.lexists(self.files.project / name)
+
+    def _report_interrupted(self, name: str, peer: _Peer) -> None:
+        """Name the folders for which a lost machine may have had files that it never reported."""
+        heard_ns = timestamp_ns() - int(1e9 * (time.monotonic() - peer.heard_s))
+        window_s = UNREPORTED_S if peer.status.has_ranks else REPORT_S
+        since_ns = max(peer.complete_ns, heard_ns - int(1e9 * window_s))
+        folders = {*map(folder_of, peer.undeleted)}
+        for record in self.files.records.all().values():
+            stamp = stamp_of(self.files.project / record.name)
+            if (
+                record.state not in ("open", "finished", "unfinished")
+                or record.is_appended
+                or not stamp
+            ):
+                continue
+            # A rename after a barrier gives a file a new record, but leaves its time alone.
+            changed_ns = record.written_ns if record.origin else int(stamp.split()[1])
+            is_recent = changed_ns + FILE_TIME_ERROR_NS > since_ns
+            if is_recent and (peer.status.has_ranks or record.origin == name):
+                folders.add(folder_of(record.name))
+        if folders := folders - {""}:
+            self._new_notes.append(
+                f"{_name_folders(folders)} may be incomplete, because {name} was lost at about the "
+                "time when the script wrote there. Check that before you load a checkpoint from it."
+            )
 
     def _report_loss(self, name: str, peer: _Peer) -> None:
+        is_lost = peer.status.may_write and not peer.status.is_leaving
+        if is_lost and not peer.is_loss_named:
+            peer.is_loss_named = True
+            self._report_interrupted(name, peer)
         versions = peer.status.unsent.items()
         if unsent := {n for n, each in versions if peer.received.get(n) != each} - peer.reported:
             peer.reported |= unsent
@@ -197,9 +257,12 @@ class FolderHub:
     def _on_status(self, agent: str, body: bytes) -> bytes:
         now_ns = timestamp_ns()
         status = FolderStatus.decode(body)
-        peer = self._peers.setdefault(agent, _Peer(time.monotonic()))
+        peer = self._peer(agent)
         self._new_notes.extend(status.notes)
+        for use in status.uses:
+            self._order_check.add(agent, use, now_ns)
         peer.status, peer.heard_s = status, time.monotonic()
+        peer.is_loss_named = False
         if status.is_sending:
             self.last_sending_s = peer.heard_s
         if gone := peer.reported.difference(status.unsent):
@@ -230,16 +293,18 @@ class FolderHub:
     def _on_offer(self, agent: str, body: bytes) -> bytes:
         """Judge the offered files. An agent offers a file again once it has uploaded it."""
         offer = Entries.decode(body)
-        peer = self._peers.setdefault(agent, _Peer(time.monotonic()))
+        peer = self._peer(agent)
         with self._lock:
             self.files.close_abandoned(is_idle=bool(self._order))
             uploads, peer.uploads = peer.uploads, {}
             entries = [each.model_copy(update={"origin": agent}) for each in offer.entries]
             complete = {key: entry for key, (entry, missing) in uploads.items() if not missing}
-            verdicts = [self._judge(e, peer, complete, offer.is_last_chance) for e in entries]
-            judged = zip(entries, verdicts, strict=True)
+            verdicts = [self._judge(e, peer, complete, offer) for e in entries]
+            judged = [*zip(entries, verdicts, strict=True)]
             arrived = {e.name: e.version for e, v in judged if v == "done" and e.version}
             peer.received |= arrived
+            peer.undeleted -= {each.name for each in entries}
+            peer.undeleted |= {e.name for e, v in judged if e.state == "deleted" and v == "later"}
             for name in arrived.keys() & peer.status.unsent.keys():  # It was open at that report.
                 peer.status.unsent[name] = peer.status.unsent[name] or arrived[name]
             for key in uploads.keys() - peer.uploads.keys():
@@ -248,7 +313,7 @@ class FolderHub:
         return shared.Verdicts(verdicts=verdicts).encode()
 
     def _judge(
-        self, entry: Entry, peer: _Peer, complete: dict[str, Entry], is_last: bool
+        self, entry: Entry, peer: _Peer, complete: dict[str, Entry], offer: Entries
     ) -> Verdict:
         path = self._folder.incoming / (key := key_of(f"{entry.origin}/{entry.name}"))
         try:
@@ -257,7 +322,8 @@ class FolderHub:
                 with (content := path).open("r+b") as file:
                     os.fsync(file.fileno())
                 os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns))
-            verdict = self._folder.receive(entry, content, self._is_idle(), is_last)
+            is_idle = offer.is_at_barrier or self._is_idle()
+            verdict = self._folder.receive(entry, content, is_idle, offer.is_last_chance)
             if verdict == "send":
                 path.parent.mkdir(parents=True, exist_ok=True)
                 check_free_space(path.parent, entry.info.num_bytes, "it", "Free some space.")
@@ -286,10 +352,19 @@ class FolderHub:
             missing.discard(number)
         return b""
 
+    def _on_download(self, agent: str, block: bytes) -> bytes:
+        return self._peer(agent).blocks.respond(agent, block)
+
     def _on_listing(self, agent: str, body: bytes) -> bytes:
-        known = shared.KnownVersions.decode(body).versions
+        request = shared.KnownVersions.decode(body)
+        known = request.versions
         entries = list[Entry]()
-        if not self._order:
+        peer = self._peer(agent)
+        peer.blocks = BlockServer()
+        if request.is_at_barrier:  # All machines have sent their files.
+            peer.complete_ns = timestamp_ns()
+            self._report_incomplete()
+        elif not self._order:
             self._await_earlier_writers(agent)
         with self._lock:
             self.files.close_abandoned(is_idle=bool(self._order))
@@ -297,24 +372,36 @@ class FolderHub:
             for record in records.values():
                 if record.state != "moved":
                     with suppress(OSError):  # The script has just deleted it.
-                        entries += self._list(record, known)
+                        entries += self._list(record, known, peer.blocks)
             gone = (self.files.exchanged.all().keys() - records.keys()) & known.keys()
             gone = {name for name in gone if not os.path.lexists(self.files.project / name)}
             entries += [Entry(name=name, state="deleted") for name in gone]
             folders = {f"{each.as_posix()}/" for name in gone for each in Path(name).parents}
-            entries += [Entry(name=name, state="moved") for name in folders & records.keys()]
+            for name in (folders | known.keys()) & records.keys():
+                if records[name].state == "moved":
+                    entries += self._list_folder(records[name])
             self._new_notes.extend(self._folder.take_notes())
         return Entries(entries=entries).encode()
 
-    def _list(self, record: Record, known: dict[str, str]) -> list[Entry]:
+    def _list_folder(self, record: Record) -> list[Entry]:
+        entry = self._folder.describe(record)
+        return [entry.model_copy(update={"origin": entry.origin or HOME})] if entry else []
+
+    def _list(self, record: Record, known: dict[str, str], blocks: BlockServer) -> list[Entry]:
         name = record.name
         path = self.files.project / record.name
+        if record.state == "folder":
+            return [] if known.get(name) == record.version else self._list_folder(record)
         if not os.path.lexists(path):
             return [Entry(name=name, state="missing")] if name in known else []
         is_known = known.get(name) == record.version and self.files.own(name)
         if is_known or not (entry := self._folder.describe(record)):
             return []
         if entry.state != "link":
-            self._blocks.add_described(path, entry.info)
+            blocks.add_described(path, entry.info)
         self.files.exchanged.put(record)
         return [entry.model_copy(update={"origin": entry.origin or HOME})]
+
+
+def _name_folders(folders: Iterable[str]) -> str:
+    return shared.name_files(f"{each}/" for each in folders)

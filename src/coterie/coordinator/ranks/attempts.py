@@ -116,6 +116,7 @@ def _orders(run: RanksRun, nodes: Sequence[Sequence[RankHost]]) -> dict[str, Ran
         num_nodes=len(nodes),
         store_endpoint=run.statuses[hosts[0].name].store_endpoint,
         is_one_machine=len({host.machine for host in hosts}) == 1,
+        exchanges_files=len(slots) > 1 and not all(map(run.is_local, slots)),
         device_types=tuple(sorted(set(map(run.device_type, slots)))),
         shares_gpus=len(set(devices)) < len(devices),
         may_skip=run.may_skip,

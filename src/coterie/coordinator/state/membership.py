@@ -179,6 +179,7 @@ class GroupMembership(AgentRegistry):
         self.known_devices: dict[str, Device] = {}  # kept for lost agents, in case they return
         self.known_grants: dict[str, float | None] = {}  # the cores that these estimates hold for
         self.known_machines: dict[str, tuple[str, float]] = {}  # by agent: machine and cores
+        self.num_retries_left: dict[str, int] = {}  # of the agents that have once been ready
         self.device_users = defaultdict[tuple[str, str], set[str]](set)  # including former ones
         self.dial_results: dict[tuple[str, str], bool] = {}  # whether one host reaches another
         self.survey = LinkSurvey()

@@ -145,6 +145,7 @@ class _Joined:
     client: ControlClient
     transports: AgentTransports
     relauncher: Relauncher
+    may_retry: bool  # see Welcome
 
     @property
     def folder(self) -> AgentFolder:
@@ -224,7 +225,8 @@ def _join_once(
         if welcome.staging_folder and not forwarder:  # A remote run may not name a folder here.
             transports.file_sender.staging_folder = Path(welcome.staging_folder)
         restart = partial(_restart, settings, welcome, root)
-        joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart))
+        relauncher = Relauncher(client, restart)
+        joined = _Joined(hello, key, files, client, transports, relauncher, welcome.may_retry)
         with keep_awake(lambda: client.is_connected):
             if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
                 return _host_ranks(parsed, joined, forwarder, rest_s), False
@@ -290,8 +292,8 @@ def _host_ranks(job: Job, joined: _Joined, forwarder: str, rest_s: Callable[[flo
     print(describe_work(job), flush=True)
     access = RunAccess(forwarder, joined.key.text(), joined.hello.name) if forwarder else None
     staging_folder = joined.transports.file_sender.staging_folder
-    with errors_on_screen(joined.client.send), joined.folder.for_ranks() as files:
-        hosting = RankHosting(job, joined.hello, rest_s(1.0), staging_folder, access, files)
+    with errors_on_screen(joined.client.send), joined.folder.for_ranks() as folder:
+        hosting = RankHosting(job, joined.hello, rest_s(1.0), staging_folder, access, *folder)
         stop = RankAgent(hosting, joined.client).run()
     joined.relauncher.follow()
     return _checked_end(joined.client, stop.reason)
@@ -338,6 +340,8 @@ def _run_job(
             )
             watch = partial(joined.folder.watch_script, is_resumed=bool(files), name=hello.name)
             context = replace(context, watch_files=watch, note_progress=client.note_progress)
+            if joined.may_retry:
+                context = replace(context, retry=joined.relauncher.retry)
             return _run_script(context, joined.relauncher), False
         if isinstance(job.task, SeparateSpec):
             return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False

@@ -10,15 +10,21 @@ import os
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Any
+
+import psutil
 
 from coterie.machine.processes.child_process import start_process
 from coterie.machine.processes.fork_client import COMMAND_LINE_BYTES
 from coterie.machine.processes.fork_safety import reseed, set_command_line
 
 FLAG = "--standby"
+MAX_SILENCE_S = 60.0  # without CPU time, after which a child that is not ready is given up
+POLL_S = 0.1
+MIN_CPU_S = 0.05  # An idle process uses less in a minute.
 
 
 def can_stand_by() -> bool:
@@ -74,16 +80,37 @@ class Standby:
         sys.exit()
 
     def begin(self, arguments: Sequence[str], files: Sequence[int], text: bytes = b"") -> bool:
-        """Send the arguments, at most one open file and the input, unless the child has ended."""
+        """Send the arguments, at most one open file and the input.
+
+        If the child has ended or hangs, end it and return False, so that the caller starts another.
+        """
         names = (self._inherited.keys() | os.environ.keys()) - self.variables.keys()
         changed = {n: os.getenv(n) for n in names if os.getenv(n) != self._inherited.get(n)}
         with self._ours, suppress(OSError):
             socket.send_fds(self._ours, [b"+"], files)
+            self._await_ready()
+            self._ours.settimeout(MAX_SILENCE_S)
             self._ours.sendall(json.dumps([arguments, changed]).encode() + b"\n" + text)
             self._ours.shutdown(socket.SHUT_WR)  # Forked children may have copies of the socket.
             return True
         self.close()
         return False
+
+    def _await_ready(self) -> None:
+        """Wait until the child has finished its imports, or raise OSError."""
+        self._ours.settimeout(POLL_S)
+        cpu_s = 0.0
+        active_s = time.monotonic()
+        while self.process.poll() is None and time.monotonic() < active_s + MAX_SILENCE_S:
+            with suppress(TimeoutError):
+                if self._ours.recv(1):
+                    return
+                break
+            with suppress(psutil.Error):
+                if (used_s := sum(psutil.Process(self.process.pid).cpu_times()[:4])) > cpu_s:
+                    cpu_s = used_s + MIN_CPU_S
+                    active_s = time.monotonic()
+        raise ConnectionError("the child has ended or hangs")
 
     def has_same_imports(self) -> bool:
         """Return whether no variable of the interpreter has changed since the child was created."""
@@ -126,6 +153,8 @@ def receive_arguments() -> list[int]:
     """Wait for `Standby.begin`, replace `sys.argv[1:]`, and return the files that were sent."""
     with socket.socket(fileno=os.dup(0)) as connection:
         _, files, _, _ = socket.recv_fds(connection, 1, 1)
+        with suppress(OSError):  # The parent has closed the socket.
+            connection.send(b"+")
     if not (line := sys.stdin.buffer.readline()):  # The parent does not need this process.
         os._exit(0)
     sys.argv[1:], changed = json.loads(line)

@@ -28,8 +28,11 @@ from coterie.runs.folder.find_run import OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
-MOVES_FOLDER = "moves"  # beside the records, with the renames that the ranks have learned of
+CHANGES_FILE = "changes"  # beside the records; it grows by a byte with each change of a rank
+SAVING_FILE = "saving"  # beside the records; see `scripts/saving.py`
+FORMER_FOLDERS = ("copied", "moves")  # which earlier releases have left beside the records
 SET_ASIDE = "set-aside"
+FILE_TIME_ERROR_NS = 20 * 10**6  # File times lag behind the clock.
 WORKSPACE_VARIABLE = "COTERIE_VISIT"  # names the folder with the state of a queued job's workspace
 # A folder that is deleted with the job, for what a lent machine prepares from another user's data.
 JOB_CACHE_VARIABLE = "COTERIE_JOB_CACHE"
@@ -47,7 +50,8 @@ RUN_MARKS = (".in-use", ".backup")
 RUN_ENTRIES = re.compile(rf"\..*|checkpoints|{RECORDS_FOLDER}|earlier-files|backup-inputs", re.I)
 
 # A `withheld` file stays on its machine. A `moved` folder was renamed, or deleted without a target.
-State = Literal["open", "finished", "unfinished", "link", "withheld", "moved"]
+# A `folder` was created by a rank.
+State = Literal["open", "finished", "unfinished", "link", "withheld", "moved", "folder"]
 
 
 @dataclass(frozen=True)
@@ -66,7 +70,14 @@ class Record:
     was_finished: bool = False  # before it was opened
     is_outdated: bool = False  # A lost machine has a newer version.
     replaced: str = ""  # the stamp of the file that a rename is about to replace
-    earlier_targets: Sequence[str] = field(default_factory=list)  # of earlier renames
+    earlier_targets: Sequence[str] = field(default_factory=list)  # of a folder that was taken
+    overwritten: str = ""  # the stamp of a file from before the run, which this one has replaced
+    # Only ranks that exchange files at barriers set the remaining fields.
+    interval: str = ""  # names the time between two barriers, and is the same on all machines
+    step: int = 0  # the number of optimizer steps in that interval
+    is_appended: bool = False
+    is_continued: bool = False  # whether it was appended to a version from an earlier interval
+    is_flushed: bool = False  # It is open, and `stamp` and `version` describe it at a barrier.
 
 
 def stamp_of(path: str | Path) -> str:
@@ -88,6 +99,31 @@ def new_record(name: str, state: State, stamp: str = "", target: str = "") -> Re
     return Record(name, state, stamp, secrets.token_hex(8), time.time_ns(), target=target)
 
 
+def next_version(record: Record, state: State, stamp: str) -> Record:
+    """Describe the content that a write has given a file, whose open record is `record`."""
+    return replace(
+        new_record(record.name, state, stamp),
+        overwritten=record.overwritten,
+        interval=record.interval,
+        is_appended=record.is_appended,
+        is_continued=record.is_continued,
+    )
+
+
+def folder_of(name: str) -> str:
+    """Return the folder that holds a file, or "" for the project folder.
+
+    >>> folder_of("out/step-1/shard"), folder_of("model.pt")
+    ('out/step-1', '')
+    """
+    return name.rpartition("/")[0]
+
+
+def is_within(name: str, folder: str) -> bool:
+    """Return whether a name is that of a folder or of something below it."""
+    return f"{name}/".startswith(f"{folder}/")
+
+
 def key_of(name: str) -> str:
     """Return a file name that stands for any path."""
     return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32]
@@ -106,10 +142,11 @@ def identity_of(project: Path, records: Path) -> str:
 def remove_records(run_folder: Path) -> None:
     """Delete the records of a run. The files that were set aside stay."""
     if not (folder := run_folder / RECORDS_FOLDER).is_symlink():
-        for name in ("written", "exchanged", "copied", "incoming", MOVES_FOLDER):
+        for name in ("written", "exchanged", "filled", "taken", "incoming", *FORMER_FOLDERS):
             shutil.rmtree(folder / name, ignore_errors=True)
         with suppress(OSError):
-            (folder / "id").unlink(missing_ok=True)
+            for name in ("id", CHANGES_FILE, SAVING_FILE):
+                (folder / name).unlink(missing_ok=True)
             folder.rmdir()
 
 
@@ -174,8 +211,10 @@ class WrittenFiles:
         self.records = RecordStore(self.folder / "written")
         # A name that is here without a record is that of a deleted file.
         self.exchanged = RecordStore(self.folder / "exchanged")
-        # These are the folders whose files the script has copied or moved one by one.
-        self.copied = RecordStore(self.folder / "copied")
+        # These are the folders in which ranks have written, and those whose files they have
+        # renamed, deleted, copied or read. See `scripts/ranks/files/folder_uses.py`.
+        self.filled = RecordStore(self.folder / "filled")
+        self.taken = RecordStore(self.folder / "taken")
         self._remembered: list[Record] = []
 
     def mark_as_writer(self) -> None:
@@ -183,6 +222,15 @@ class WrittenFiles:
         if folder := os.environ.get(WORKSPACE_VARIABLE):
             with suppress(OSError):
                 _mkdir(Path(folder, WRITER_FILE))
+
+    def count_change(self) -> None:
+        """Tell the ranks of this machine that the next barrier has something to exchange."""
+        with io.FileIO(self.folder / CHANGES_FILE, "a") as file:
+            file.write(b".")
+
+    def num_changes(self) -> int:
+        """Return how often `count_change` has been called in any process."""
+        return int(stamp_of(self.folder / CHANGES_FILE).partition(" ")[0] or 0)
 
     def is_watched(self, name: str) -> bool:
         """Return whether a file is outside of caches, virtual environments and a run's files."""
@@ -200,7 +248,7 @@ class WrittenFiles:
         """Return a file's record if the run has written its present content."""
         record = self.records.get(name)
         path = self.project / name
-        if record is None or record.state in ("withheld", "moved"):
+        if record is None or record.state in ("withheld", "moved", "folder"):
             return None
         if record.state == "link":
             is_same = os.path.realpath(path) == os.path.realpath(self.project / record.target)
@@ -213,9 +261,10 @@ class WrittenFiles:
         for _ in range(3):  # Another rank may be writing the same file.
             stamp = stamp_of(path)
             if stamp and (is_new or stamp != record.stamp):
-                closed = new_record(record.name, "finished" if is_finished else "unfinished", stamp)
+                closed = next_version(record, "finished" if is_finished else "unfinished", stamp)
             elif stamp and record.version:
-                closed = replace(record, state="finished" if record.was_finished else "unfinished")
+                state: State = "finished" if record.was_finished else "unfinished"
+                closed = replace(record, state=state, is_flushed=False)
             else:
                 self.records.drop(record.name)
                 return None
@@ -224,30 +273,11 @@ class WrittenFiles:
                 break
         return closed
 
-    def rename(self, record: Record, name: str) -> Record:
-        """Give a file another name on this machine, under which it is then sent."""
-        for folder in reversed(Path(name).parents):
-            with suppress(FileExistsError):
-                _mkdir(self.project / folder)
-        replace_file(self.project / record.name, self.project / name, _replace)
-        self.records.put(renamed := new_record(name, record.state, record.stamp))
-        self._forget(record.name)
-        return renamed
-
-    def discard(self, name: str) -> None:
-        """Delete a file on this machine, but not on the others."""
-        _unlink(self.project / name)
-        self._forget(name)
-
     def remove_empty_folders(self, name: str) -> None:
         """Remove a folder and its subfolders, except those that hold files."""
         for path, _, _ in os.walk(self.project / name, topdown=False):
             with suppress(OSError):
                 _rmdir(path)
-
-    def _forget(self, name: str) -> None:
-        # Without a record, a file that is being sent right now would count as deleted afterwards.
-        self.records.put(Record(name, "moved"))
 
     def close_abandoned(self, is_idle: bool) -> None:
         """Close the records of killed processes. `is_idle` says that no script is running."""
@@ -277,6 +307,7 @@ class WrittenFiles:
         return tuple(
             str(path)
             for name, record in sorted(self.records.all().items())
-            if record.state != "moved" and (stamp := stamp_of(path := self.project / name))
+            if record.state not in ("moved", "folder")
+            if (stamp := stamp_of(path := self.project / name))
             if record.state != "withheld" or (stamp != record.stamp and not path.is_dir())
         )

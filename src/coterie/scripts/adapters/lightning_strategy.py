@@ -21,6 +21,7 @@ from coterie.scripts.adapters.lightning_internals import combine_epoch_metrics, 
 from coterie.scripts.adapters.lightning_progress import has_own_state
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.user_loop.proxies import LoaderProxy
+from coterie.scripts.write_watcher import saving_checkpoint
 from coterie.training.optimizer_state import needs_closure
 
 if TYPE_CHECKING:
@@ -105,10 +106,12 @@ class SharedStrategy(Strategy):  # type: ignore[misc]
         fit.update_rank()
         if path in fit.own_files or ("://" not in path and not os.path.exists(path)):
             fit.own_files.add(path)
-            write()
+            with saving_checkpoint():
+                write()
 
     def remove_checkpoint(self, filepath: Any) -> None:
-        if self.fit.is_first or str(filepath) in self.fit.own_files:
+        """Remove on every agent, because the first one may die between saving and removing."""
+        if self.fit.is_first or self.fit.is_current or str(filepath) in self.fit.own_files:
             with suppress(FileNotFoundError):
                 self.checkpoint_io.remove_checkpoint(filepath)
 

@@ -34,6 +34,7 @@ from coterie.scripts.user_loop.steps.micro_batches import NUM_FILLER
 from coterie.scripts.user_loop.steps.script_calls import wrap_backward
 from coterie.scripts.user_loop.thread_handoff import EpochRequest, StepRequest
 from coterie.scripts.user_loop.wrappers import PreparedObjects
+from coterie.scripts.write_watcher import saving_checkpoint
 
 T = TypeVar("T")
 ORDER_ERROR = (
@@ -468,7 +469,10 @@ class SharedSteps:
         All agents wait for it, and receive its result.
         """
         if self._is_apart:
-            return write() if self.is_first else None
+            if not self.is_first:
+                return None
+            with saving_checkpoint():
+                return write()
         key = self._key(topic)
         results = list[T]()
         for attempt in count():
@@ -485,7 +489,7 @@ class SharedSteps:
         """Act as the first agent, with the random state that belongs in a checkpoint."""
         self._is_writing = True
         try:
-            with self.batches.plain_random():
+            with self.batches.plain_random(), saving_checkpoint():
                 yield
         finally:
             self._is_writing = False

@@ -32,11 +32,13 @@ from coterie.machine.network.addresses import (
 )
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.runs.log.event_text import printable
+from coterie.scripts.folder_scan import FolderScan
 from coterie.scripts.ranks.backend.choice import COTERIE, choose_backend, describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
 from coterie.scripts.ranks.snapshot_files import SnapshotSender, write_snapshot
+from coterie.scripts.write_watcher import record_after_kill
 from coterie.transport.control import messages
 from coterie.transport.control.channel import ControlClient, identity_environment
 from coterie.transport.control.file_chunks import FileAssembler
@@ -70,6 +72,7 @@ class RankHosting:
     staging_folder: Path | None = None  # of a local agent
     access: RunAccess | None = None  # of a remote agent
     files: WrittenFiles | None = None
+    file_requests: str = ""  # see RankSetup
 
     @property
     def device(self) -> str:
@@ -137,6 +140,8 @@ class RankHosting:
             *(fields, network, snapshots, reports, os.getpid(), self.device, rest_ratio),
             access=self.access,
             records_folder=self.files.folder if self.files else None,
+            exchanges_files=order.exchanges_files,
+            file_requests=self.file_requests,
         )
 
 
@@ -151,6 +156,7 @@ class RankAgent:
         self._ranks: list[RankProcess] = []
         self._pinned: set[str] = set()  # see _pinned_addresses
         self._folder: Path | None = None
+        self._scan: FolderScan | None = None  # of the project folder since the ranks' start
         self._incoming: dict[int, FileAssembler] = {}  # the snapshot of the next attempt
         self._snapshots = SnapshotSender(client.send_and_wait, hosting.staging_folder)
         self._relaunch: Relaunch | None = None
@@ -233,6 +239,9 @@ class RankAgent:
         self._folder = Path(tempfile.mkdtemp(prefix="coterie-ranks-", dir=staging))
         received = self._incoming.get(order.attempt, FileAssembler()).files
         self._incoming = {}
+        files = self._hosting.files
+        if files is not None and (order.exchanges_files or self._hosting.file_requests):
+            self._scan = FolderScan(files, is_joined=False)
         num_threads = max(1, torch.get_num_threads() // len(order.slots))
         for slot in order.slots:
             setup = self._hosting.setup(order, slot, self._folder)
@@ -253,10 +262,14 @@ class RankAgent:
 
     def _end_ranks(self) -> None:
         self._pinned = set()
+        has_failed = any(each.exit is None or each.exit.code for each in self._ranks)
         for process in self._ranks:  # All are killed first, so that none reports another's loss.
             process.kill()
         while self._ranks:
             self._ranks.pop().close()
+        scan, self._scan = self._scan, None
+        if has_failed and scan is not None and self._hosting.files is not None:
+            record_after_kill(self._hosting.files, scan)
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
 

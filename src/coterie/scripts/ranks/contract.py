@@ -111,3 +111,5 @@ class RankSetup:
     rest_ratio: float = 0.0  # the pause after a step, relative to the step's CPU time
     access: RunAccess | None = None
     records_folder: Path | None = None  # see WrittenFiles
+    exchanges_files: bool = False  # whether the ranks may work in different folders
+    file_requests: str = field(default="", repr=False)  # the address of a `FileRequestServer`

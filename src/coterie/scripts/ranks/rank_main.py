@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import torch.distributed as dist
@@ -32,15 +32,17 @@ from coterie.machine.console.standard_streams import take_input
 from coterie.machine.dependencies.torch_import import reuse_freed_memory
 from coterie.machine.dependencies.torch_internals import never_compiled
 from coterie.machine.files.open_files import flush_open_files
-from coterie.machine.network.addresses import peer_endpoint
 from coterie.machine.processes.fork_safety import protect_forked_children
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.machine.processes.signals import send_signal
 from coterie.runs.folder.written_files import WrittenFiles, key_of
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
-from coterie.scripts.folder_moves import FolderMoves
+from coterie.scripts.folder_scan import FolderScan
 from coterie.scripts.ranks.backend.install import install_backend
-from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess
+from coterie.scripts.ranks.contract import RankSetup, RunAccess
+from coterie.scripts.ranks.files.barriers import FileBarrier, wait_for_files
+from coterie.scripts.ranks.files.folder_uses import FolderUses
+from coterie.scripts.ranks.files.requests import FileRequest
 from coterie.scripts.ranks.guards import RankGuards
 from coterie.scripts.ranks.link import AgentLink
 from coterie.scripts.ranks.restore.catch_up import SkippingFailed
@@ -54,13 +56,13 @@ from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.rank_messages import Fault
-from coterie.transport.data.address_store import AddressStore
 
 MEMORY_INTERVAL_S = 1.0
-STORE_SILENCE_S = 15.0  # after which a rank saves without knowing the other ranks' renames
 MAX_ERROR_CHARS = 2000
 # Gloo and the futures of DDP raise a plain RuntimeError when a peer is gone.
 NETWORK_WORDS = ("gloo/transport", "Gloo connect", "DistNetworkError", "DistBackendError")
+
+_lasting = ExitStack()  # of patches that the script's exit handlers need too
 
 
 def main() -> None:
@@ -133,7 +135,7 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
     reuse_freed_memory()
     inherit_backup_models()
     if setup.records_folder is not None:
-        _watch_writes(WrittenFiles(Path.cwd(), setup.records_folder), setup.network)
+        _watch_writes(WrittenFiles(Path.cwd(), setup.records_folder), setup, link)
     install_backend(setup.network)
     RankGuards(job, link).install()
     threading.Thread(target=_report_memory, args=(link, setup.device), daemon=True).start()
@@ -154,15 +156,20 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
         yield
 
 
-def _watch_writes(files: WrittenFiles, network: RankNetwork) -> None:
-    def connect() -> AddressStore:
-        endpoint = peer_endpoint(network.store_endpoint, network.coordinator_host)
-        return AddressStore(endpoint, timedelta(seconds=STORE_SILENCE_S))
-
-    moves = FolderMoves(files, connect, key_of(f"{network.store_endpoint} {network.attempt}"))
-    watcher = WriteWatcher(files, moves=moves if network.world_size > 1 else None)
+def _watch_writes(files: WrittenFiles, setup: RankSetup, link: AgentLink) -> None:
+    is_joined = bool(setup.file_requests)
+    if not (setup.exchanges_files or is_joined):
+        WriteWatcher(files).install()
+        return
+    uses = FolderUses(files, key_of(f"{setup.network.store_endpoint} {setup.network.attempt}"))
+    scan = FolderScan(files, is_joined)
+    watcher = WriteWatcher(files, uses=uses if setup.exchanges_files else None, scan=scan)
     watcher.install()
-    register_optimizer_step_post_hook(never_compiled(lambda *_: watcher.note_step()))
+    watcher.start_scanning()
+    if setup.exchanges_files:
+        request = partial(FileRequest, setup.file_requests) if is_joined else None
+        _lasting.enter_context(wait_for_files(FileBarrier(watcher, request), link.warn))
+        register_optimizer_step_post_hook(never_compiled(lambda *_: uses.note_step()))
 
 
 @contextmanager

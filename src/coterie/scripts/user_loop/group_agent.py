@@ -131,6 +131,7 @@ class ScriptContext:
     file_sender: FileSender = field(default_factory=FileSender)
     relaunch: Callable[[Relaunch], None] = lambda message: None  # returns only if that is refused
     note_progress: Callable[[], None] = lambda: None
+    retry: Callable[[], None] | None = None  # starts the script again after a failed set-up
     # See `AgentFolder.watch_script`.
     watch_files: Callable[[Callable[[], bool]], Callable[[], list[str]]] = lambda is_main: list
 

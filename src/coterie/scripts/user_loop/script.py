@@ -147,7 +147,10 @@ def _report_failure(
     if not agent.has_begun():
         if advice := shipped_code_advice(context.job):
             reason = f"{reason.removesuffix('.')}. {advice}"
-        context.send(JobRefused(reason=reason, traceback=traceback_text))
+        will_retry = context.retry is not None
+        context.send(JobRefused(reason=reason, traceback=traceback_text, will_retry=will_retry))
+        if context.retry is not None:
+            context.retry()
         if is_remote_agent() or OWN_MACHINE_VARIABLE in os.environ:  # A pool needs the exit code.
             raise AgentRefused(reason)
     elif agent.has_had_batch():

@@ -172,6 +172,7 @@ class JobRefused(WireMessage):
     kind: Literal["job-refused"] = "job-refused"
     reason: str
     traceback: str = ""  # set if the user's code raised
+    will_retry: bool = False  # see `Welcome.may_retry`
 
 
 MAX_PLACE_LENGTH = 200
@@ -484,6 +485,7 @@ class Welcome(WireMessage):
     code_digests: dict[str, str] = Field(default_factory=dict)  # by path of the user's files
     source_files: dict[str, str] = Field(default_factory=dict)  # their text, if it is shipped
     staging_folder: str = ""  # where a local agent writes large files
+    may_retry: bool = False  # whether the agent starts again if its script fails in the set-up
 
 
 class WhoAreYou(WireMessage):

@@ -113,6 +113,7 @@ class RankOrder(WireMessage):
     num_nodes: Count = 1
     store_endpoint: Endpoint = ""
     is_one_machine: bool = True
+    exchanges_files: bool = False  # whether the ranks may work in different folders
     device_types: tuple[str, ...] = ("cpu",)
     shares_gpus: bool = False
     restore_files: tuple[FilePath, ...] = ()  # which the agent of rank 0 has been sent

@@ -8,7 +8,6 @@ import re
 import shutil
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
@@ -21,10 +20,11 @@ from coterie.runs.folder.written_files import (
     SET_ASIDE,
     Record,
     WrittenFiles,
+    is_within,
     stamp_of,
     timestamp_ns,
 )
-from coterie.transport.fetch.files import FileInfo, describe, extends
+from coterie.transport.fetch.files import BLOCK_BYTES, FileInfo, describe, extends
 from coterie.transport.fetch.messages import Message
 
 STATUS = "script status"
@@ -35,7 +35,6 @@ BLOCKS = "script files"
 MAX_FILE_BYTES = 100 * 10**9
 MAX_NAMES = 8  # in one message for the user
 NEW_FOLDER_NS = 3 * 10**9  # This machine's ranks may be about to create a folder themselves.
-CLOCK_ERROR_NS = 250 * 10**6
 CODE_NAME = re.compile(
     r"\.[^/]*|(.*/)?((gnu)?makefile|pyproject\.toml|setup\.cfg)|.*\.(py[cwdozix]?|ipynb|so(\.\d+)*"
     r"|dll|dylib|exe|com|bat|cmd|ps1|vbs|lnk|(ba|z|fi)?sh|command|desktop|egg|egg-link|whl|jar"
@@ -44,17 +43,9 @@ CODE_NAME = re.compile(
 )
 PROGRAM_STARTS = (b"#!/", b"#! /", b"\x7fELF")
 CHECKPOINT_STARTS = (b"PK\3\4", b"\x80")
-REUSED_FOLDER_PROBLEM = (
-    "Some saved folders may be incomplete, because they lack {}. The script writes each of them "
-    "under one temporary name. Give each temporary folder its own name, without a leading dot."
-)
-EARLY_COPY_PROBLEM = (
-    "The script copied or moved a folder's files before {} had arrived from another machine, so "
-    "the result is incomplete. Rename the whole folder, or let each rank copy its own files."
-)
-UNKNOWN_ORDER_PROBLEM = (
-    "The run keeps its earlier version of {}. Another machine wrote a new one at about the time "
-    "when the folder was renamed, so that version stays under the folder's former name."
+STALE_LOG_PROBLEM = (
+    "A rank has appended to {} after another machine had renamed or deleted it, so the file also "
+    "holds the earlier content. Call `torch.distributed.barrier()` after that rename or deletion."
 )
 
 Verdict = Literal["done", "send", "later"]
@@ -65,7 +56,7 @@ class Entry(Message, frozen=True):
     """A version of a file. A `missing` file was deleted by someone other than the script."""
 
     name: str
-    state: Literal["finished", "unfinished", "link", "moved", "deleted", "missing"]
+    state: Literal["finished", "unfinished", "link", "moved", "folder", "deleted", "missing"]
     version: str = ""
     base: str = ""  # the version that the sender had before
     origin: str = ""
@@ -75,7 +66,11 @@ class Entry(Message, frozen=True):
     is_private: bool = False  # whether only its owner may read it
     info: FileInfo = FileInfo()
     target: str = ""
-    earlier_targets: list[str] = Field(default_factory=list)
+    # See `Record`.
+    overwritten: str = ""
+    interval: str = ""
+    is_appended: bool = False
+    is_continued: bool = False
 
 
 class Entries(Message, frozen=True):
@@ -83,6 +78,7 @@ class Entries(Message, frozen=True):
 
     entries: list[Entry]
     is_last_chance: bool = False  # The sender cannot offer them again later.
+    is_at_barrier: bool = False
 
 
 class Verdicts(Message, frozen=True):
@@ -95,6 +91,35 @@ class KnownVersions(Message, frozen=True):
     """Asks for the files that differ from these."""
 
     versions: dict[str, str]
+    is_at_barrier: bool = False
+
+
+class FolderUse(Message, frozen=True):
+    """What a machine's ranks have done with a folder between two barriers.
+
+    They have `filled` it from `step` on, or have `moved` or `read` its files up to `step`.
+    """
+
+    action: Literal["filled", "moved", "read"]
+    folder: str
+    interval: str
+    step: int
+    targets: list[str] = Field(default_factory=list)  # where its files have gone
+    is_sent: bool = False  # whether the run has all files with which it was filled
+
+    @classmethod
+    def of(cls, record: Record, is_sent: bool = False) -> FolderUse:
+        """Describe a record of `WrittenFiles.filled` or `WrittenFiles.taken`."""
+        return cls.model_validate(
+            {
+                "action": record.reason,
+                "folder": as_unicode(record.name),
+                "interval": record.interval,
+                "step": record.step,
+                "targets": [*map(as_unicode, record.earlier_targets)],
+                "is_sent": is_sent,
+            }
+        )
 
 
 class FolderStatus(Message, frozen=True):
@@ -103,8 +128,10 @@ class FolderStatus(Message, frozen=True):
     folder: str = ""
     unsent: dict[str, str] = Field(default_factory=dict)  # versions by name; "" for an open file
     notes: list[str] = Field(default_factory=list)
+    uses: list[FolderUse] = Field(default_factory=list)  # that are new since the last status
     done_order: str = ""
     may_write: bool = False
+    has_ranks: bool = False  # whether the run has real ranks
     is_sending: bool = False
     is_leaving: bool = False
 
@@ -128,6 +155,11 @@ def name_files(names: Iterable[str]) -> str:
     names = sorted(set(names))
     rest = f" and {len(names) - MAX_NAMES:,} more" * (len(names) > MAX_NAMES)
     return ", ".join(names[:MAX_NAMES]) + rest
+
+
+def as_unicode(text: str) -> str:
+    """Replace the bytes of a file's name that are not valid Unicode."""
+    return text.encode(errors="replace").decode()
 
 
 def is_hidden(name: str) -> bool:
@@ -161,7 +193,7 @@ class SharedFolder:
         """Note a problem once. The names of the files replace `{}` in its description."""
         if (name, problem) not in self._reported:
             self._reported.add((name, problem))
-            self._problems[problem].add(name.encode(errors="replace").decode())
+            self._problems[problem].add(as_unicode(name))
 
     def take_notes(self) -> list[str]:
         """Return the problems that have been noted since the last call."""
@@ -174,25 +206,36 @@ class SharedFolder:
         """Return the entry of a record, or None if the file may not be offered."""
         name = record.name
         path = self.files.project / record.name
-        if record.state == "open" or is_hidden(name):
+        is_flushed = record.is_flushed and stamp_of(path) == record.stamp
+        if (record.state == "open" and not is_flushed) or is_hidden(name):
+            return None
+        if record.state == "folder" and not path.is_dir():
             return None
         if record.state == "withheld":
             if stamp_of(path) not in ("", record.stamp):
                 self.keep(name, record.reason)
             return None
-        entry = Entry(name="", state=record.state, version=record.version, origin=record.origin)
+        entry = Entry(
+            name="",
+            state="finished" if record.state == "open" else record.state,
+            version=record.version,
+            origin=record.origin,
+            overwritten=record.overwritten,
+            interval=record.interval,
+            is_appended=record.is_appended,
+            is_continued=record.is_continued,
+        )
         written_ns = max(1, record.written_ns + clock_offset_ns)
         fields: dict[str, object] = {"name": name, "written_ns": written_ns}
-        if name.encode(errors="replace").decode() != name:
+        if as_unicode(name) != name:
             self.keep(name, "the name is not valid Unicode")
             return None
-        if record.state != "moved" and self.files.own(name) != record:
+        if record.state not in ("moved", "folder") and self.files.own(name) != record:
             is_edited = stamp_of(path) not in ("", record.stamp, record.replaced)
             if is_edited and self.files.records.get(name) == record:
                 self.keep(name, "the file has changed since the script wrote it")
             return None
-        if record.state in ("link", "moved"):
-            fields["earlier_targets"] = record.earlier_targets
+        if record.state in ("link", "moved", "folder"):
             return entry.model_copy(update=fields | {"target": record.target})
         if (status := path.stat()).st_size > MAX_FILE_BYTES:
             self.keep(name, f"a shared file may have {format_size(MAX_FILE_BYTES, 'GB')} at most")
@@ -222,13 +265,13 @@ class SharedFolder:
         try:
             if not all(map(self._is_valid, (entry.name.removesuffix("/"), entry.target or "x"))):
                 raise OSError(0, "the run may not write to that path")
+            if entry.state == "folder":
+                return self._make_folder(entry, is_idle)
             if entry.state == "moved":
-                return self._move_folder(entry, is_idle)
+                return self._remove_folder(entry, is_idle)
             if entry.state in ("deleted", "missing"):
                 return self._delete(entry, is_idle)
-            if (current := self._follow_moves(entry)) is None:
-                return "done"
-            return self._place(current, content, is_idle, must_end)
+            return self._place(entry, content, is_idle, must_end)
         except OSError as error:
             self.refuse(entry, error.strerror or str(error))
             return "later"
@@ -238,57 +281,12 @@ class SharedFolder:
         text = f"{{}} from {entry.origin} cannot be stored in {self.files.project} on "
         self.report(entry.name, f"{text}{self._machine}: {reason.rstrip('.')}.")
 
-    def report_overwritten(self) -> None:
-        """Warn about missing shards in checkpoints that were saved through the same folder name."""
-        records = self.files.records.all()
-        for move in (each for each in records.values() if each.earlier_targets):
-            targets = {*move.earlier_targets, move.target}
-            shards = defaultdict[str, set[str]](set)
-            for own in (each for each in records.values() if each.state != "moved"):
-                for target in targets.intersection(map(Path.as_posix, Path(own.name).parents)):
-                    is_shard = own.origin != move.origin
-                    shards[target].update([own.name.removeprefix(target)] if is_shard else [])
-            fullest = max(shards.values(), key=len, default=set())
-            for target in (each for each in shards if shards[each] < fullest):
-                for name in (target + shard for shard in fullest):
-                    if not stamp_of(self.files.project / name):
-                        self.report(name, REUSED_FOLDER_PROBLEM)
-
     def _is_valid(self, name: str) -> bool:
         parts = name.split("/")
         is_odd = re.search(r"[\0\\]" if os.name != "nt" else r"[\0\\:]|[. ](/|$)|~\d", name)
         if is_odd or not {"", ".", ".."}.isdisjoint(parts) or is_hidden(name):
             return False
         return self.files.is_watched(name)
-
-    def _follow_moves(self, entry: Entry) -> Entry | None:
-        """Rename or drop a file whose folder the script has moved before the file arrived."""
-        name = entry.name
-        followed = set[str]()
-        while self._is_hub and (move := self._later_move(name, entry.written_ns, followed)):
-            self.files.exchanged.put(Record(name, "finished", version=entry.version))
-            if not move.target:
-                return None
-            name = f"{move.target}/{name.removeprefix(move.name)}"
-            written_ns = move.written_ns + 1
-            entry = entry.model_copy(update={"name": name, "written_ns": written_ns})
-            followed.add(move.name)
-        return entry
-
-    def _later_move(self, name: str, written_ns: int, followed: set[str]) -> Record | None:
-        for folder in Path(name).parents[:-1]:
-            move = self.files.records.get(f"{folder.as_posix()}/")
-            # After the clock has jumped back, the order of changes is unknown.
-            is_past = move and move.written_ns < timestamp_ns() + NEW_FOLDER_NS
-            if move and is_past and move.state == "moved" and move.name not in followed:
-                is_renamed = move.target and not (self.files.project / folder).exists()
-                if written_ns < move.written_ns + CLOCK_ERROR_NS * bool(is_renamed):
-                    moved = f"{move.target}/{name.removeprefix(move.name)}"
-                    if written_ns >= move.written_ns and self.files.own(moved):
-                        self.report(moved, UNKNOWN_ORDER_PROBLEM)
-                        return None
-                    return move if self._is_valid(move.target or "x") else None
-        return None
 
     def _place(self, entry: Entry, content: Path | None, is_idle: bool, must_end: bool) -> Verdict:
         path = self.files.project / entry.name
@@ -305,31 +303,44 @@ class SharedFolder:
             return "done"
         is_next = own is not None and self._follows(entry, own)
         is_early = not path.parent.exists() and timestamp_ns() < entry.written_ns + NEW_FOLDER_NS
-        is_in_use = is_busy or (own is not None and not is_next and not is_idle)
+        # All ranks may append to one log, which would leave another copy at each barrier.
+        is_log = not must_end and (entry.is_appended or (own is not None and own.is_appended))
+        is_in_use = is_busy or (own is not None and not is_next and (is_log or not is_idle))
         if not must_end and (is_in_use or (is_early and not is_idle)):
             return "later"
-        if content is None and entry.state != "link":
+        if content is None and entry.state != "link" and not (content := self._copy_here(entry)):
             return "send"
         if self.files.is_workspace and is_code(entry.name, content):
             return "done"
+        is_repeated = bool(entry.interval) and not must_end  # The next barrier may bring another.
         if reason := self._objection(entry, content, own):
             is_replaceable = not own and entry.state == "finished"
             self._set_aside(entry.name, content, entry.origin, reason, is_replaceable)
         elif own and (is_in_use or (not is_next and entry.written_ns < own.written_ns)):
-            self._set_aside(entry.name, content, entry.origin, "two machines have written it")
+            reason = "two machines have written it"
+            self._set_aside(entry.name, content, entry.origin, reason, is_repeated)
         else:
             if own and not is_next and own.state != "link":
-                self._set_aside(entry.name, path, own.origin, "another machine has written it too")
-            if not self._store(entry, content):
-                return self.receive(entry, content, is_idle, must_end)
-            self._report_early_copy(entry)
+                reason = "another machine has written it too"
+                self._set_aside(entry.name, path, own.origin, reason, is_repeated)
+            if entry.is_continued and entry.base and not own:
+                self.report(entry.name, STALE_LOG_PROBLEM)
+            self._store(entry, content)
         return "done"
 
-    def _report_early_copy(self, entry: Entry) -> None:
-        written_ns = min(entry.written_ns, entry.mtime_ns)  # A rename does not change `mtime_ns`.
-        copies = (self.files.copied.get(each.as_posix()) for each in Path(entry.name).parents)
-        if entry.state != "link" and any(copy and written_ns < copy.written_ns for copy in copies):
-            self.report(entry.name, EARLY_COPY_PROBLEM)
+    def _copy_here(self, entry: Entry) -> Path | None:
+        """Copy the content of a large file that this machine has under its name before a rename."""
+        if entry.info.num_bytes < BLOCK_BYTES:
+            return None
+        stamp = f"{entry.info.num_bytes} {entry.mtime_ns}"
+        for record in self.files.records.all().values():
+            if record.stamp == stamp == stamp_of(source := self.files.project / record.name):
+                self.incoming.mkdir(parents=True, exist_ok=True)
+                (copy := self.incoming / "renamed").unlink(missing_ok=True)
+                shutil.copyfile(source, copy)
+                if describe(copy) == entry.info:
+                    return copy
+        return None
 
     def _follows(self, entry: Entry, own: Record) -> bool:
         """Return whether the entry's writer has known this machine's version."""
@@ -352,7 +363,10 @@ class SharedFolder:
         if path.parent.resolve() != path.parent:
             return "its folder is a symbolic link"
         is_blocked = any(each.is_file() for each in path.parents)
-        if is_blocked or (own is None and os.path.lexists(path) and not self.files.is_workspace):
+        is_foreign = own is None and os.path.lexists(path) and not self.files.is_workspace
+        # The script has overwritten its machine's copy of this very file, from an earlier run.
+        is_overwritten = entry.state == "finished" and entry.overwritten == stamp_of(path)
+        if is_blocked or (is_foreign and not is_overwritten):
             return "a file that the run did not write has that name"
         if entry.state == "link" and not self._is_written(entry.target):
             return "it is a link to a file that the run did not write"
@@ -368,10 +382,8 @@ class SharedFolder:
         names = (each.relative_to(self.files.project).as_posix() for each in paths)
         return bool(paths) and path.resolve() == path and all(map(self.files.own, names))
 
-    def _store(self, entry: Entry, content: Path | None) -> bool:
-        """Store a received file. Undo that and return False if the script has moved its folder."""
+    def _store(self, entry: Entry, content: Path | None) -> None:
         path = self.files.project / entry.name
-        new_folders = [each for each in path.parents if not each.exists()]
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(path) as partial:
             if content is None:
@@ -381,27 +393,12 @@ class SharedFolder:
                     content.chmod(0o600)
                 shutil.move(content, partial)
                 os.utime(partial, ns=(entry.mtime_ns, entry.mtime_ns))
-            stamp = stamp_of(partial)
-        # The script takes no lock, so it may have renamed or deleted the folder meanwhile.
-        current = self._follow_moves(entry)
-        if (current and current.name == entry.name) or not os.path.lexists(path):
-            has_moved = current and stamp_of(self.files.project / current.name) == stamp
-            self._adopt(current if current and has_moved else entry)
-            return True
-        if content is None:
-            path.unlink()
-        else:
-            shutil.move(path, content)
-        with suppress(OSError):
-            for folder in new_folders:
-                folder.rmdir()
-        return False
+            # A scan for the writes of children must not take this file for one of them.
+            self.files.exchanged.put(record := _record_of(entry, stamp_of(partial)))
+        self.files.records.put(record)
 
     def _adopt(self, entry: Entry) -> None:
-        assert entry.state not in ("deleted", "missing")
-        stamp = stamp_of(self.files.project / entry.name)
-        record = Record(entry.name, entry.state, stamp, entry.version, entry.written_ns)  # type: ignore[arg-type]
-        record = replace(record, origin=entry.origin, target=entry.target)
+        record = _record_of(entry, stamp_of(self.files.project / entry.name))
         self.files.records.put(record)
         self.files.exchanged.put(record)
 
@@ -439,34 +436,50 @@ class SharedFolder:
         if not self._is_hub:
             self.files.exchanged.drop(record.name)
 
-    def _move_folder(self, entry: Entry, is_idle: bool) -> Verdict:
-        """Rename or delete the files that the folder would have held on a shared disk."""
+    def _make_folder(self, entry: Entry, is_idle: bool) -> Verdict:
         folder = self.files.project / entry.name
-        prefix = f"{entry.name.removesuffix('/')}/"
-        names = [name for name in self.files.records.all() if name.startswith(prefix)]
-        inside = [*filter(None, map(self.files.own, names))] if self._is_hub else []
-        if not is_idle and not all(each.origin for each in inside):
-            return "later"
-        until_ns = entry.written_ns
-        for own in (each for each in inside if each.written_ns < until_ns and each.state != "open"):
-            if entry.target and (moved := self.describe(own)):
-                name = f"{entry.target}/{own.name.removeprefix(prefix)}"
-                origin = own.origin or self._machine
-                fields = {"name": name, "written_ns": until_ns, "origin": origin}
-                content = None if own.state == "link" else self.files.project / own.name
-                if self.receive(moved.model_copy(update=fields), content, True, True) != "done":
-                    continue
-            self._remove(own)
-        last = self.files.records.get(prefix)
-        if self._is_hub and not (last and until_ns < last.written_ns <= timestamp_ns()):
-            move = Record(prefix, "moved", "", entry.version, until_ns, entry.origin, entry.target)
-            self.files.records.put(replace(move, earlier_targets=entry.earlier_targets))
-        if folder.resolve() == folder and (inside or is_idle or not self._is_hub):
-            self.files.remove_empty_folders(entry.name)
+        if not (is_idle or folder.is_dir()):
+            return "later"  # This machine's ranks may be about to create it themselves.
+        if folder.resolve() == folder:
+            folder.mkdir(parents=True, exist_ok=True)
+        self._adopt(entry)
         return "done"
+
+    def _remove_folder(self, entry: Entry, is_idle: bool) -> Verdict:
+        """Remove a renamed or deleted folder once it is empty. Its files have their own entries."""
+        if not is_idle:
+            return "later"  # This machine's ranks may be about to use it.
+        folder = self.files.project / entry.name
+        created_again = [
+            name
+            for name, record in self.files.records.all().items()
+            if record.state == "folder" and record.interval == entry.interval
+            if record.origin != entry.origin and is_within(name, entry.name.removesuffix("/"))
+            if (self.files.project / name).is_dir()
+        ]
+        if folder.resolve() == folder:
+            self.files.remove_empty_folders(entry.name)
+        for name in created_again:
+            (self.files.project / name).mkdir(parents=True, exist_ok=True)
+        if entry.name not in created_again:
+            self._adopt(entry)
+        return "done"
+
+
+def _record_of(entry: Entry, stamp: str) -> Record:
+    assert entry.state != "deleted"
+    assert entry.state != "missing"
+    record = Record(entry.name, entry.state, stamp, entry.version, entry.written_ns, entry.origin)
+    return replace(
+        record,
+        target=entry.target,
+        overwritten=entry.overwritten,
+        interval=entry.interval,
+        is_appended=entry.is_appended,
+    )
 
 
 def in_order(entries: Iterable[Entry]) -> Sequence[Entry]:
     """Sort entries so that new files arrive before links are made or old files are deleted."""
-    order = {"link": 1, "deleted": 2, "missing": 2, "moved": 3}
+    order = {"link": 1, "deleted": 2, "missing": 2, "moved": 3, "folder": 4}
     return sorted(entries, key=lambda entry: (order.get(entry.state, 0), entry.written_ns))

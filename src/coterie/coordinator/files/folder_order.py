@@ -1,0 +1,112 @@
+"""Finds the folders that may be incomplete, because no barrier has ordered their changes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from coterie.runs.folder.written_files import WrittenFiles, is_within
+from coterie.transport.fetch.shared_folder import FolderUse, is_hidden
+
+HUB = ""  # stands for the run's machine, as in `Record.origin`
+
+
+@dataclass(frozen=True)
+class TimedUse:
+    """A machine's use of a folder.
+
+    On the run's clock, `time_ns` is when the files had arrived, or when the hub first took them.
+    """
+
+    machine: str
+    use: FolderUse
+    time_ns: int
+
+
+def may_have_missed(taking: TimedUse, filling: TimedUse) -> bool:
+    """Return whether a machine may have taken a folder before another one's files were in it."""
+    taken, filled = taking.use, filling.use
+    if taking.machine == filling.machine or not is_within(filled.folder, taken.folder):
+        return False
+    if is_hidden(f"{filled.folder}/"):  # Such files never arrive.
+        return taken.action == "moved" or bool(taken.targets)
+    if filled.interval and (filled.interval != taken.interval or filled.step > taken.step):
+        return False
+    # Only the run's machine receives files between barriers.
+    return not (taking.machine == HUB and filled.is_sent and filling.time_ns < taking.time_ns)
+
+
+class FolderOrderCheck:
+    """Compares the uses of folders that all machines have reported."""
+
+    def __init__(self, files: WrittenFiles) -> None:
+        self._files = files
+        self._uses: dict[tuple[str, bool, str], TimedUse] = {}
+        self._checked: set[tuple[object, ...]] = set()  # identifies the uses at the last check
+        self.incomplete: set[str] = set()
+
+    def add(self, machine: str, use: FolderUse, now_ns: int) -> None:
+        """Note what another machine has reported."""
+        self._uses[machine, use.action == "filled", use.folder] = TimedUse(machine, use, now_ns)
+
+    def find_incomplete(self, offered: Mapping[str, Collection[str]]) -> set[str]:
+        """Return the folders that are new in `incomplete`. `offered` has each machine's files."""
+        records = [*self._files.filled.all().values(), *self._files.taken.all().values()]
+        uses = [TimedUse(HUB, FolderUse.of(each), each.written_ns) for each in records]
+        uses += self._uses.copy().values()
+        takings = [each for each in uses if each.use.action != "filled"]
+        fillings = [each for each in uses if each.use.action == "filled"]
+        # A long run has many folders, so only the intervals with news are compared again.
+        news = [each for each in uses if _identity(each) not in self._checked]
+        self._checked = {*map(_identity, uses)}
+        intervals = {each.use.interval for each in news}
+        new = [each for each in takings if each.use.interval in intervals or "" in intervals]
+        found = set[str]()
+        for taking in new:
+            for filling in fillings:
+                if may_have_missed(taking, filling):
+                    found |= self._affected(taking, filling.machine, takings, offered)
+        for _ in new:  # An incomplete folder stays so under its next name, and so does its copy.
+            sources = found | self.incomplete
+            passed_on = {
+                target
+                for each in new
+                if any(is_within(folder, each.use.folder) for folder in sources)
+                for target in each.use.targets
+            }
+            if passed_on <= found:
+                break
+            found |= passed_on
+        found -= self.incomplete
+        self.incomplete |= found
+        return found
+
+    def _affected(
+        self,
+        taking: TimedUse,
+        writer: str,
+        takings: list[TimedUse],
+        offered: Mapping[str, Collection[str]],
+    ) -> set[str]:
+        use = taking.use
+        # Both machines may have written the same files, as when each downloads a dataset.
+        has_late_file = any(
+            record.origin == writer and name not in offered.get(taking.machine, ())
+            for name, record in self._files.records.all().items()
+            if is_within(name, use.folder) and record.state in ("finished", "unfinished")
+        )
+        if use.action == "read":
+            if is_hidden(f"{use.folder}/"):
+                return {*use.targets}
+            return ({*use.targets} or {use.folder}) if has_late_file else set()
+        # Each machine may rename its own folder.
+        same = (each.use for each in takings if each.machine == writer)
+        own = {target for each in same if each.folder == use.folder for target in each.targets}
+        missed = {*use.targets} - own
+        is_left_behind = has_late_file and (missed or not use.targets)
+        return missed | {use.folder} if is_left_behind else missed
+
+
+def _identity(timed: TimedUse) -> tuple[object, ...]:
+    use = timed.use
+    return timed.machine, timed.time_ns, use.action, use.folder, use.step, *use.targets

@@ -1,0 +1,1 @@
+"""Gives the ranks of several machines one folder at each barrier."""

@@ -1,0 +1,121 @@
+"""Records what a rank does with folders between two barriers.
+
+Only a barrier makes files arrive. From these records, the run finds the folders that one machine
+has renamed, copied or read while another one may still have had files for them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from dataclasses import replace
+
+from coterie.runs.folder.written_files import (
+    FILE_TIME_ERROR_NS,
+    Record,
+    WrittenFiles,
+    folder_of,
+    is_within,
+    new_record,
+    stamp_of,
+    timestamp_ns,
+)
+
+MAX_TARGETS = 100
+MAX_STEP_TIMES = 10_000
+
+
+class FolderUses:
+    """One rank's uses of folders, ordered by the barriers and optimizer steps of all ranks.
+
+    Without an `attempt`, that order is unknown.
+    """
+
+    def __init__(self, files: WrittenFiles, attempt: str) -> None:
+        self._files = files
+        self._attempt = attempt
+        self._num_barriers = 0
+        self._step = 0  # since the last barrier
+        self._step_times_ns = deque[int](maxlen=MAX_STEP_TIMES)
+        self._began_ns = timestamp_ns()  # of this interval
+        # Since the last step, the rank has looked for other ranks' files in the first of these
+        # folders, and has read files from this interval in the second.
+        self._searched: set[str] = set()
+        self._reread: set[str] = set()
+
+    @property
+    def interval(self) -> str:
+        """The name of the time since the last barrier."""
+        return f"{self._attempt}/{self._num_barriers}" if self._attempt else ""
+
+    def note_barrier(self) -> None:
+        """Begin the next interval."""
+        self._num_barriers += 1
+        self._step = 0
+        self._step_times_ns.clear()
+        self._began_ns = timestamp_ns()
+        self._searched, self._reread = set(), set()
+
+    def note_step(self) -> None:
+        """Count an optimizer step, which follows all that other ranks did before their last one."""
+        self._step += 1
+        self._step_times_ns.append(timestamp_ns())
+        self._searched, self._reread = set(), set()
+
+    def note_written(self, name: str, changed_ns: int | None = None) -> None:
+        """Note that a file is being written, or that a scan has found one from an earlier time."""
+        step = self._step
+        if changed_ns is not None:
+            times_ns = list(self._step_times_ns)
+            num_earlier = bisect_left(times_ns, changed_ns)
+            step = step - len(times_ns) + num_earlier if num_earlier else 0
+        folder = folder_of(name)
+        for source in self._searched & self._reread:
+            if not is_within(name, source):
+                self._take(source, "read", folder)
+        if not folder:
+            return
+        if (known := self._files.filled.get(folder)) and known.interval == self.interval:
+            step = min(step, known.step)
+        self._files.filled.put(self._record(folder, "filled", step))
+
+    def note_listed(self, folder: str) -> None:
+        """Note that the script lists a folder."""
+        if folder:
+            self._searched.add(folder)
+
+    def note_read(self, name: str) -> None:
+        """Note that the script reads or moves a file."""
+        if not name or not (stamp := stamp_of(self._files.project / name)):
+            return
+        before = self._searched & self._reread
+        folder = folder_of(name)
+        if record := self._files.own(name):
+            is_new = record.interval == self.interval
+            if record.origin:
+                self._searched.add(folder)
+        else:  # No scan has found it yet.
+            is_new = int(stamp.split()[1]) + FILE_TIME_ERROR_NS > self._began_ns
+        while folder and is_new:
+            self._reread.add(folder)
+            folder = folder_of(folder)
+        for each in (self._searched & self._reread) - before:
+            self._take(each, "read", "")
+
+    def note_moved(self, folder: str, target: str) -> None:
+        """Note that the script renames a folder, or deletes it if `target` is empty."""
+        if folder:
+            self._take(folder, "moved", target)
+
+    def _take(self, folder: str, action: str, target: str) -> None:
+        record = self._record(folder, action, self._step)
+        targets = [target] if target else []
+        if (known := self._files.taken.get(folder)) and known.interval == self.interval:
+            targets = [*dict.fromkeys([*known.earlier_targets, *targets])][-MAX_TARGETS:]
+            action = "moved" if "moved" in (action, known.reason) else "read"
+            record = replace(record, reason=action, written_ns=known.written_ns)
+        self._files.taken.put(replace(record, earlier_targets=targets))
+
+    def _record(self, folder: str, action: str, step: int) -> Record:
+        record = new_record(folder, "folder")
+        return replace(record, reason=action, interval=self.interval, step=step)

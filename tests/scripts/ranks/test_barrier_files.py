@@ -1,0 +1,405 @@
+"""Whatever the processes of any rank wrote before a barrier is on every machine after it."""
+
+import atexit
+import os
+import random
+import shutil
+import subprocess
+import sys
+from contextlib import chdir, closing
+from pathlib import Path
+
+import pytest
+
+from coterie.errors import CoterieError
+from coterie.scripts.ranks.files.requests import FileRequest, FileRequestServer
+from coterie.scripts.write_watcher import unwatched
+from coterie.transport.fetch import shared_folder
+from coterie.transport.fetch.endpoint import ProviderUnavailable
+from tests.support.two_folders import NAMES, TwoFolders, contents
+
+NUM_SEEDS = 200
+NUM_CHECKPOINTS = 3
+
+
+@pytest.fixture(autouse=True)
+def _without_delays(monkeypatch):
+    monkeypatch.setattr(shared_folder, "NEW_FOLDER_NS", 0)
+    monkeypatch.setattr(atexit, "register", lambda function: None)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+
+
+@pytest.fixture
+def run(tmp_path):
+    return TwoFolders(tmp_path)
+
+
+def write(name, text="x", manner="overwrite"):
+    (path := Path(name)).parent.mkdir(parents=True, exist_ok=True)
+    if manner == "unlink":
+        path.unlink(missing_ok=True)
+    if manner == "child":
+        with unwatched():  # as for another process, whose writes raise no audit event here
+            path.write_text(text)
+    elif manner == "replace":
+        path.with_suffix(".partial").write_text(text)
+        path.with_suffix(".partial").replace(path)
+    else:
+        path.write_text(text)
+
+
+def copy_each(source, target):
+    os.makedirs(target, exist_ok=True)
+    for name in os.listdir(source):
+        shutil.copy(f"{source}/{name}", target)
+
+
+def keep_two(folder, number):
+    os.rename(folder, f"step-{number}")
+    shutil.rmtree(f"step-{number - 2}", ignore_errors=True)
+
+
+def keep_previous(folder, number):
+    shutil.rmtree("previous", ignore_errors=True)
+    if os.path.exists("latest"):
+        os.rename("latest", "previous")
+    os.rename(folder, "latest")
+
+
+CONCLUSIONS = (
+    keep_two,
+    keep_previous,
+    lambda folder, number: copy_each(folder, "best"),
+    lambda folder, number: shutil.copytree(folder, f"copy-{number}"),
+    lambda folder, number: shutil.rmtree(f"tmp-{number - 2}", ignore_errors=True),
+)
+
+
+def by_folder(files):
+    folders = {}
+    for name, text in files.items():
+        folder, _, file = name.rpartition("/")
+        folders.setdefault(folder, {})[file] = text
+    return folders
+
+
+class Interleaving:
+    """A seeded script of two ranks, which also runs in one common folder as under torchrun."""
+
+    def __init__(self, top, seed):
+        self.run = TwoFolders(top)
+        (top / "common").mkdir()
+        self.common = top / "common"
+        self.chance = chance = random.Random(seed)
+        self.has_barriers = seed % 2 == 0
+        self.kill = ("none", "ranks", "machine", "link")[seed // 2 % 4]
+        self.first = chance.choice(NAMES)
+        self.conclude = chance.choice(CONCLUSIONS)
+        self.folder = chance.choice(["tmp", "tmp-{}", "tmp-{}", ".tmp"][: 3 + seed % 2])
+        self.activity = chance.choice([0.0, 0.3, 0.9])
+
+    def events(self):
+        for number in range(NUM_CHECKPOINTS):
+            folder = self.folder.format(number)
+            yield self.run.step, ()
+            for name in self.chance.sample(NAMES, 2):
+                manner = self.chance.choice(["overwrite", "replace", "unlink", "child"])
+                yield self.act, (name, write, f"{folder}/{name}", str(number), manner)
+            if self.has_barriers or self.chance.random() < 0.3:
+                yield self.barrier, ()
+            yield self.act, (self.first, self.conclude, folder, number)
+            if self.chance.random() < 0.5:
+                yield self.barrier, ()
+
+    def act(self, name, function, *arguments):
+        with chdir(self.common):
+            function(*arguments)
+        with self.run.rank(name):
+            function(*arguments)
+
+    def barrier(self):
+        self.run.barrier()
+        if self.has_barriers and self.kill != "ranks":
+            assert contents(self.run.desk) == contents(self.run.laptop) == contents(self.common)
+
+    def work_in_background(self):
+        run = self.run
+        scans = [lambda each=each: each.scan("none") for each in run.watchers.values()]
+        for action in self.chance.sample([run.sync.report, run.sync.work, *scans], 4):
+            if self.chance.random() < self.activity:
+                action()
+
+    def play(self):
+        """Return the notes of the run's summary."""
+        events = list(self.events())
+        killed_at = self.chance.randrange(1, len(events))
+        is_skipping = False  # the rest of a checkpoint, after a restart
+        try:
+            for index, (function, arguments) in enumerate(events):
+                if index == killed_at and self.kill == "machine":
+                    return self.run.lose_laptop()
+                if index == killed_at and self.kill == "link":  # even within a transfer
+                    self.run.link.max_requests = self.run.link.num_requests + index % 7
+                if index == killed_at and self.kill == "ranks":
+                    self.run.restart()
+                    is_skipping = True
+                is_skipping &= function != self.run.step
+                if not is_skipping:
+                    function(*arguments)
+                    self.work_in_background()
+        except ProviderUnavailable:
+            return self.run.lose_laptop()
+        return self.run.lose_laptop() if self.kill == "link" else self.run.finish()
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(8), *(pytest.param(n, marks=pytest.mark.long) for n in range(8, NUM_SEEDS))]
+)
+def test_no_checkpoint_is_silently_incomplete(tmp_path, seed):
+    script = Interleaving(tmp_path, seed)
+    notes = script.play()
+    expected = by_folder(contents(script.common))
+    found = by_folder(contents(script.run.desk))
+    is_lost = script.kill in ("machine", "link")
+    if script.has_barriers and script.kill == "none":
+        assert (found, notes) == (expected, "")
+    for folder in found.keys() if is_lost else expected.keys():
+        shards = found.get(folder, {})
+        is_whole = shards.keys() == {*NAMES} and len({*shards.values()}) == 1
+        is_right = shards == expected.get(folder) or (is_whole and is_lost)
+        is_temporary = folder.startswith(".")  # Files in hidden folders stay on their machine.
+        assert is_right or is_temporary or f"{folder}/" in notes, (folder, shards, notes)
+
+
+def test_a_barrier_without_new_files_is_one_reduction_and_no_request(run):
+    for name in NAMES:
+        with run.rank(name):
+            write(f"out/{name}")
+    run.barrier()
+    assert run.group.num_reductions == 3
+    before = run.link.num_requests, run.link.num_bytes
+    for _ in range(10):
+        for name in NAMES:
+            with run.rank(name):
+                os.makedirs("out", exist_ok=True)
+                assert [Path("out", each).read_text() for each in NAMES] == ["x", "x"]
+        run.barrier()
+    assert (run.link.num_requests, run.link.num_bytes) == before
+    assert run.group.num_reductions == 3 + 10
+    assert not run.finish()
+
+
+@pytest.mark.parametrize("first", NAMES)
+def test_a_renamed_shard_does_not_cross_the_network_again(run, first):
+    for name in NAMES:
+        with run.rank(name):
+            write(f"tmp/{name}", name * 300_000)
+    run.barrier()
+    before_bytes = run.link.num_bytes
+    with run.rank(first):
+        os.rename("tmp", "final")
+    run.barrier()
+    assert run.link.num_bytes - before_bytes < 10_000
+    for folder in (run.desk, run.laptop):
+        assert contents(folder) == {f"final/{name}": name * 300_000 for name in NAMES}
+        assert not (folder / "tmp").exists()
+
+
+@pytest.mark.parametrize(("first", "other"), [NAMES, NAMES[::-1]])
+def test_empty_folders_appear_and_disappear(run, first, other):
+    with run.rank(first):
+        os.makedirs("out/a")
+    run.barrier()
+    assert (run.top / other / "out/a").is_dir()
+    with run.rank(first):
+        os.rmdir("out/a")
+    run.barrier()
+    assert os.listdir(run.top / other / "out") == []
+
+
+@pytest.mark.parametrize(("first", "other"), [NAMES, NAMES[::-1]])
+def test_a_folder_that_a_rank_creates_again_after_a_rename_stays(run, first, other):
+    with run.rank(other):
+        write("tmp/a/shard")
+    run.barrier()
+    with run.rank(first):
+        os.rename("tmp", "final")
+    run.step()
+    with run.rank(other):
+        os.makedirs("tmp/a", exist_ok=True)
+    run.barrier()
+    for folder in (run.desk, run.laptop):
+        assert contents(folder) == {"final/a/shard": "x"}
+        assert (folder / "tmp/a").is_dir()
+
+
+@pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
+def test_what_a_rank_has_flushed_to_an_open_file_arrives(run, writer, other):
+    with run.rank(writer):
+        file = open("part.txt", "w")  # noqa: SIM115
+    with file:
+        for text in ("1", "12"):
+            print(text[-1], end="", file=file, flush=True)
+            run.barrier(here=writer)
+            assert contents(run.top / other) == {"part.txt": text}
+    assert not run.finish()
+
+
+def test_a_conflict_keeps_both_versions_but_not_a_copy_for_each_barrier(run):
+    for number in "123":
+        for name in NAMES:
+            with run.rank(name), open("log", "a") as log:
+                write("last.pt", name + number)
+                log.write(name + number)
+        run.barrier()
+        assert contents(run.desk)["last.pt"] == contents(run.laptop)["last.pt"]
+    notes = run.finish()
+    kept = [each.read_text() for each in run.desk.rglob("*") if each.stem in ("log", "last")]
+    logs = [f"{name}1{name}2{name}3" for name in NAMES]
+    assert sorted(kept) == sorted(["desk3", "laptop3", *logs])
+    assert "last.pt" in notes
+    assert "log" in notes
+
+
+def test_a_second_run_replaces_the_files_of_the_first_but_no_others(tmp_path):
+    for text in "12":
+        shutil.rmtree(tmp_path / "desk/runs", ignore_errors=True)
+        run = TwoFolders(tmp_path)
+        for name in NAMES:
+            with run.rank(name):
+                write(name, text)
+        run.barrier()
+        assert contents(run.desk) == contents(run.laptop) == dict.fromkeys(NAMES, text)
+        assert not run.finish()
+    (run.laptop / "notes").write_text("mine")
+    with run.rank("desk"):
+        write("notes")
+    run.barrier()
+    assert contents(run.laptop)["notes"] == "mine"
+
+
+@pytest.mark.parametrize("first", NAMES)
+@pytest.mark.parametrize(
+    ("take", "folder"),
+    [
+        (lambda: os.rename("tmp", "final"), "final"),
+        (lambda: copy_each("tmp", "best"), "best"),
+        (lambda: shutil.make_archive("best", "tar", "tmp"), "tmp"),
+        (lambda: [os.rename(f"tmp/{name}", name) for name in os.listdir("tmp")], "tmp"),
+        (lambda: print([each.read_text() for each in Path("tmp").iterdir()]), "tmp"),
+    ],
+)
+def test_a_folder_that_is_taken_without_a_barrier_is_named(run, first, take, folder):
+    for name in NAMES:
+        with run.rank(name):
+            write(f"tmp/{name}")
+    with run.rank(first):
+        take()
+    assert f"{folder}/" in run.finish().partition(" may be incomplete")[0]
+
+
+def test_a_folder_whose_files_have_arrived_in_time_is_not_named(run):
+    for name in NAMES:
+        with run.rank(name):
+            write(f"tmp/{name}")
+    run.sync.work()
+    run.sync.report()
+    with run.rank("desk"):
+        os.rename("tmp", "final")
+    assert not run.finish()
+    assert contents(run.desk) == {"final/desk": "x", "final/laptop": "x"}
+
+
+def test_each_machine_can_prepare_and_rename_its_own_folder(run):
+    for name in NAMES:
+        with run.rank(name):
+            write("data/part")
+            assert [each.read_text() for each in Path("data").iterdir()] == ["x"]
+            write(f"tmp/{name}")
+            os.rename("tmp", "final")
+    assert not run.finish()
+    assert contents(run.desk).keys() == {"data/part", "final/desk", "final/laptop"}
+
+
+def test_a_shard_in_a_hidden_folder_is_missed_aloud_even_with_a_barrier(run):
+    for name in NAMES:
+        with run.rank(name):
+            write(f".tmp/{name}")
+    run.barrier()
+    with run.rank("desk"):
+        os.rename(".tmp", "final")
+    assert run.finish().startswith("final/ may be incomplete")
+
+
+def test_appending_to_a_file_that_another_machine_has_renamed_is_named(run):
+    for _ in range(2):
+        with run.rank("laptop"):
+            os.makedirs("tmp", exist_ok=True)
+            with open("tmp/log", "a") as log:
+                log.write("x")
+        run.barrier()
+        if not (run.desk / "final").exists():
+            with run.rank("desk"):
+                os.rename("tmp", "final")
+        run.step()
+    assert "A rank has appended to tmp/log" in run.finish()
+
+
+def run_program(code):
+    subprocess.run([sys.executable, "-S", "-c", f"import os, shutil; {code}"], check=True)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
+def test_the_changes_of_a_program_that_the_script_waits_for_arrive(run, writer, other):
+    with run.rank(writer):
+        write("old/shard")
+        write("tmp/shard")
+    run.barrier()
+    with run.rank(writer):
+        run_program("open('top', 'w').close(); os.rename('tmp', 'new'); shutil.rmtree('old')")
+    run.barrier()
+    assert contents(run.top / other) == {"top": "", "new/shard": "x"}
+    assert not (run.top / other / "old").exists()
+    assert not run.finish()
+
+
+def test_the_users_files_stay_and_a_possible_result_on_a_joined_machine_is_named(tmp_path):
+    (tmp_path / "desk/out").mkdir(parents=True)
+    (tmp_path / "desk/out/earlier").write_text("private")
+    run = TwoFolders(tmp_path)
+    with run.rank("desk"):
+        write("out/shard")
+    (run.desk / "notes").write_text("private")
+    (run.desk / "out/plot.py").write_text("private")
+    (run.laptop / "result.h5").write_text("native")
+    run.barrier()
+    assert contents(run.laptop).keys() == {"out/shard", "result.h5"}
+    (note,) = run.finish().splitlines()
+    assert note.startswith(f"Other machines do not get result.h5 in {run.laptop}")
+
+
+def test_a_result_outside_the_project_folder_of_a_joined_machine_is_named(run, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(run.top / "temporary"))
+    with run.rank("laptop"):
+        for name in ("scratch/shard", "temporary/file", ".cache/file"):
+            write(f"../{name}")
+    (note,) = run.finish().splitlines()
+    assert f"do not get {(run.top / 'scratch/shard').as_posix()} in" in note
+
+
+def test_the_agent_serves_only_its_ranks_and_passes_on_a_failure():
+    calls = []
+
+    def exchange(fetches):
+        calls.append(fetches)
+        if fetches:
+            raise CoterieError("The disk is full.")
+
+    with closing(FileRequestServer(exchange)) as server:
+        assert FileRequest(server.address, fetches=False).wait(60)
+        with pytest.raises(ConnectionError, match="The disk is full"):
+            FileRequest(server.address, fetches=True).wait(60)
+        with pytest.raises(ConnectionError):
+            FileRequest(f"{server.server_address[1]} wrong", fetches=False).wait(60)
+    assert calls == [False, True]

@@ -1,0 +1,167 @@
+"""Two ranks in two folders, with the real classes that exchange files, but without processes."""
+
+import os
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import chdir, contextmanager
+from types import SimpleNamespace
+
+from coterie.coordinator.files.script_files import FolderHub
+from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
+from coterie.scripts.folder_scan import FolderScan
+from coterie.scripts.folder_sync import FolderSync
+from coterie.scripts.ranks.files.barriers import FileBarrier
+from coterie.scripts.ranks.files.folder_uses import FolderUses
+from coterie.scripts.write_watcher import WriteWatcher, record_after_kill
+from coterie.transport.fetch.endpoint import ProviderUnavailable
+
+NAMES = ("desk", "laptop")
+FINISHED = SimpleNamespace(wait=lambda timeout_s: True)
+
+
+class DirectLink:
+    """Stands for the broker and the laptop's client, and counts what passes between them."""
+
+    name = "laptop"
+
+    def __init__(self):
+        self.handlers = {}
+        self.num_requests = self.num_bytes = 0
+        self.max_requests = float("inf")  # after which the laptop is lost
+
+    def provide(self, service, handler):
+        self.handlers[service] = handler
+
+    def request(self, service, body, wait_s=None):
+        if self.num_requests >= self.max_requests:
+            raise ProviderUnavailable("The laptop is lost.")
+        (response := Future()).set_result(self.handlers[service](self.name, body))
+        self.num_requests += 1
+        self.num_bytes += len(body) + len(response.result())
+        return response
+
+    def close(self):
+        pass
+
+
+class Group:
+    """The ranks' process group, which counts its reductions."""
+
+    def __init__(self):
+        self.num_reductions = 0
+        self.meeting = threading.Barrier(2, timeout=60)
+        self._values = {}
+
+    def maximum(self, value):
+        self._values[threading.current_thread()] = value
+        self.meeting.wait()
+        result = max(self._values.values())
+        if self.meeting.wait() == 0:
+            self.num_reductions += 1
+            self._values = {}
+        self.meeting.wait()
+        return result
+
+
+class TwoFolders:
+    """A run on `desk` with a rank there, and another one on `laptop`."""
+
+    def __init__(self, top):
+        self.top = top
+        self.desk, self.laptop = (top / name for name in NAMES)
+        run_folder = self.desk / "runs" / "train"
+        run_folder.mkdir(parents=True, exist_ok=True)
+        (run_folder / ".in-use").touch()
+        self.laptop.mkdir(exist_ok=True)
+        self.is_idle = True
+        self.hub = FolderHub(self.desk, run_folder, lambda event: None, lambda: self.is_idle)
+        self.link = DirectLink()
+        self.hub.serve(self.link)
+        self.sync = FolderSync(self.link, self.laptop)
+        self.sync.report()
+        self._records = {"desk": run_folder / RECORDS_FOLDER, "laptop": self.sync.files.folder}
+        self._num_attempts = 0
+        self.start_ranks()
+
+    def start_ranks(self):
+        self._num_attempts += 1
+        self.is_idle = False
+        self.group = Group()
+        self.watchers, self.barriers, self._agent_scans = {}, {}, {}
+        for name, request in zip(NAMES, (None, self._request), strict=True):
+            files = WrittenFiles(self.top / name, self._records[name])
+            self._agent_scans[name] = FolderScan(files, is_joined=False)
+            uses = FolderUses(files, str(self._num_attempts))
+            scan = FolderScan(files, is_joined=name == "laptop")
+            self.watchers[name] = WriteWatcher(files, uses=uses, scan=scan)
+            self.barriers[name] = FileBarrier(self.watchers[name], request)
+
+    def _request(self, fetches):
+        self.sync.pass_barrier(fetches)
+        return FINISHED
+
+    @contextmanager
+    def rank(self, name):
+        """Let this thread act as the rank of one machine."""
+        with chdir(self.top / name), self.watchers[name].install():
+            yield
+
+    def step(self):
+        for watcher in self.watchers.values():
+            watcher.uses.note_step()
+
+    def barrier(self, here="desk"):
+        """Pass a barrier, in which this thread is the rank of one machine."""
+
+        def wait(name):
+            try:
+                self.barriers[name].exchange(self.group, self.group.maximum, True, True)
+            except threading.BrokenBarrierError:
+                pass
+            except BaseException:
+                self.group.meeting.abort()
+                raise
+
+        with ThreadPoolExecutor(1) as thread:
+            other = thread.submit(wait, NAMES[here == "desk"])
+            wait(here)
+            other.result()
+
+    def restart(self):
+        """Kill both ranks, and start the next attempt."""
+        for name, scan in self._agent_scans.items():
+            record_after_kill(self.watchers[name].files, scan)
+        self.is_idle = True
+        while not self.hub.exchange(self._num_attempts, ["laptop"]):
+            self.sync.report()
+            self.sync.work()
+            self.sync.report()
+        self.start_ranks()
+
+    def finish(self):
+        """Let both scripts end, and return the notes of the run's summary."""
+        for watcher in self.watchers.values():
+            watcher.finish()
+        self.is_idle = True
+        self.sync.close()
+        self.hub.finish(str)
+        return "\n".join(self.hub.notes)
+
+    def lose_laptop(self):
+        """End the run without another message from the laptop, and return the summary's notes."""
+        self.is_idle = True
+        self.hub.exchange(self._num_attempts, [])
+        self.hub._peers["laptop"].heard_s -= 60
+        self.hub.finish(str)
+        return "\n".join(self.hub.notes)
+
+
+def contents(folder):
+    """Return the text of each of the script's files by its name."""
+    found = {}
+    for parent, folders, names in os.walk(folder):
+        folders[:] = {*folders} - {"runs", ".coterie"}
+        for name in names:
+            path = folder / parent / name
+            found[path.relative_to(folder).as_posix()] = path.read_text("utf-8")
+    return found
