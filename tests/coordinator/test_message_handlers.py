@@ -194,6 +194,20 @@ def test_a_refusal_after_the_plan_affects_that_agent_only(harness):
     assert h.run.failure == ""
 
 
+def test_only_an_agent_that_has_worked_may_retry_and_only_three_times(harness):
+    h = harness(2).run_until_training()
+    h.send_hello("c")
+    assert not h.messages_of(messages.Welcome, to="c")[-1].may_retry
+    h.send("b", messages.Goodbye())
+    permissions = []
+    for _ in range(4):
+        h.send_hello("b")
+        permissions.append(h.messages_of(messages.Welcome, to="b")[-1].may_retry)
+        h.send("b", messages.JobRefused(reason="no", will_retry=permissions[-1]))
+    assert permissions == [True, True, True, False]
+    assert len(h.events_of("agent", state="refused")) == 1
+
+
 def test_a_late_agent_is_measured_as_soon_as_it_is_ready(harness):
     h = harness(2).run_until_training()
     h.send_hello("c")

@@ -57,6 +57,23 @@ for step in range(6):
     dist.barrier()
     time.sleep(0.05)
 """
+BARRIERS = """
+import os, shutil, subprocess, sys, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+if rank == 0:
+    os.mkdir("last"), os.mkdir("best")
+dist.barrier()
+torch.save(rank, f"last/saved-{rank}")
+subprocess.run([sys.executable, "-c", f"open('last/child-{rank}', 'w').close()"], check=True)
+dist.barrier(async_op=True).wait()
+dist.monitored_barrier()
+for name in os.listdir("last") if rank == 0 else ():
+    shutil.copy(f"last/{name}", "best")
+dist.broadcast_object_list([rank])
+print("rank", rank, "finds", *sorted(os.listdir("best")))
+"""
 MAIN_PROCESS = """
 import atexit, socket, time, coterie, torch
 from torch.utils.data import DataLoader
@@ -117,6 +134,45 @@ def test_all_checkpoints_from_one_temporary_folder_are_complete(tmp_path, renami
     shards = owner.folder.glob("*/shard-*")
     found = {f"{each.parent.name}/{each.name}": torch.load(each)[0].item() for each in shards}
     assert found == {f"step-{k}/shard-{rank}": k for k in range(6) for rank in "01"}, run.output
+
+
+@pytest.mark.parametrize("encrypts", ["true", "false"])
+def test_each_rank_finds_the_files_of_all_processes_after_a_barrier(tmp_path, encrypts):
+    with private_network(tmp_path, "owner", "laptop") as (owner, laptop):
+        (owner.folder / "train.py").write_text(BARRIERS)
+        options = "--invite", "--ranks", 2, "--set", "agents.use_all=true"
+        run = owner.start("run", *options, "--set", f"encrypt={encrypts}", "train.py")
+        agent = laptop.start("join", run.await_output(CODE)[1], "--accept-code")
+        assert (run.wait(), agent.wait()) == (0, 0), run.output
+    assert "rank 0 finds child-0 child-1 saved-0 saved-1" in run.output
+    assert "rank 1 finds child-0 child-1 saved-0 saved-1" in agent.output
+    assert "`async_op=True` does not wait" in run.output
+    assert "incomplete" not in run.output
+
+
+def test_an_agent_whose_set_up_fails_while_it_returns_is_tried_again(desk):
+    (desk.folder / "train.py").write_text("""
+import os, time, coterie, torch
+from pathlib import Path
+(notes := Path(".cache")).mkdir(exist_ok=True)  # Coterie leaves this folder alone.
+if (notes / "killed").exists() and not (notes / "failed").exists():
+    (notes / "failed").touch()
+    raise FileNotFoundError("trainer_state.json")
+is_back = (notes / "failed").exists()
+me, model = coterie.join(), torch.nn.Linear(2, 1)
+loader = torch.utils.data.DataLoader(torch.ones(16, 2), 8)
+model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+for epoch in me.epochs(300):
+    for inputs in loader:
+        optimizer.zero_grad(), model(inputs).mean().backward(), optimizer.step()
+        is_back and (notes / "back").touch()
+    if epoch == 2 and not me.is_first and not (notes / "killed").exists():
+        (notes / "killed").touch(), os.kill(os.getpid(), 9)
+    time.sleep(0.0 if (notes / "back").exists() else 0.5)
+""")
+    end = desk.run("run", "--agents", 2, "--exact", "--set", "agents.use_all=true", "train.py")
+    assert end.code == 0, end.err
+    assert (desk.folder / ".cache/back").exists(), end.out
 
 
 def test_the_files_of_a_main_process_follow_it_and_end_on_the_users_machine(tmp_path):

@@ -54,6 +54,14 @@ def test_fit_stops_early_with_the_plain_weights_although_the_saving_agent_dies(t
 
 
 @long
+def test_no_stale_checkpoint_stays_if_the_saving_agent_dies_before_it_removes_one(tmp_path):
+    runs = plain_run(tmp_path, kills=["removal"], trainer={"max_epochs": 4})
+    runs.run_shared("--exact")
+    assert runs.num_kills == 1
+    assert_same_results(runs)
+
+
+@long
 @pytest.mark.parametrize(
     "options",
     [

@@ -49,6 +49,14 @@ def test_a_process_that_has_ended_does_not_begin():
     assert not standby.begin([], [])
 
 
+def test_a_process_that_hangs_before_it_is_ready_is_ended(monkeypatch):
+    monkeypatch.setattr("coterie.machine.processes.standby.MAX_SILENCE_S", 0.2)
+    standby = Standby([sys.executable, "-S", "-c", "import time; time.sleep(600)"], {})
+    standby.spawn()
+    assert not standby.begin([], [])
+    assert standby.process.poll() is not None
+
+
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="Needs fork.")
 def test_forked_copies_do_not_keep_each_others_input_open():
     lines = subprocess.check_output([sys.executable, "-c", FORKING], text=True).splitlines()

@@ -90,9 +90,9 @@ class TwoFolders:
         self.watchers, self.barriers, self._agent_scans = {}, {}, {}
         for name, request in zip(NAMES, (None, self._request), strict=True):
             files = WrittenFiles(self.top / name, self._records[name])
-            self._agent_scans[name] = FolderScan(files, is_joined=False)
+            self._agent_scans[name] = FolderScan(files)
             uses = FolderUses(files, str(self._num_attempts))
-            scan = FolderScan(files, is_joined=name == "laptop")
+            scan = FolderScan(files)
             self.watchers[name] = WriteWatcher(files, uses=uses, scan=scan)
             self.barriers[name] = FileBarrier(self.watchers[name], request)
 

@@ -80,7 +80,8 @@ class AgentFolder:
         atexit.register(lambda: sync.close() if os.getpid() == script[0] else None)
         before_leaving.append(sync.close)
         # A workspace finds and sends the files of child processes itself.
-        scan = None if sync.files.is_workspace else FolderScan(sync.files, is_joined=True)
+        needs_scan = sync.files.is_joined and not sync.files.is_workspace
+        scan = FolderScan(sync.files) if needs_scan else None
         watcher = WriteWatcher(sync.files, is_main, catch_up, scan=scan)
         watcher.exchange = sync.exchange
         watcher.install()

@@ -64,9 +64,8 @@ class _File(NamedTuple):
 class FolderScan:
     """Compares a project folder with its state at the last scan."""
 
-    def __init__(self, files: WrittenFiles, is_joined: bool) -> None:
+    def __init__(self, files: WrittenFiles) -> None:
         self._files = files
-        self.is_joined = is_joined  # whether this is not the user's own folder
         self._outputs: set[str] = set()
         self._parents: set[str] = set()  # of the output folders
         self._began_ns = timestamp_ns() - FILE_TIME_ERROR_NS
@@ -90,6 +89,14 @@ class FolderScan:
     def is_near_output(self, name: str) -> bool:
         """Return whether a path is an output folder, lies directly in one, or contains one."""
         return name in self._outputs or name in self._parents or folder_of(name) in self._outputs
+
+    def is_unrecorded_output(self, name: str, stamp: str) -> bool:
+        """Return whether the next scan would count a file in an output folder as the script's."""
+        if not stamp or self._stamps.get(name) == stamp or CODE_NAME.fullmatch(name):
+            return False
+        file = _File(name, stamp, int(stamp.split()[1]), is_output=True)
+        is_output = any(each.as_posix() in self._outputs for each in Path(name).parents)
+        return is_output and file.changed_ns >= self._began_ns and not self._is_known(file)
 
     def note_child(self, *_: object) -> None:
         """Note that the script starts a child process."""
@@ -153,7 +160,7 @@ class FolderScan:
         if file.is_output or self._files.is_workspace or (is_awaited and is_new):
             overwritten = record.overwritten if record else earlier
             found.written.append(Written(file.name, file.stamp, overwritten))
-        elif is_awaited or (not earlier and (self.is_joined or self._has_free_child)):
+        elif is_awaited or (not earlier and (self._files.is_joined or self._has_free_child)):
             found.unexplained.append(file.name)
 
     def _deleted_during(self, waits: list[tuple[int, int]], found: Found) -> set[str]:

@@ -51,6 +51,7 @@ CLOCK_DRIFT_NS = 50_000  # between two reports
 MAX_OPEN_BLOCKS = 16
 MAX_OFFERED = 200
 MAX_ANNOUNCED = 1000
+MAX_QUIET_BYTES = 10**7  # Each barrier may bring a few lines of a log.
 WITHOUT_CONTENT = ("link", "moved", "folder")
 
 
@@ -67,7 +68,7 @@ class FolderSync:
         self._clock_offset_ns = 2**63  # The first response lowers it.
         self._order = ""
         self._reporting = threading.Lock()
-        self._reported_uses: dict[tuple[str, str], tuple[str, bool]] = {}
+        self._reported_uses: dict[tuple[str, str], FolderUse] = {}
         self._set_aside: dict[str, str] = {}  # the versions of such files, by name
         order = self._report(FolderStatus(), wait_s=None)
         # In the run's own folder, the script's files are already in place, and share its records.
@@ -161,11 +162,10 @@ class FolderSync:
         with self._reporting:
             uses = self._new_uses()
             self._report(self._status(uses))
-            for use, version in uses:
-                self._reported_uses[use.action, use.folder] = version, use.is_sent
+            self._reported_uses |= {(use.action, use.folder): use for use in uses}
 
-    def _new_uses(self) -> list[tuple[FolderUse, str]]:
-        """Return the uses of folders that the run does not know yet, each with its version."""
+    def _new_uses(self) -> list[FolderUse]:
+        """Return the uses of folders that the run does not know yet."""
         # A file has its record before its folder does, so this order misses no unsent file.
         records = [*self.files.filled.all().values(), *self.files.taken.all().values()]
         if self._is_at_hub or not records:
@@ -175,8 +175,8 @@ class FolderSync:
         for record in records:
             is_sent = record.reason == "filled" and record.name not in unsent
             use = FolderUse.of(record, is_sent)
-            if self._reported_uses.get((use.action, use.folder)) != (record.version, is_sent):
-                uses.append((use, record.version))
+            if self._reported_uses.get((use.action, use.folder)) != use:
+                uses.append(use)
         return uses
 
     def work(self) -> None:
@@ -199,7 +199,7 @@ class FolderSync:
                 self._notes.append(f"{problem}: {quoted(error)}")
             self._done_order = order
 
-    def _status(self, uses: Sequence[tuple[FolderUse, str]]) -> FolderStatus:
+    def _status(self, uses: list[FolderUse]) -> FolderStatus:
         done_order = self._done_order  # It is read first, because the notes must precede it.
         unsent = [each for each in self._unsent() if self._can_send(each)][:MAX_ANNOUNCED]
         self._may_write |= bool(unsent or (self.is_main and self.is_main()))
@@ -211,7 +211,7 @@ class FolderSync:
                 as_unicode(each.name): each.version * (each.state != "open") for each in unsent
             },
             notes=[*map(as_unicode, [*self._notes])],
-            uses=[use for use, _ in uses],
+            uses=uses,
             done_order=done_order,
             may_write=self._may_write,
             has_ranks=self.is_main is None,
@@ -407,11 +407,13 @@ class FolderSync:
 
     def _receive(self, entries: Sequence[Entry]) -> None:
         folder = self._folder
+        folder.begin_receiving()
         files = [each for each in entries if each.state in ("finished", "unfinished")]
         wanted = [each for each in files if folder.receive(each, None, True, False) == "send"]
         download = Download(
             lambda block: self._client.request(shared.BLOCKS, block, ABSENCE_S),
             *(folder.incoming, "the script's files", "Free some space."),
+            shows_progress=sum(each.info.num_bytes for each in wanted) > MAX_QUIET_BYTES,
         )
         problem = ""
         try:

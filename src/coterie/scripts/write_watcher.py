@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import functools
 import os
+import re
 import sys
 import tempfile
 import threading
@@ -46,6 +47,8 @@ MAX_LOGS = 100
 POLL_S = 0.5
 SCAN_S = 2.0
 SCAN_SHARE = 0.02  # of one core, at most
+CACHE_VARIABLE = re.compile(r"\w+_CACHE(_DIR|_HOME)?|(HF|TORCH|KERAS)_HOME")
+CACHE_FOLDERS = ("AppData", "Caches")  # of Windows and macOS
 CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
 ELSEWHERE = "the script has saved it outside the project folder"
@@ -144,6 +147,8 @@ class WriteWatcher:
         # The first files and folders that were written, and whether each replaced a foreign file.
         self.touched: dict[str, bool] = {}
         self.exchange: Callable[[bool], object] = lambda fetches: None  # sends or fetches files now
+        # It is called with the name of a file of the run that another process has written.
+        self.on_overwrite: Callable[[str], object] = lambda name: None
         self._counts = Counter[Path]()
         self._crowded = set[Path]()
         self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
@@ -191,15 +196,16 @@ class WriteWatcher:
             for write in writes:
                 self._record_end(write, is_finished=True)
             self.scan(skips_open="none")
-            if self._scan and self._scan.is_joined and not self.files.is_workspace:
+            if self._scan and self.files.is_joined and not self.files.is_workspace:
                 self._withhold_outside()
 
     def _withhold_outside(self) -> None:
         """Have the run name the results that stay on this machine, outside the project folder."""
-        scratch = os.path.realpath(tempfile.gettempdir()), "/dev", os.path.realpath(sys.prefix)
+        caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.fullmatch(name)]
+        scratch = [*map(os.path.realpath, [tempfile.gettempdir(), "/dev", sys.prefix, *caches])]
         for path in map(Path, list(self._created) if self._is_main() else ()):
             is_elsewhere = not any(map(path.is_relative_to, (self.files.project, *scratch)))
-            is_cache = any(UNWATCHED.fullmatch(each) or each == "AppData" for each in path.parts)
+            is_cache = any(UNWATCHED.fullmatch(p) or p in CACHE_FOLDERS for p in path.parts)
             if is_elsewhere and not is_cache and path.is_file():
                 self._withhold(path.as_posix(), ELSEWHERE)
 
@@ -418,6 +424,8 @@ class WriteWatcher:
         name = self.name_of(path)
         own = self.files.own(name) if name else None
         self._note_touched(path, is_replaced=bool(stamp and not own))
+        if truncates and own and own.written_ns and path not in self._created:
+            self.on_overwrite(name)
         if is_own := bool(truncates or own or path in self._created or stamp[:1] in ("", "0")):
             self._note_created(path)
         if not name:
@@ -434,14 +442,13 @@ class WriteWatcher:
             record.state == "open" and record.was_finished
         )
         record = replace(record, state="open", pid=os.getpid(), was_finished=was_finished)
-        record = replace(record, is_flushed=False)
+        record = replace(record, is_flushed=False, is_appended=appends)
         if own is None:
             record = replace(record, overwritten=stamp)
         if self.uses:
             interval = self.uses.interval
             is_earlier = own is not None and (own.is_continued or own.interval != interval)
-            record = replace(record, interval=interval, is_appended=appends)
-            record = replace(record, is_continued=appends and is_earlier)
+            record = replace(record, interval=interval, is_continued=appends and is_earlier)
         self.files.records.put(record)
         self._note_filled(name)
         write = _Write(record, truncates, sys.exception(), time.monotonic(), os.getpid())
@@ -492,8 +499,8 @@ class WriteWatcher:
             return
         self._on_access(target)
         self.end_closed(float("inf"))
-        if _is_folder(source) or not self.files.own(self.name_of(source)):
-            self.scan(skips_open="none")  # Native code may have written there.
+        if self._scan and self._scan.has_run_program and self.name_of(source):
+            self.scan(skips_open="children")
         if self.uses and _is_folder(source):
             self.uses.note_moved(self.name_of(source), self.name_of(target))
         elif self.uses:
@@ -510,7 +517,8 @@ class WriteWatcher:
         stamp, ahead = stamp_of(source), self.files.records.get(name)
         if old_name and not record and (not stamp or (ahead and ahead.stamp == stamp)):
             return  # Another rank is making the same rename.
-        if record is None and source in self._created:
+        is_output = old_name and self._scan and self._scan.is_unrecorded_output(old_name, stamp)
+        if record is None and (source in self._created or is_output):
             record = new_record(name, "finished", stamp)
         if record is not None:
             self._note_touched(target, os.path.lexists(target) and not self.files.own(name))

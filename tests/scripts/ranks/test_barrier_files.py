@@ -6,7 +6,7 @@ import random
 import shutil
 import subprocess
 import sys
-from contextlib import chdir, closing
+from contextlib import chdir, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -271,11 +271,15 @@ def test_a_second_run_replaces_the_files_of_the_first_but_no_others(tmp_path):
         run.barrier()
         assert contents(run.desk) == contents(run.laptop) == dict.fromkeys(NAMES, text)
         assert not run.finish()
+    shutil.rmtree(run.desk)
+    run = TwoFolders(tmp_path)
     (run.laptop / "notes").write_text("mine")
     with run.rank("desk"):
         write("notes")
+        write("desk", "3")
     run.barrier()
-    assert contents(run.laptop)["notes"] == "mine"
+    assert contents(run.laptop) == {"notes": "mine", "desk": "3", "laptop": "2"}
+    assert "The version of desk from an earlier run is set aside" in run.finish()
 
 
 @pytest.mark.parametrize("first", NAMES)
@@ -343,6 +347,21 @@ def test_appending_to_a_file_that_another_machine_has_renamed_is_named(run):
                 os.rename("tmp", "final")
         run.step()
     assert "A rank has appended to tmp/log" in run.finish()
+
+
+def test_a_file_whose_writer_has_failed_is_named(run):
+    with run.rank("laptop"), suppress(OSError), open("half.pt", "w") as file:
+        file.write("half")
+        raise OSError
+    assert run.finish().startswith("The script was interrupted while it wrote half.pt.")
+
+
+def test_a_native_file_follows_a_rename_before_any_scan(run):
+    with run.rank("laptop"):
+        write("tmp/tokenizer.json", manner="child")
+        os.rename("tmp", "final")
+    assert not run.finish()
+    assert contents(run.desk) == {"final/tokenizer.json": "x"}
 
 
 def run_program(code):

@@ -44,9 +44,16 @@ class Classifier(pl.LightningModule):
         return [sgd], [by_step, {"scheduler": plateau, "monitor": "val_loss"}]
 
 
+class Checkpoints(pl.callbacks.ModelCheckpoint):
+    def _remove_checkpoint(self, trainer, filepath):
+        may_fail("removal")
+        super()._remove_checkpoint(trainer, filepath)
+
+
+checkpoints = Checkpoints if "removal" in options.get("kills", []) else pl.callbacks.ModelCheckpoint
 callbacks = [
     pl.callbacks.EarlyStopping("val_loss", patience=options.get("patience", 99)),
-    pl.callbacks.ModelCheckpoint(monitor="val_loss", save_top_k=2, save_last=True),
+    checkpoints(monitor="val_loss", save_top_k=2, save_last=True),
     *([pl.callbacks.EMAWeightAveraging(decay=0.9)] if options.get("averages") else []),
 ]
 settings = {"max_epochs": 8, "accumulate_grad_batches": 2, "gradient_clip_val": 0.4}

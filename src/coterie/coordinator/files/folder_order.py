@@ -42,7 +42,7 @@ class FolderOrderCheck:
     def __init__(self, files: WrittenFiles) -> None:
         self._files = files
         self._uses: dict[tuple[str, bool, str], TimedUse] = {}
-        self._checked: set[tuple[object, ...]] = set()  # identifies the uses at the last check
+        self._checked: set[tuple[str, bool]] = set()  # identifies the uses at the last check
         self.incomplete: set[str] = set()
 
     def add(self, machine: str, use: FolderUse, now_ns: int) -> None:
@@ -63,9 +63,8 @@ class FolderOrderCheck:
         new = [each for each in takings if each.use.interval in intervals or "" in intervals]
         found = set[str]()
         for taking in new:
-            for filling in fillings:
-                if may_have_missed(taking, filling):
-                    found |= self._affected(taking, filling.machine, takings, offered)
+            for writer in {each.machine for each in fillings if may_have_missed(taking, each)}:
+                found |= self._affected(taking, writer, takings, offered)
         for _ in new:  # An incomplete folder stays so under its next name, and so does its copy.
             sources = found | self.incomplete
             passed_on = {
@@ -89,6 +88,9 @@ class FolderOrderCheck:
         offered: Mapping[str, Collection[str]],
     ) -> set[str]:
         use = taking.use
+        by_writer = [each.use for each in takings if each.machine == writer]
+        if any(each.version == use.version for each in by_writer):  # Both work in one folder.
+            return set()
         # Both machines may have written the same files, as when each downloads a dataset.
         has_late_file = any(
             record.origin == writer and name not in offered.get(taking.machine, ())
@@ -100,13 +102,11 @@ class FolderOrderCheck:
                 return {*use.targets}
             return ({*use.targets} or {use.folder}) if has_late_file else set()
         # Each machine may rename its own folder.
-        same = (each.use for each in takings if each.machine == writer)
-        own = {target for each in same if each.folder == use.folder for target in each.targets}
+        own = {name for each in by_writer if each.folder == use.folder for name in each.targets}
         missed = {*use.targets} - own
         is_left_behind = has_late_file and (missed or not use.targets)
         return missed | {use.folder} if is_left_behind else missed
 
 
-def _identity(timed: TimedUse) -> tuple[object, ...]:
-    use = timed.use
-    return timed.machine, timed.time_ns, use.action, use.folder, use.step, *use.targets
+def _identity(timed: TimedUse) -> tuple[str, bool]:
+    return timed.use.version, timed.use.is_sent

@@ -91,6 +91,7 @@ class FolderHub:
         self.notes: list[str] = []  # for the summary
         self._run_id = self._order = ""
         self._attempt = -1
+        self._opened_ns = timestamp_ns() - FILE_TIME_ERROR_NS
         self._began_s = 0.0
         self._has_notified = False
         self.last_sending_s = -math.inf
@@ -107,6 +108,7 @@ class FolderHub:
         """Log new problems, and the files that silent agents have not sent."""
         for name, peer in [*self._peers.items()]:
             if not self._is_present(peer):
+                self._report_interrupted(name, peer)
                 self._report_loss(name, peer)
         while self._new_notes:
             if (text := printable(self._new_notes.popleft())) not in self.notes:
@@ -129,6 +131,7 @@ class FolderHub:
         for name in late:
             self._new_notes.append(f"{name} is silent, and may lack some of the script's files.")
         for name in [*self._peers.keys() - peers.keys()]:
+            self._report_interrupted(name, self._peers[name])
             self._report_loss(name, self._peers[name])
         for name in peers.keys() - late:
             peers[name].complete_ns = timestamp_ns()
@@ -158,6 +161,7 @@ class FolderHub:
         for name, peer in [*self._peers.items()]:
             self._report_loss(name, peer)
         self._report_incomplete()
+        self._report_unfinished()
         self.tick()
         self._summarize_incomplete()
         shutil.rmtree(self._folder.incoming, ignore_errors=True)
@@ -199,6 +203,22 @@ class FolderHub:
             if folders := self._order_check.find_incomplete(offered):
                 self._new_notes.append(INCOMPLETE_NOTE.format(_name_folders(folders)))
 
+    def _report_unfinished(self) -> None:
+        with self._lock, suppress(OSError):
+            self.files.close_abandoned(is_idle=False)
+        names = [
+            name
+            for name, record in self.files.records.all().items()
+            if record.state == "unfinished" and not record.is_appended
+            if record.written_ns > self._opened_ns and not shared.is_hidden(name)
+            if self.files.own(name)
+        ]
+        if names:
+            self._new_notes.append(
+                f"The script was interrupted while it wrote {shared.name_files(names)}. Check that "
+                "such a file is complete before you use it."
+            )
+
     def _summarize_incomplete(self) -> None:
         """Name all incomplete folders in the last note, because the summary omits early notes."""
         ending = INCOMPLETE_NOTE.format("")
@@ -211,6 +231,9 @@ class FolderHub:
 
     def _report_interrupted(self, name: str, peer: _Peer) -> None:
         """Name the folders for which a lost machine may have had files that it never reported."""
+        if peer.is_loss_named or peer.status.is_leaving or not peer.status.may_write:
+            return
+        peer.is_loss_named = True
         heard_ns = timestamp_ns() - int(1e9 * (time.monotonic() - peer.heard_s))
         window_s = UNREPORTED_S if peer.status.has_ranks else REPORT_S
         since_ns = max(peer.complete_ns, heard_ns - int(1e9 * window_s))
@@ -235,10 +258,6 @@ class FolderHub:
             )
 
     def _report_loss(self, name: str, peer: _Peer) -> None:
-        is_lost = peer.status.may_write and not peer.status.is_leaving
-        if is_lost and not peer.is_loss_named:
-            peer.is_loss_named = True
-            self._report_interrupted(name, peer)
         versions = peer.status.unsent.items()
         if unsent := {n for n, each in versions if peer.received.get(n) != each} - peer.reported:
             peer.reported |= unsent
@@ -296,6 +315,7 @@ class FolderHub:
         peer = self._peer(agent)
         with self._lock:
             self.files.close_abandoned(is_idle=bool(self._order))
+            self._folder.begin_receiving()
             uploads, peer.uploads = peer.uploads, {}
             entries = [each.model_copy(update={"origin": agent}) for each in offer.entries]
             complete = {key: entry for key, (entry, missing) in uploads.items() if not missing}

@@ -50,7 +50,7 @@ RUN_MARKS = (".in-use", ".backup")
 RUN_ENTRIES = re.compile(rf"\..*|checkpoints|{RECORDS_FOLDER}|earlier-files|backup-inputs", re.I)
 
 # A `withheld` file stays on its machine. A `moved` folder was renamed, or deleted without a target.
-# A `folder` was created by a rank.
+# A `folder` was created or used by a rank.
 State = Literal["open", "finished", "unfinished", "link", "withheld", "moved", "folder"]
 
 
@@ -65,17 +65,17 @@ class Record:
     written_ns: int = 0  # by this machine's clock; 0 if another agent was the main process
     origin: str = ""  # the agent that has sent the file, or "" if it was written here
     target: str = ""  # of a link or a renamed folder
-    reason: str = ""  # why it is withheld
+    reason: str = ""  # why it is withheld, or how a folder was used
     pid: int = 0  # of the process that has it open
     was_finished: bool = False  # before it was opened
     is_outdated: bool = False  # A lost machine has a newer version.
     replaced: str = ""  # the stamp of the file that a rename is about to replace
     earlier_targets: Sequence[str] = field(default_factory=list)  # of a folder that was taken
     overwritten: str = ""  # the stamp of a file from before the run, which this one has replaced
+    is_appended: bool = False
     # Only ranks that exchange files at barriers set the remaining fields.
     interval: str = ""  # names the time between two barriers, and is the same on all machines
     step: int = 0  # the number of optimizer steps in that interval
-    is_appended: bool = False
     is_continued: bool = False  # whether it was appended to a version from an earlier interval
     is_flushed: bool = False  # It is open, and `stamp` and `version` describe it at a barrier.
 
@@ -208,6 +208,7 @@ class WrittenFiles:
         self.project = project.resolve()
         self.folder = folder.resolve()
         self.is_workspace = WORKSPACE_VARIABLE in os.environ  # All its files are the job's own.
+        self.is_joined = self.folder.parent.name == JOINED_FOLDER  # or else the user's own folder
         self.records = RecordStore(self.folder / "written")
         # A name that is here without a record is that of a deleted file.
         self.exchanged = RecordStore(self.folder / "exchanged")
@@ -254,6 +255,15 @@ class WrittenFiles:
             is_same = os.path.realpath(path) == os.path.realpath(self.project / record.target)
             return record if os.path.islink(path) and is_same else None
         return record if record.state == "open" or record.stamp == stamp_of(path) else None
+
+    def is_from_earlier_run(self, name: str) -> bool:
+        """Return whether a file on a joined machine is an unchanged result of another run."""
+        stamp = stamp_of(self.project / name)
+        for folder in self.folder.parent.iterdir() if self.is_joined and stamp else ():
+            record = RecordStore(folder / "written").get(name)
+            if record and (record.state, record.stamp) == ("finished", stamp):
+                return True
+        return False
 
     def close(self, record: Record, is_finished: bool, is_new: bool = False) -> Record | None:
         """Record that an open file is no longer being written, and return its new record."""

@@ -240,8 +240,8 @@ class RankAgent:
         received = self._incoming.get(order.attempt, FileAssembler()).files
         self._incoming = {}
         files = self._hosting.files
-        if files is not None and (order.exchanges_files or self._hosting.file_requests):
-            self._scan = FolderScan(files, is_joined=False)
+        if files is not None and (order.exchanges_files or files.is_joined):
+            self._scan = FolderScan(files)
         num_threads = max(1, torch.get_num_threads() // len(order.slots))
         for slot in order.slots:
             setup = self._hosting.setup(order, slot, self._folder)

@@ -157,17 +157,17 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
 
 
 def _watch_writes(files: WrittenFiles, setup: RankSetup, link: AgentLink) -> None:
-    is_joined = bool(setup.file_requests)
-    if not (setup.exchanges_files or is_joined):
+    if not (setup.exchanges_files or files.is_joined):
         WriteWatcher(files).install()
         return
     uses = FolderUses(files, key_of(f"{setup.network.store_endpoint} {setup.network.attempt}"))
-    scan = FolderScan(files, is_joined)
-    watcher = WriteWatcher(files, uses=uses if setup.exchanges_files else None, scan=scan)
+    watcher = WriteWatcher(
+        files, uses=uses if setup.exchanges_files else None, scan=FolderScan(files)
+    )
     watcher.install()
     watcher.start_scanning()
     if setup.exchanges_files:
-        request = partial(FileRequest, setup.file_requests) if is_joined else None
+        request = partial(FileRequest, setup.file_requests) if files.is_joined else None
         _lasting.enter_context(wait_for_files(FileBarrier(watcher, request), link.warn))
         register_optimizer_step_post_hook(never_compiled(lambda *_: uses.note_step()))
 

@@ -112,6 +112,14 @@ LOCAL_GATHER_ERROR = (
     "me.gather needs all agents to compute each step together, which this run's strategy does not "
     "guarantee. Start the run with --exact, or with --strategy all-reduce."
 )
+OVERWRITTEN_WARNING = (
+    "{agent} has overwritten {name} while it repeated steps that were already trained, so the file "
+    "may not match its step. Write it only if `me.is_first` is true."
+)
+LINKED_FOLDER_WARNING = (
+    "The restarted script has named its folder {name}, which is a link to its first folder until "
+    "the script ends. If it writes that name into a file, replace it there with the first one."
+)
 LOCAL_NORM_WARNING = (
     "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
     "--exact to normalise the whole batch."
@@ -237,6 +245,8 @@ class GroupAgent(ScriptAgent):
     def running(self) -> Iterator[None]:
         """Seed the script, and watch its optimizers and the files that it saves."""
         self._restore_files = self._context.watch_files(self._leads_group)
+        if watcher := current_watcher():
+            watcher.on_overwrite = self._warn_if_behind
         others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
             if self._context.job.is_queued_script and (watcher := current_watcher()):
@@ -313,6 +323,10 @@ class GroupAgent(ScriptAgent):
             return ScriptStatus.BEHIND
         has_gaps = self._state.has_missed_steps or (self._loop is not None and self._loop.is_idle)
         return ScriptStatus.IDLE if has_gaps and not self.is_first else status
+
+    def _warn_if_behind(self, name: str) -> None:
+        if self._file_status() is ScriptStatus.BEHIND:
+            self.warn(OVERWRITTEN_WARNING.format(agent=self.name, name=name))
 
     def _may_save(self) -> bool:
         return self.is_first and not self._state.has_later_weights
@@ -622,6 +636,8 @@ class GroupAgent(ScriptAgent):
             files.end_set_up()
             own: list[Any] = [files.folders if self.begins_job else {}, files.links]
             files.links = self.agree_on(f"{SharedValue.SET_UP} end", own)[2]
+            for link in files.links:
+                self.warn(LINKED_FOLDER_WARNING.format(name=link))
         loop = self._loop
         context = self._context
         assert loop is not None

@@ -102,6 +102,7 @@ class FolderUse(Message, frozen=True):
 
     action: Literal["filled", "moved", "read"]
     folder: str
+    version: str  # of its record, which agents in one folder share
     interval: str
     step: int
     targets: list[str] = Field(default_factory=list)  # where its files have gone
@@ -114,6 +115,7 @@ class FolderUse(Message, frozen=True):
             {
                 "action": record.reason,
                 "folder": as_unicode(record.name),
+                "version": record.version,
                 "interval": record.interval,
                 "step": record.step,
                 "targets": [*map(as_unicode, record.earlier_targets)],
@@ -188,6 +190,7 @@ class SharedFolder:
         self.incoming = files.folder / "incoming"
         self._problems = defaultdict[str, set[str]](set)
         self._reported = set[tuple[str, str]]()
+        self._names_by_stamp: dict[str, str] | None = None
 
     def report(self, name: str, problem: str) -> None:
         """Note a problem once. The names of the files replace `{}` in its description."""
@@ -253,6 +256,10 @@ class SharedFolder:
 
     # -- receiving --------------------------------------------------------------------------------
 
+    def begin_receiving(self) -> None:
+        """Prepare for the entries of one message."""
+        self._names_by_stamp = None
+
     def receive(self, entry: Entry, content: Path | None, is_idle: bool, must_end: bool) -> Verdict:
         """Apply another machine's change, or say what is needed first.
 
@@ -303,8 +310,10 @@ class SharedFolder:
             return "done"
         is_next = own is not None and self._follows(entry, own)
         is_early = not path.parent.exists() and timestamp_ns() < entry.written_ns + NEW_FOLDER_NS
-        # All ranks may append to one log, which would leave another copy at each barrier.
-        is_log = not must_end and (entry.is_appended or (own is not None and own.is_appended))
+        # The ranks may repeat a conflict at each barrier. Only the newest loser is kept then,
+        # and a log to which they all append stays apart until they have ended.
+        is_repeated = bool(entry.interval) and not must_end
+        is_log = is_repeated and (entry.is_appended or (own is not None and own.is_appended))
         is_in_use = is_busy or (own is not None and not is_next and (is_log or not is_idle))
         if not must_end and (is_in_use or (is_early and not is_idle)):
             return "later"
@@ -312,7 +321,8 @@ class SharedFolder:
             return "send"
         if self.files.is_workspace and is_code(entry.name, content):
             return "done"
-        is_repeated = bool(entry.interval) and not must_end  # The next barrier may bring another.
+        if entry.interval and not own and self._is_stale_copy(entry, content):
+            self._set_aside(entry.name, path, "an earlier run", "this run has written it too", True)
         if reason := self._objection(entry, content, own):
             is_replaceable = not own and entry.state == "finished"
             self._set_aside(entry.name, content, entry.origin, reason, is_replaceable)
@@ -328,19 +338,28 @@ class SharedFolder:
             self._store(entry, content)
         return "done"
 
+    def _is_stale_copy(self, entry: Entry, content: Path | None) -> bool:
+        """Return whether a rank here would read an earlier run's file in place of this one."""
+        path = self.files.project / entry.name
+        if entry.state != "finished" or entry.overwritten == stamp_of(path):
+            return False
+        return self.files.is_from_earlier_run(entry.name) and not is_code(entry.name, content)
+
     def _copy_here(self, entry: Entry) -> Path | None:
         """Copy the content of a large file that this machine has under its name before a rename."""
         if entry.info.num_bytes < BLOCK_BYTES:
             return None
         stamp = f"{entry.info.num_bytes} {entry.mtime_ns}"
-        for record in self.files.records.all().values():
-            if record.stamp == stamp == stamp_of(source := self.files.project / record.name):
-                self.incoming.mkdir(parents=True, exist_ok=True)
-                (copy := self.incoming / "renamed").unlink(missing_ok=True)
-                shutil.copyfile(source, copy)
-                if describe(copy) == entry.info:
-                    return copy
-        return None
+        if self._names_by_stamp is None:
+            records = self.files.records.all().values()
+            self._names_by_stamp = {each.stamp: each.name for each in records}
+        name = self._names_by_stamp.get(stamp)
+        if name is None or stamp_of(self.files.project / name) != stamp:
+            return None
+        self.incoming.mkdir(parents=True, exist_ok=True)
+        (copy := self.incoming / "renamed").unlink(missing_ok=True)
+        shutil.copy2(self.files.project / name, copy)
+        return copy if describe(copy) == entry.info else None
 
     def _follows(self, entry: Entry, own: Record) -> bool:
         """Return whether the entry's writer has known this machine's version."""

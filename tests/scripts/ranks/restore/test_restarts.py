@@ -285,6 +285,13 @@ def test_a_script_that_may_have_loaded_shards_of_different_steps_stops(restart):
     assert "parts of different checkpoints" in run.run().reports("error")[0]
 
 
+@pytest.mark.parametrize(("folder", "is_named"), [("out", False), ("out-12-00", True)])
+def test_a_new_folder_beside_that_of_the_earlier_results_is_named(restart, folder, is_named):
+    run = restart(f"os.makedirs({folder!r}, exist_ok=True)\n")
+    warnings = "".join(run.succeed().reports("warning"))
+    assert (f"created the folder {folder}, but what it saved" in warnings) == is_named
+
+
 def test_a_private_file_that_is_put_back_is_not_shared(restart):
     run = restart(CLEARS["rmtree"])
     (run.cwd / "out/notes.txt").write_text("private")

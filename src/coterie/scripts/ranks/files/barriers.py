@@ -33,6 +33,8 @@ ASYNCHRONOUS_WARNING = (
     "`torch.distributed.barrier()` without it before a rank uses them."
 )
 
+transferring = threading.Event()  # is set while this rank waits for files
+
 
 class Transfer(Protocol):
     """An agent's work on one half of an exchange."""
@@ -67,10 +69,7 @@ class FileBarrier:
         state = maximum(CHANGED if self.has_changes(group) else UNCHANGED)
         if state == CHANGED:
             num_changes = self._watcher.files.num_changes()
-            for fetches in (False, True):
-                transfer = self._request(fetches) if self._request else None
-                while maximum(int(transfer is not None and not transfer.wait(WAIT_S))):
-                    pass
+            self._transfer(maximum)
             # This rank's other groups may lack the files that it has just received.
             for other in list(self._num_passed):
                 self._num_passed[other] = num_changes if is_world else -1
@@ -78,6 +77,17 @@ class FileBarrier:
         self._num_passed.setdefault(group, 0)
         if is_world and state != ASYNCHRONOUS and self._watcher.uses:
             self._watcher.uses.note_barrier()
+
+    def _transfer(self, maximum: Callable[[int], int]) -> None:
+        """Wait until all machines have sent their files, and then until all have the others'."""
+        transferring.set()
+        try:
+            for fetches in (False, True):
+                transfer = self._request(fetches) if self._request else None
+                while maximum(int(transfer is not None and not transfer.wait(WAIT_S))):
+                    pass
+        finally:
+            transferring.clear()
 
 
 def wait_for_files(barrier: FileBarrier, warn: Callable[[str], None]) -> ExitStack:

@@ -20,6 +20,7 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     timestamp_ns,
 )
+from coterie.transport.fetch.shared_folder import is_hidden
 
 MAX_TARGETS = 100
 MAX_STEP_TIMES = 10_000
@@ -96,7 +97,7 @@ class FolderUses:
                 self._searched.add(folder)
         else:  # No scan has found it yet.
             is_new = int(stamp.split()[1]) + FILE_TIME_ERROR_NS > self._began_ns
-        while folder and is_new:
+        while folder and (is_new or is_hidden(name)):  # No barrier completes a hidden folder.
             self._reread.add(folder)
             folder = folder_of(folder)
         for each in (self._searched & self._reread) - before:

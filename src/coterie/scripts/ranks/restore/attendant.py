@@ -13,6 +13,7 @@ import psutil
 
 from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.scripts.ranks.contract import RankLink
+from coterie.scripts.ranks.files.barriers import transferring
 from coterie.scripts.ranks.restore.observe import Training
 from coterie.tracebacks import frames_of_thread, where_thread_stands
 from coterie.transport.control.rank_messages import HANDLER_S
@@ -71,6 +72,8 @@ class Attendant:
         due_s = 0.0
         while not self._closed.wait(TICK_S):
             now_s = time.monotonic()
+            if transferring.is_set():  # A handler's time to save excludes a slow link.
+                self._called_s += TICK_S
             if self.is_handler_due:
                 self._requested_s = min(self._requested_s, now_s)
                 if now_s >= self._requested_s + self._delay_s():
@@ -92,7 +95,7 @@ class Attendant:
         return {
             "where": where_thread_stands(self._thread_id),
             "is_waiting": innermost.startswith(_WAITING_MODULES),
-            "work": work + int(now_s) * self.is_saving,
+            "work": work + int(now_s) * (self.is_saving or transferring.is_set()),
         }
 
 

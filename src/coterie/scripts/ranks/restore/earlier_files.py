@@ -26,6 +26,10 @@ MAX_READS = 1000  # Only the newest files are remembered, because a dataset may 
 CODE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".dll", ".dylib")
 CACHE_FOLDERS = ("site-packages", "__pycache__", "torchinductor_")
 SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/")
+NEW_FOLDER_WARNING = (
+    "The restarted script has created the folder {new}, but what it saved before the restart is in "
+    "{earlier}. Look in both, or give the folder a name that does not change."
+)
 
 
 class EarlierFiles:
@@ -101,6 +105,22 @@ class EarlierFiles:
             if watcher := current_watcher():
                 watcher.files.reclaim()
         return paths
+
+    def new_folder_warning(self) -> str:
+        """Return a warning if the set-up has created a folder beside that of the results so far."""
+        watcher = current_watcher()
+        touched = [*map(Path, watcher.touched.copy())] if watcher else []
+        earlier = {folder for path in self._known for folder in Path(path).parents}
+        left = {each.parent: each for each in sorted(earlier.difference(touched))}
+        for new in (each for each in touched if each not in earlier and each.parent in left):
+            with suppress(OSError):
+                is_new = new.is_dir() and new.stat().st_mtime >= self._started_s
+                if is_new and new.is_relative_to(self._project):
+                    return NEW_FOLDER_WARNING.format(
+                        new=new.relative_to(self._project),
+                        earlier=left[new.parent].relative_to(self._project),
+                    )
+        return ""
 
     def close(self) -> None:
         """Stop watching."""

@@ -413,6 +413,8 @@ class _Follower:
         restored = files.put_back(catch_up.beginning.unix_time_s)
         peers.share(None)
         files.kept.discard()
+        if warning := files.new_folder_warning():
+            self._link.warn(warning)
         rewind_logs(catch_up.log_ends, Path(f"{files.kept.folder}-logs"))
         catch_up.begin(restored, is_handed_over=is_own)
         if num_passes is not None:
