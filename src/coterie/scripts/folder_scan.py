@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple
 
 import psutil
 
+from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.written_files import (
     FILE_TIME_ERROR_NS,
     RUN_MARKS,
@@ -206,7 +207,7 @@ class FolderScan:
 
     def _may_enter(self, folder: str) -> bool:
         path = self._files.project / folder
-        is_run = any(stamp_of(path / mark) for mark in RUN_MARKS)
+        is_run = any(stamp_of(path / mark) for mark in (*RUN_MARKS, EVENTS_FILE))
         return not (path.name.startswith(".") or is_run) and self._files.is_watched(f"{folder}/x")
 
 

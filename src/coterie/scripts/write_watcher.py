@@ -202,9 +202,10 @@ class WriteWatcher:
     def _withhold_outside(self) -> None:
         """Have the run name the results that stay on this machine, outside the project folder."""
         caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.fullmatch(name)]
-        scratch = [*map(os.path.realpath, [tempfile.gettempdir(), "/dev", sys.prefix, *caches])]
+        folders = [tempfile.gettempdir(), "/dev", sys.prefix, *caches]
+        expected = [self.files.project, *(Path(each).resolve() for each in folders if each)]
         for path in map(Path, list(self._created) if self._is_main() else ()):
-            is_elsewhere = not any(map(path.is_relative_to, (self.files.project, *scratch)))
+            is_elsewhere = not any(map(path.is_relative_to, expected))
             is_cache = any(UNWATCHED.fullmatch(p) or p in CACHE_FOLDERS for p in path.parts)
             if is_elsewhere and not is_cache and path.is_file():
                 self._withhold(path.as_posix(), ELSEWHERE)

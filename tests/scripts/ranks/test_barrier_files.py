@@ -10,8 +10,10 @@ from contextlib import chdir, closing, suppress
 from pathlib import Path
 
 import pytest
+import torch.distributed as dist
 
 from coterie.errors import CoterieError
+from coterie.scripts.ranks.files.barriers import wait_for_files
 from coterie.scripts.ranks.files.requests import FileRequest, FileRequestServer
 from coterie.scripts.write_watcher import unwatched
 from coterie.transport.fetch import shared_folder
@@ -187,6 +189,26 @@ def test_a_barrier_without_new_files_is_one_reduction_and_no_request(run):
     assert (run.link.num_requests, run.link.num_bytes) == before
     assert run.group.num_reductions == 3 + 10
     assert not run.finish()
+
+
+def test_the_barriers_of_pytorch_add_four_bytes_and_send_new_files(run, monkeypatch):
+    reduced_bytes, warnings = [], []
+    monkeypatch.setattr(dist, "all_reduce", lambda own, *_, **__: reduced_bytes.append(own.nbytes))
+    monkeypatch.setattr(dist, "get_world_size", lambda group=None: 2)
+    dist.init_process_group("gloo", rank=0, world_size=1, store=dist.HashStore())
+    try:
+        with wait_for_files(run.barriers["laptop"], warnings.append):
+            dist.barrier()
+            dist.broadcast_object_list([0])
+            assert reduced_bytes == [4, 4]
+            with run.rank("laptop"):
+                write("shard")
+            dist.barrier(async_op=True).wait()
+            assert (contents(run.desk), len(warnings)) == ({}, 1)
+            dist.barrier(group=dist.group.WORLD)
+            assert contents(run.desk) == {"shard": "x"}
+    finally:
+        dist.destroy_process_group()
 
 
 @pytest.mark.parametrize("first", NAMES)

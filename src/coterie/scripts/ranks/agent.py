@@ -240,7 +240,8 @@ class RankAgent:
         received = self._incoming.get(order.attempt, FileAssembler()).files
         self._incoming = {}
         files = self._hosting.files
-        if files is not None and (order.exchanges_files or files.is_joined):
+        # A workspace sends such files itself, and stops an agent that lists an incomplete folder.
+        if files and not files.is_workspace and (order.exchanges_files or files.is_joined):
             self._scan = FolderScan(files)
         num_threads = max(1, torch.get_num_threads() // len(order.slots))
         for slot in order.slots:
