@@ -14,12 +14,13 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import CheckpointError, JobError
 from coterie.llm.generation.request import GenerationError, Request, Sampling
 from coterie.planner.split import memory
+from coterie.serving.stages import frozen_stages
 from coterie.serving.stages.generation_keeper import SplitSettings
 from coterie.stages.generation.stage import GenerationStage
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext
 from tests.stages.network import Network
-from tests.support.http_server import serving
+from tests.support.http_server import serving, wait_until
 from tests.support.llm.generation import tiny
 from tests.support.llm.split_generation import (
     REQUESTS,
@@ -49,6 +50,22 @@ def test_stages_generate_as_the_whole_model(tmp_path, kind):
         check(generate(cluster.engine, turns[0]), tiny(kind), turns[0])
         check(again := generate(cluster.engine, turns[1]), tiny(kind), turns[1])
     assert again[0].num_cached_tokens in (16, 48)  # A sliding window returns to a snapshot.
+
+
+def test_a_frozen_stage_makes_the_engine_unready_until_the_others_have_taken_over(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(frozen_stages, "CHECK_S", 0.01)
+    with Cluster(saved(tmp_path), "ab").running(num_stages=2) as cluster:
+        states = []
+        cluster.keeper.on_state = lambda: states.append(cluster.engine.is_ready)
+        wait_until(lambda: states[-1:] == [True])
+        cluster.stuck.add(("b", "where"))
+        wait_until(lambda: cluster.pool.agents["b"].is_frozen and not states[-1])
+        cluster.soon(cluster.join, "c")
+        cluster.soon(cluster.pool.remove, "b")
+        wait_until(lambda: states[-1])
+        check(generate(cluster.engine), tiny())
 
 
 def test_batches_overlap_and_a_token_costs_one_call_per_stage(tmp_path):

@@ -103,6 +103,11 @@ class Batcher:
         self._watchdog = Watchdog(min_silence_s, cpu_clock(self._thread.ident))
         self._on_hang, self._next_check = on_hang, self._loop.call_later(CHECK_S, self._check)
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether requests are refused because the present batch is far slower than usual."""
+        return self._watchdog.is_overdue
+
     def predict(self, model: ServedModel, inputs: Arrays) -> asyncio.Future[Outputs]:
         """Queue validated inputs, and return a future of the model's outputs.
 
@@ -111,7 +116,7 @@ class Batcher:
         Raises:
             Unavailable: If the model is overloaded or has stopped responding.
         """
-        if self._watchdog.is_overdue:
+        if self.is_stalled:
             raise Stalled
         num_rows, batch_key = _batch_key(model, inputs)
         wait_s = self._figures.num_waiting_rows * self._recent_s / max(self._recent_rows, 1)

@@ -40,12 +40,19 @@ class RemoteAgent:
     is_local: bool = True
     is_lost: bool = False
     is_leaving: bool = False  # It has received SIGTERM, and works until it is dismissed.
+    is_frozen: bool = False  # It is still connected, but does not work. Only servers set this.
     pid: int = 0  # of a local process
     process: str = ""  # stays the same when the agent only connects again
     offers: Offers = field(default_factory=Offers)  # the weights that it may fetch
     link: LinkEstimate | None = None  # to the coordinator, once it has been measured
     open_tickets: set[int] = field(default_factory=set)  # of outputs that it sends or awaits
     num_responses: int = 0  # to commands, by which a coordinator sees that it gets further
+    _open_bytes: int = 0  # of the requests that have no response yet
+
+    @property
+    def transfer_s(self) -> float:
+        """How long the open requests, and responses of their size, may occupy the link."""
+        return 2 * self._open_bytes / self.link.bytes_per_s if self.link else 0.0
 
     @property
     def window_bytes(self) -> int:
@@ -84,7 +91,12 @@ class RemoteAgent:
     async def _call(self, header: Sequence[Any], frames: Sequence[Any]) -> Sequence[Any]:
         if self.is_lost:
             raise CallLost(self.name, was_sent=False)
-        failure, *returned = await self.send([json.dumps(header).encode(), *frames])
+        num_bytes = sum(map(len, frames))
+        self._open_bytes += num_bytes
+        try:
+            failure, *returned = await self.send([json.dumps(header).encode(), *frames])
+        finally:
+            self._open_bytes -= num_bytes
         self._check_connected()
         if len(failure):
             raise StageFailed(self.name, *json.loads(bytes(failure)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import itertools
 import json
 import socket
 import threading
@@ -99,6 +100,26 @@ def test_values_that_are_not_finite_are_tokens_in_v1_and_null_in_v2():
 def test_unsigned_and_boolean_scores_are_ranked():
     assert highest_classes(np.array([[0, 7, 3]], np.uint8), 1, ()).tolist() == [["7:1"]]
     assert highest_classes(np.array([[False, True]]), 1, ()).tolist() == [["True:1"]]
+
+
+def test_a_server_is_ready_as_soon_as_a_slow_request_has_ended(monkeypatch):
+    async def play():
+        slow = asyncio.create_task(ask(app, "POST", PREDICT, BODY))
+        await asyncio.to_thread(model.has_begun.wait)
+        app._batcher._watchdog.read_cpu_s = itertools.count().__next__  # It is computing.
+        for _ in range(100):
+            app._batcher._watchdog.check()
+        assert [(await ask(app, "GET", p)).status for p in ("/livez", "/readyz")] == [200, 503]
+        model.may_end.set()
+        assert (await slow).status == 200
+        assert (await ask(app, "GET", "/readyz")).status == 200
+        assert (await ask(app, "POST", PREDICT, BODY)).status == 200
+        app.close()
+
+    monkeypatch.setattr(batching, "CHECK_S", 600)  # The test makes the checks itself.
+    model = Waiting()
+    app = ServingApp(model, Limits(max_wait_s=1.0))
+    asyncio.run(play())
 
 
 def test_a_hung_model_fails_its_probes_until_it_returns(monkeypatch):

@@ -14,7 +14,7 @@ from coterie.errors import JobError
 from coterie.serving.http.response import Refusal
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.wire import Request, response_from_frames
-from coterie.serving.stages import service, stage
+from coterie.serving.stages import frozen_stages, service, stage
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
 from coterie.serving.stages.service import PipelineKeeper, StageSettings
 from coterie.stages.pool import AgentPool, in_process_agent
@@ -105,6 +105,33 @@ def test_a_model_that_fits_on_no_machine_answers_once_two_are_there(serve, caplo
         assert held == [["0.weight"], ["1.weight"]]
 
     serve(play, None, ONE_LAYER_BYTES)
+
+
+def test_a_frozen_stage_makes_the_server_unready_until_it_responds(serve, monkeypatch):
+    async def play(machines):
+        machines.join("pi")
+        await machines.pipelines(1)
+        pool, agent = machines.keeper.pool, machines.keeper.agents.agents["pi"]
+        thawed, respond = asyncio.Event(), agent.send
+
+        async def frozen(frames):
+            await thawed.wait()
+            return await respond(frames)
+
+        assert pool.is_ready
+        agent.send = frozen
+        keeper = machines.keeper
+        keeper.agents.start(frozen_stages.watch_stages(keeper.agents, keeper.report_health))
+        while pool.is_ready:
+            await asyncio.sleep(0.001)
+        waiting = asyncio.create_task(machines.infer())
+        thawed.set()
+        assert await waiting == [2, 4]
+        while not pool.is_ready:
+            await asyncio.sleep(0.001)
+
+    monkeypatch.setattr(frozen_stages, "CHECK_S", 0.001)
+    serve(play)
 
 
 def test_without_other_machines_it_is_refused(serve):

@@ -79,7 +79,9 @@ class Cluster:
         agent = create(name, {"weights": WeightsService, "generate": GenerationStage})
 
         async def send(frames, respond=agent.send):
-            self.calls.append(key := (name, json.loads(frames[0])[0].rpartition(".")[2]))
+            key = name, json.loads(frames[0])[0].rpartition(".")[2]
+            if key[1] != "where":  # The health check asks that once a second.
+                self.calls.append(key)
             if (fault := self.faults.pop(key, None)) == "dies":
                 self.pool.remove(name)
             if key in self.stuck:

@@ -75,7 +75,7 @@ def serve_on_agents(session: ServeSession, source: Source, invitation: Invitatio
 
         def follow_state() -> None:
             server.should_exit |= service.engine.failure is not None
-            app.is_ready = not service.engine.outage and not server.should_exit
+            app.is_ready = service.engine.is_ready and not server.should_exit
             if app.model.version != keeper.version:
                 app.replace_model(replace(app.model, version=keeper.version))  # type: ignore[type-var]
 

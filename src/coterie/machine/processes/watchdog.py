@@ -22,13 +22,13 @@ class Watchdog:
     min_silence_s: float
     read_cpu_s: Callable[[], float]  # the CPU time of the model's thread
     longest_s: float = 0.0  # the longest completed call
-    is_overdue: bool = field(default=False, init=False)  # far slower than usual, perhaps working
     is_silent: bool = field(default=False, init=False)  # overdue without using the CPU
     is_hung: bool = field(default=False, init=False)
     _longest_size: int = 1
     # The size of the call, in a tuple whose identity tells calls apart.
     _call: tuple[int] | None = None
     _checked: tuple[int] | None = None
+    _overdue: tuple[int] | None = None
     _progress: int = 0
     _cpu_s: float = 0.0
     _running_s: float = 0.0
@@ -38,6 +38,11 @@ class Watchdog:
     def is_in_call(self) -> bool:
         """Whether a call has begun and not ended."""
         return self._call is not None
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the present call is far slower than usual. It may still be working."""
+        return self._overdue is not None and self._overdue is self._call
 
     def begin(self, size: int) -> None:
         """Record the start of a call whose inputs have `size` values."""
@@ -63,7 +68,7 @@ class Watchdog:
         expected_s = self.longest_s * max(1.0, call[0] / self._longest_size) if call else 0.0
         max_silence_s = max(self.min_silence_s, SILENT_FACTOR * expected_s)
         max_busy_s = max(MIN_BUSY_S, BUSY_FACTOR * expected_s, max_silence_s)
-        self.is_overdue = self._running_s >= max_silence_s
+        self._overdue = call if self._running_s >= max_silence_s else None
         self.is_silent = self._silent_s >= max_silence_s
         self.is_hung = self.is_silent or self._running_s >= max_busy_s
 

@@ -327,7 +327,8 @@ class ServingApp:
         return not self.is_hung
 
     def _readiness(self) -> Response:
-        return health_response("ready", self.is_ready and not self.is_hung)
+        is_stalled = "_batcher" in vars(self) and self._batcher.is_stalled
+        return health_response("ready", self.is_ready and not (self.is_hung or is_stalled))
 
     def _metrics(self) -> Response:
         return Response(*render_metrics(self.figures, self.model))

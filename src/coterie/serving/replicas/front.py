@@ -86,7 +86,7 @@ class FrontApp:
         if path in LIVE_PATHS:
             return health_response("live", bool(self.pool.routing.loads) or not self.pool.hung)
         if path in READY_PATHS:
-            return health_response("ready", self.is_ready and bool(self.pool.routing.loads))
+            return health_response("ready", self.is_ready and self.pool.is_ready)
         if path not in OPEN_PATHS:
             self.access.check(headers)
         if path == "/metrics":

@@ -182,6 +182,7 @@ class ReplicaPool:
         self.context_tokens: dict[str, int] = {}  # of each replica of a language model
         self.num_retries = 0
         self.hung: set[str] = set()  # replicas that get no requests until their model returns
+        self.frozen: set[str] = set()  # replicas that get requests only as a last resort
         self.call = call
         self.capacity: Callable[[], Capacity] = lambda: Capacity(len(self.routing.loads))
         self.max_wait_s = max_wait_s
@@ -193,6 +194,11 @@ class ReplicaPool:
         self.routing.join(name)
         self.token_routing.join(name)
         self._has_any.set()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a replica can compute now."""
+        return bool(self.routing.loads.keys() - self.frozen)
 
     @property
     def shortest_context_tokens(self) -> int | None:
@@ -262,6 +268,7 @@ class ReplicaPool:
         self, routing: Routing, avoid: Collection[str], wait_s: float | None = None
     ) -> str:
         """Choose a replica, or wait for one and raise `Refusal` if none joins in time."""
+        avoid = {*avoid, *self.frozen}
         if (name := routing.choose(avoid)) is not None:
             return name
         wait_s = self.max_wait_s if wait_s is None else wait_s

@@ -104,6 +104,12 @@ class StagedEngine(BaseEngine):
         """Whether any open request has been given to a pipeline."""
         return bool(self._begun)
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether a pipeline can compute. One that is loading newer weights still counts."""
+        working = (not (each.is_broken or each.is_frozen) for each in self.pipelines)
+        return not self.outage and any(working)
+
     def is_using(self, agent: RemoteAgent) -> bool:
         """Return whether an open request is on a pipeline with this agent."""
         return any(agent in replica.pipeline.agents for replica in [*self._placed.values()])
@@ -151,6 +157,7 @@ class StagedEngine(BaseEngine):
             sequence.num_computed = 0
             sequence.capacity = 0
             sequence.draft = ()
+            able = [each for each in able if not each.pipeline.is_frozen] or able
             self._placed[sequence.id] = min(able, key=lambda each: each.cost(sequence))
             self._placed[sequence.id].scheduler.add(sequence)
         elif sequence.id not in self._too_long:

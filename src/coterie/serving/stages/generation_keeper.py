@@ -45,7 +45,7 @@ class SplitSettings:
 class GenerationKeeper(Keeper):
     """Plans, loads the shards, and hands the pipelines to an engine.
 
-    `on_state` is called when `version` or the engine's `outage` may have changed.
+    `on_state` is called when `version` or the engine's `is_ready` may have changed.
     """
 
     def __init__(
@@ -114,6 +114,9 @@ class GenerationKeeper(Keeper):
         pipelines = [each.agents for each in self._engine.pipelines]
         lengths = [len(row) for row in pipelines if not any(agent.is_lost for agent in row)]
         return Capacity(sum(lengths), max(lengths, default=1))
+
+    def report_health(self) -> None:
+        self.on_state()
 
     def _plan(self, machines: Sequence[StageMachine]) -> SplitPlan:
         num_stages = self._settings.num_stages

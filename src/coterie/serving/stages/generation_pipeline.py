@@ -79,6 +79,11 @@ class GenerationPipeline:
         return any(agent.is_lost for agent in self.agents)
 
     @property
+    def is_frozen(self) -> bool:
+        """Whether one of its agents has stopped working."""
+        return any(agent.is_frozen for agent in self.agents)
+
+    @property
     def is_usable(self) -> bool:
         return not (self.is_closed or self.is_broken)
 

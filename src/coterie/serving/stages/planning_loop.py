@@ -10,6 +10,7 @@ from typing import Any
 
 from coterie.errors import JobError
 from coterie.serving.demand import Capacity
+from coterie.serving.stages.frozen_stages import watch_stages
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
 from coterie.transport.control.port_forwarder import cancel_all
 from coterie.transport.data.calls import CallLost
@@ -35,18 +36,23 @@ class Keeper(ABC):
     def capacity(self) -> Capacity:
         """Count the agents of the plan, or all connected ones if they cannot hold the model."""
 
+    @abstractmethod
+    def report_health(self) -> None:
+        """Tell the server which of its pipelines can compute now."""
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Task[None]]:
         """Yield the loop's task after the first plan, or raise `JobError` if that cannot start."""
         keeping = asyncio.create_task(self.keep())
         begun: asyncio.Task[Any] = asyncio.create_task(self.has_begun.wait())
+        watching = asyncio.create_task(watch_stages(self.agents, self.report_health))
         try:
             await asyncio.wait([keeping, begun], return_when=asyncio.FIRST_COMPLETED)
             if keeping.done():
                 keeping.result()
             yield keeping
         finally:
-            await cancel_all(keeping, begun)
+            await cancel_all(keeping, begun, watching)
 
     async def keep(self) -> None:
         """Follow the agents until this task is cancelled."""

@@ -91,6 +91,13 @@ class PipelineKeeper(Keeper):
         lengths = [len(plan.machines) for plan, _ in [*self._running.values()]]
         return Capacity(sum(lengths), max(lengths, default=1))
 
+    def report_health(self) -> None:
+        self.pool.frozen = {
+            name
+            for name, (_, pipeline) in self._running.items()
+            if any(stage.is_frozen for stage in pipeline.stages)
+        }
+
     async def _call(self, name: str, request: Frames, *_: object) -> Frames:
         try:
             return await self._running[name][1].call(request)
