@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from coterie.config.job import load_job
+
 VERSION_2 = Path(__file__).parent / "version_2"
 
 
@@ -58,6 +60,7 @@ def test_a_spent_privacy_budget_stays_spent(enter, coterie):
     coterie("federate", "job.yaml", "--simulate", "--resume", "--set", "until.rounds=9")
     assert json.loads(ledger.read_text())["ledger"] == before
     assert Path("runs/cellars/latest").read_text().strip() == "step-6"
+    assert load_job(Path("runs/cellars/job.yaml")).federation.split is None  # as it began
 
 
 def test_a_policy_plays_as_well_and_resumes(enter, coterie):

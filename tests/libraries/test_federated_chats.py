@@ -76,6 +76,16 @@ def test_the_owner_and_a_guest_reproduce_the_printed_loss(options):
     assert baseline["value"] == pytest.approx(held_out.load("base")["test_loss"])
 
 
+@pytest.mark.parametrize("options", ["", PRIVATE])
+def test_copies_of_a_chat_stay_on_one_side_for_owner_and_guests(options):
+    write(Path(), *[{"messages": chat(f"{n}?", "Yup")} for n in range(12)] * 10)
+    options += " --set federation.split=distinct"
+    owner = owner_task(pin_base_model(job_of(f"chats.jsonl --guests 1 {options}"), None))
+    for parts in own_data(options).load(), (owner.train, owner.test):
+        train, test = ({str(record[0]["input_ids"]) for record in part} for part in parts)
+        assert (len(train) + len(test), bool(test)) == (12, True)
+
+
 def test_a_private_record_is_a_whole_text_and_counts_even_if_it_is_skipped():
     records = [{"text": "a" * 250}, {"messages": chat("?" * 200, "No")}, {"text": "short"}]
     write(Path(), *records)

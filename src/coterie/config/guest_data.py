@@ -32,7 +32,8 @@ class GuestDataFile(JobSection):
     held out."""
     holdout: Annotated[float, Field(strict=True, ge=0, lt=1)] = DEFAULT_HOLDOUT
     """The fraction of `train` that is held out if there is no `test`. By default, a language model
-    holds out at most 200 records."""
+    holds out at most 200 records. With record-level privacy, there is no such limit, and the
+    fraction is approximate."""
     columns: dict[str, str] = Field(default_factory=dict)
     """A mapping from the federation's column names to yours, for the columns whose names differ.
     For a language model, it names the parts of a record, such as `{prompt: ticket}`."""

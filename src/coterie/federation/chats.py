@@ -22,6 +22,7 @@ from coterie.data.pretrained.chat_settings import add_processor_template, stop_t
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.federation.frozen_weights import Fingerprint, fingerprint
+from coterie.federation.sample_keys import sample_keys
 from coterie.llm.chat.template_options import check_options
 from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.training.packing import count_labels
@@ -61,7 +62,9 @@ class FederatedChats(LanguageModel):
         self._summary = {"max_token": max((int(e["input_ids"].max()) for e in examples), default=0)}
 
     @classmethod
-    def of_owner(cls, name: str, spec: LanguageModelSpec, root: str) -> FederatedChats:
+    def of_owner(
+        cls, name: str, spec: LanguageModelSpec, root: str, keeps_duplicates: bool = False
+    ) -> FederatedChats:
         """Choose the chat template for all guests, and read the owner's files if it has any."""
         held_out = spec.validation if isinstance(spec.validation, str | list) else ""
         reader = _reader(spec, root, spec.train or held_out)
@@ -77,7 +80,9 @@ class FederatedChats(LanguageModel):
         )
         if train and not test:
             assert not isinstance(spec.validation, str | list)
-            chosen = held_out_records(range(len(train)), spec.validation)
+            keys = sample_keys(train, has_labels=False) if keeps_duplicates else None
+            groups = keys if keys and len(set(keys)) > 1 else range(len(train))
+            chosen = held_out_records(groups, spec.validation)
             test = [train[n] for n in sorted(chosen)]
             train = [each for n, each in enumerate(train) if n not in chosen]
         return cls(name, spec, root, signature, train, test)

@@ -52,6 +52,11 @@ class Guest:
         self._is_asked = trainer.settings.scored_by == "guests" and shares_scores(trainer.job)
         self._baseline = Baseline(task, trainer.model) if self._is_asked and has_test else None
 
+    @property
+    def num_samples(self) -> int:
+        """The number of training samples that the federation is told."""
+        return self.task.num_train
+
     def answer(self, request: FederationMessage) -> FederationMessage:
         """Respond to a request, or raise Refusal if the terms do not allow it."""
         if isinstance(request, Train):
@@ -99,7 +104,7 @@ class Guest:
         return Update(
             ticket=request.ticket,
             layout=trainer.values.layout.digest,
-            num_samples=self.task.num_train,
+            num_samples=self.num_samples,
             loss=self.loss if shares_loss else None,
             scores=scores,
             payload=self._compress(request, update_N),
@@ -129,7 +134,7 @@ class Guest:
         if personal := trainer.values.read_personal():
             new |= {"personal": personal, "best": (request.best_round, self._at_best(request))}
         if correction_P is not None:
-            num_steps = trainer.settings.num_steps(self.task.num_train, trainer.job.batch)
+            num_steps = trainer.settings.num_steps(self.num_samples, trainer.job.batch)
             new |= {"correction": correction_P, "drift": update_N[: len(correction_P)] / num_steps}
         if new:
             self.memory = {request.counted[0]: kept, request.round: new}

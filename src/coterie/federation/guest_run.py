@@ -22,6 +22,7 @@ from coterie.federation.noise_forecast import record_noise_warning
 from coterie.federation.own_data import OwnData
 from coterie.federation.privacy_account import PrivacyAccount
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
+from coterie.federation.splits import public_sizes
 from coterie.federation.terms import sent_scores
 from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints import checkpoint
@@ -74,6 +75,7 @@ class GuestRun:
         check_calls(job, terms.code, allowed)
         train, test = samples = data.load()
         self._has_test = test is not None
+        self._sizes = public_sizes(train)
         self._task = data.task_on(train, test or train)
         self._trainer = LocalTrainer(job, self._task)
         layout = self._trainer.values.layout
@@ -178,7 +180,9 @@ class GuestRun:
 
     def _make_guest(self) -> Guest:
         ledger = self._folder / LEDGER_FILE
-        guest = make_guest(self._name, self._task, self._has_test, self._trainer, ledger)
+        guest = make_guest(
+            self._name, self._task, self._has_test, self._trainer, ledger, self._sizes
+        )
         if isinstance(guest, PrivateGuest) and guest.records is not None:
             file = guest.records.ledger_file
             self._account = PrivacyAccount.of(

@@ -37,7 +37,7 @@ from coterie.data.tables.records import read_records
 from coterie.errors import JobError, quoted
 from coterie.federation.chats import FederatedChats, read_chat_records
 from coterie.federation.owner import on_data
-from coterie.federation.splits import GuestData, hold_out
+from coterie.federation.splits import GuestData, hold_out, splits_by_content
 from coterie.federation.terms import Terms
 from coterie.llm.training_data.validation_split import MAX_VALIDATION_RECORDS
 from coterie.machine.dependencies.torch_modules import eval_mode
@@ -72,10 +72,13 @@ class OwnData:
         if self.file.test is not None:
             return train, self._read(self.file.test)
         fraction = self.file.holdout
-        is_default = "holdout" not in self.file.model_fields_set
-        if is_default and isinstance(self.job.task, LanguageModelSpec):
+        # If the fraction depended on the number of records, a new record could move another.
+        is_fixed = "holdout" in self.file.model_fields_set or splits_by_content(self.job)
+        if not is_fixed and isinstance(self.job.task, LanguageModelSpec):
             fraction = min(fraction, MAX_VALIDATION_RECORDS / len(train))
-        return hold_out(train, fraction)
+        source = self.file.source(self.file.train)
+        place = Path(source.call) if isinstance(source, CallableRef) else source
+        return hold_out(train, fraction, self.job, lambda text: warn(place, [text]))
 
     def task_on(self, train: MapStyle, test: MapStyle) -> NamedTask:
         """Build the federation's task on the guest's samples."""

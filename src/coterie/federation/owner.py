@@ -26,6 +26,7 @@ from coterie.federation.chats import FederatedChats
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
 from coterie.federation.noise_forecast import guest_noise_warning
 from coterie.federation.schedule import MakeScheduler, Schedule
+from coterie.federation.splits import keeps_duplicates
 from coterie.federation.terms import Target, Terms, sent_scores
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.inputs.raw_tables import federated_task, transform_of, transformed
@@ -51,7 +52,7 @@ def owner_task(job: Job) -> NamedTask:
     spec = job.task
     assert spec is not None
     if isinstance(spec, LanguageModelSpec):
-        return FederatedChats.of_owner(job.name, spec, job.root)
+        return FederatedChats.of_owner(job.name, spec, job.root, keeps_duplicates(job))
     if _names_data(job):
         return federated_task(job)
     if isinstance(spec, TableSpec):

@@ -32,6 +32,7 @@ from coterie.federation.messages import (
 from coterie.federation.noise_forecast import record_releases
 from coterie.federation.owner import on_data
 from coterie.federation.private_scores import private_scores
+from coterie.federation.splits import PublicSizes
 from coterie.federation.terms import num_clipped, sent_scores, summed_norm
 from coterie.sync.privacy.accountant import budget_of, check_one_round
 from coterie.sync.privacy.ledger import BudgetSpent
@@ -54,23 +55,31 @@ class PrivateGuest(Guest):
         has_test: bool,
         trainer: LocalTrainer,
         ledger_path: Path | None,
+        sizes: PublicSizes | None = None,
     ) -> None:
         super().__init__(name, task, has_test, trainer)
+        self._sizes = sizes
         job = trainer.job
         assert job.privacy is not None
         self._privacy = job.privacy
-        self._num_steps = trainer.settings.num_steps(task.num_train, job.batch)
+        self._num_steps = trainer.settings.num_steps(self.num_samples, job.batch)
         self._sum: SumClient | None = None
         self._noisy: tuple[object, Tensor] | None = None  # the last request, and its update
         self.skip_reason = ""
         self.records: RecordPrivacy | None = None
         if job.privacy.protects_records:
-            planned = record_releases(job, task.num_train)
+            planned = record_releases(job, self.num_samples)
             privacy = job.privacy.model_copy(update={"noise": planned.noise})
-            self.records = RecordPrivacy(privacy, task, job.batch, planned.count, ledger_path)
+            self.records = RecordPrivacy(
+                privacy, task, job.batch, planned.count, ledger_path, sizes
+            )
             if job.privacy.noise is None:  # Query the accountant once instead of in every round.
                 self.records.ledger_file.allows(planned)
             check_one_round(budget_of(job.privacy), self.records.releases(self._num_steps))
+
+    @property
+    def num_samples(self) -> int:
+        return self._sizes.num_train if self._sizes else self.task.num_train
 
     def answer(self, request: FederationMessage) -> FederationMessage:
         if isinstance(request, SecureStep) and self._privacy.secure_aggregation:
@@ -81,12 +90,15 @@ class PrivateGuest(Guest):
             self.skip_reason = str(error)
             return BudgetUsed(ticket=request.ticket)
         names = sent_scores(self.trainer.job)
-        if not (isinstance(request, FinalModel) and self.records and names and self._has_test):
+        num_test = self._sizes.num_test if self._sizes else None
+        is_scored = self._has_test if num_test is None else num_test > 0
+        if not (isinstance(request, FinalModel) and self.records and names and is_scored):
             return answer
-        held_out = on_data(self.task, self.task.args["test"])
+        held_out = on_data(self.task, self.task.args["test"]) if self._has_test else None
         spec = self.trainer.job.task
         num_classes = len(spec.classes or ()) if isinstance(spec, TableSpec) else 0
-        noisy = private_scores(held_out, self.trainer.model, num_classes, self.records.ledger_file)
+        ledger = self.records.ledger_file
+        noisy = private_scores(held_out, self.trainer.model, num_classes, ledger, num_test)
         return noisy.model_copy(update={"ticket": request.ticket})
 
     def _message(
@@ -145,12 +157,17 @@ def forgetting_records(trainer: LocalTrainer, task: NamedTask) -> AbstractContex
 
 
 def make_guest(
-    name: str, task: NamedTask, has_test: bool, trainer: LocalTrainer, ledger_path: Path | None
+    name: str,
+    task: NamedTask,
+    has_test: bool,
+    trainer: LocalTrainer,
+    ledger_path: Path | None,
+    sizes: PublicSizes | None = None,
 ) -> Guest:
     """Create the type of guest that the job's privacy settings require."""
     if trainer.job.privacy is None:
         return Guest(name, task, has_test, trainer)
-    return PrivateGuest(name, task, has_test, trainer, ledger_path)
+    return PrivateGuest(name, task, has_test, trainer, ledger_path, sizes)
 
 
 BASE = 2.0**40  # a word has 64 bits, so sums cannot overflow, and random words are recognised

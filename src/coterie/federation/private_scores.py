@@ -27,24 +27,36 @@ MAX_LOSS = 10.0
 
 
 def private_scores(
-    task: IndexedTask, model: nn.Module, num_classes: int, ledger: LedgerFile
+    task: IndexedTask | None,
+    model: nn.Module,
+    num_classes: int,
+    ledger: LedgerFile,
+    public_size: int | None = None,
 ) -> Receipt:
-    """Charge the ledger, and return noisy means over the task's samples if the budget allows."""
+    """Charge the ledger, and return noisy means over the task's samples if the budget allows.
+
+    With `public_size`, the number of samples is private too, even if there is no task.
+    """
     if (noise := _charge(ledger)) is None:
         return Receipt()
-    clip = math.hypot(0.5, 0.5, 1) if num_classes else 0.5
-    total = np.zeros(2 + num_classes, np.int64)
-    with eval_mode(model):
-        guard = StateGuard(model, *task_functions(task))
-        for index in range(task.num_train):
-            with guard:
-                total += clip_to_grid(_of_record(task, model, index, num_classes), clip)
-    means = noisy_sum(total, clip, noise) / task.num_train
+    counter = 0.5 if public_size else 0.0  # Each record adds it to a last value.
+    clip = math.hypot(0.5, 0.5, 1, counter) if num_classes else math.hypot(0.5, counter)
+    total = np.zeros(3 + num_classes, np.int64)
+    if task is not None:
+        with eval_mode(model):
+            guard = StateGuard(model, *task_functions(task))
+            for index in range(task.num_train):
+                with guard:
+                    values = _of_record(task, model, index, num_classes)
+                total += clip_to_grid(np.append(values, counter), clip)
+    sums = noisy_sum(total, clip, noise)
+    weight = public_size or (task.num_train if task else 1)
+    means = sums[:-1] / (max(1.0, sums[-1] / counter) if counter else weight)
     means[:2] += 0.5
     loss, accuracy, *frequencies = means.clip(0, 1).tolist()
     scores = {CAPPED_LOSS: MAX_LOSS * loss} | ({"accuracy": accuracy} if num_classes else {})
     trivial = {"accuracy": max(frequencies)} if num_classes else {}
-    return Receipt(scores=scores, weight=task.num_train, baseline=(trivial, trivial))
+    return Receipt(scores=scores, weight=weight, baseline=(trivial, trivial))
 
 
 def _charge(ledger: LedgerFile) -> float | None:

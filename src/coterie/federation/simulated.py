@@ -30,7 +30,15 @@ from coterie.federation.noise_forecast import record_noise_warning
 from coterie.federation.owner import OwnerAgent, on_data
 from coterie.federation.private_guest import PrivateGuest, make_guest
 from coterie.federation.roster import Roster, Wait
-from coterie.federation.splits import GuestData, hold_out, split_among
+from coterie.federation.splits import (
+    GuestData,
+    find_duplicates,
+    hold_out,
+    keeps_duplicates,
+    public_sizes,
+    split_among,
+    splits_by_content,
+)
 from coterie.serving.inputs.raw_tables import transform_of, transformed
 from coterie.sync.privacy.ledger import LEDGER_FILE, LedgerFile
 from coterie.tasks.building.references import instantiate
@@ -46,6 +54,8 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
     job = owner.job
     names = owner.settings.names
     simulation = owner.settings.simulation
+    least_holdout = DEFAULT_HOLDOUT if owner.settings.scored_by == "guests" else 0.0
+    fraction = simulation.holdout or least_holdout
     if given is None and simulation.data is not None:
         given = {name: instantiate(simulation.data, job.root, n) for n, name in enumerate(names)}
     if given is None:
@@ -55,12 +65,13 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
                 "Add `task.train` or `federation.simulation.data`."
             )
         train = resolve_dataset("train", owner.task.args["train"])
-        parts = split_among(train, len(names), simulation.dirichlet, job.seed)
+        # Otherwise one guest would train on copies of what another holds out.
+        is_grouped = fraction and keeps_duplicates(job) and not splits_by_content(job)
+        first_S = find_duplicates(train, job) if is_grouped else None
+        parts = split_among(train, len(names), simulation.dirichlet, job.seed, first_S)
         given = dict(zip(names, parts, strict=True))
 
     transform = transform_of(job, owner.task)
-
-    least_holdout = DEFAULT_HOLDOUT if owner.settings.scored_by == "guests" else 0.0
 
     def prepared(role: str, data: Any) -> Any:
         return transformed(resolve_dataset(role, data), transform)
@@ -69,7 +80,7 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
         role = f"guests[{name!r}]"
         if isinstance(data, tuple) and len(data) == 2:
             return prepared(role, data[0]), prepared(role, data[1])
-        return hold_out(prepared(role, data), simulation.holdout or least_holdout)
+        return hold_out(prepared(role, data), fraction, job)
 
     return {name: pair(name, data) for name, data in given.items()}
 
@@ -94,7 +105,7 @@ class SimulatedLink:
             task = on_data(self._owner.task, train, test)
             ledger = folder and folder / f"{name}.{LEDGER_FILE}"
             self.guests[name] = make_guest(
-                name, task, test is not None, self._owner.trainer, ledger
+                name, task, test is not None, self._owner.trainer, ledger, public_sizes(train)
             )
             self.guests[name].memory = saved.get("memories", {}).get(name, {})
         for name, file in self._ledger_files().items() if "ledgers" in saved else ():
@@ -185,7 +196,7 @@ class SimulatedLink:
                 continue
             done_s = self.now_s
             if isinstance(request, Train):
-                num_steps = settings.num_steps(self.guests[name].task.num_train, batch)
+                num_steps = settings.num_steps(self.guests[name].num_samples, batch)
                 done_s += num_steps / (STEPS_PER_S * self._simulation.speeds.get(name, 1.0))
             heapq.heappush(self._at_work, (done_s, next(self._numbers), name, request))
 

@@ -34,7 +34,7 @@ _OWNER_KEYS = {
 }
 _OWNER_CHAT_KEYS = {"validation", "columns", "keep", "ignore", "adapter", "adapter_revision"}
 # Their defaults are left out, so that terms keep the digest that they had in earlier releases.
-_LATER_KEYS = {"download", "scored_by"}
+_LATER_KEYS = {"download", "scored_by", "split"}
 _FEDERATION_KEYS = {
     *("algorithm", "local_epochs", "local_steps", "proximal_mu", "personal"),
     *("evaluate_every", "share_scores", "label", "masked_norm"),

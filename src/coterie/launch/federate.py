@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import partial
@@ -28,6 +29,7 @@ from coterie.launch.train import (
 from coterie.machine.console.terminal import outliving_terminal
 from coterie.machine.host.keep_awake import keep_awake
 from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.manifest import read_meta
 from coterie.runs.folder.run_folder import RunRefused, open_run_folder
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.recorder import RunRecorder
@@ -107,6 +109,7 @@ def federate(
         settings["trusted"], trusted = reference_to(trusted), resolve_dataset("trusted", trusted)
     data = describe_job([task], optimizer, batch, until, options)
     job = parse_job({**data, "federation": settings}, "coterie.federate")
+    job = _pin_split(job, _checkpoint_of(options.get("resume")))
     task = with_transformed_tables(task, transform_of(job, task))
     owner = OwnerAgent(job, validate_task(task), optimizer, trusted, options.get("scheduler"))
     link = SimulatedLink(
@@ -119,8 +122,8 @@ def launch_federation(
     job: Job, is_simulated: bool, runs: Path, resume: Path | None, show: EventCallback
 ) -> RunResult:
     """Run a job with real or simulated guests. Bad input raises a CoterieError."""
-    saved = checkpoint.load_resumable(resume, reads_files=False)[0].folder if resume else None
-    job = pin_base_model(job, saved)
+    saved = _checkpoint_of(resume)
+    job = _pin_split(pin_base_model(job, saved), saved)
     owner = OwnerAgent(job, owner_task(job))
     link: GuestLink = (
         SimulatedLink(owner, simulated_data(owner, None))
@@ -128,6 +131,26 @@ def launch_federation(
         else NetworkLink(owner.terms(), owner.settings.names, job.listen, job.given_keys)
     )
     return run_federation(owner, link, runs, resume, show)
+
+
+def _checkpoint_of(resume: str | os.PathLike[str] | None) -> Path | None:
+    return checkpoint.load_resumable(Path(resume), reads_files=False)[0].folder if resume else None
+
+
+def _pin_split(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Give a job the split of its checkpoint, or else the default one."""
+    assert job.federation is not None
+    wanted = job.federation.split
+    split: str | None = wanted or "distinct"
+    if checkpoint_folder is not None:
+        stored = read_meta(checkpoint_folder)[1].get("job", {}).get("federation") or {}
+        split = stored.get("split")  # Without this key, a run was split at random.
+        if wanted not in (None, split or "random"):
+            raise JobError(
+                f"The run began with `federation.split: {split or 'random'}`, so another split "
+                "would hold out samples that it has trained on. Remove the key, or start a new run."
+            )
+    return job.model_copy(update={"federation": job.federation.model_copy(update={"split": split})})
 
 
 @keep_awake()

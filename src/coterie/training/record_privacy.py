@@ -37,7 +37,11 @@ _BATCH_DEPENDENCE = (
 
 
 class RecordPrivacy:
-    """A guest's private gradients and its privacy ledger. Its number of records is public."""
+    """A guest's private gradients and its privacy ledger. Its number of records is public.
+
+    If it is private how many of them are held out, `sizes` has public numbers of training and
+    held-out records. These then decide the sampling rate and the noise.
+    """
 
     def __init__(
         self,
@@ -46,12 +50,15 @@ class RecordPrivacy:
         batch: int,
         planned_steps: int,
         ledger_path: Path | None = None,
+        sizes: tuple[int, int] | None = None,
     ) -> None:
+        num_train, num_test = sizes or (task.num_train, 0)
         self._task = task
         self._clip = privacy.clip
         self._record_gradients = RecordGradients(task)
-        self._batch = min(batch, task.num_train)
-        self._rate = self._batch / task.num_train
+        self._batch = min(batch, num_train)
+        self._rate = self._batch / num_train
+        self._max_batch = self._batch + math.ceil(self._rate * num_test)  # if none is held out
         self.noise = noise_of(privacy, self._rate, planned_steps)
         self.ledger_file = LedgerFile(ledger_path, budget_of(privacy))
         if privacy.noise is None:  # query the accountant once instead of in every round
@@ -77,7 +84,7 @@ class RecordPrivacy:
         parameters = trained_parameters(model)
         sizes = [parameter.numel() for parameter in parameters]
         sum_N = torch.zeros(sum(sizes), dtype=torch.float64, device="cpu")
-        bound = GRID / (1 + _rounding_margin(self._batch, len(sum_N)))
+        bound = GRID / (1 + _rounding_margin(self._max_batch, len(sum_N)))
         indices = poisson_sample(self._task.num_train, self._rate)
         for chunk in _in_float64(self._record_gradients.compute(model, indices), len(sum_N)):
             norms = [reduce(torch.mul, (vector_norm(x, dim=1) for x in part)) for part in chunk]

@@ -72,6 +72,11 @@ def first_equal(columns: Sequence[Column], rows_S: NDArray[Any]) -> NDArray[np.i
 
 def count_chance_repeats(columns: Sequence[Column], rows_S: NDArray[Any]) -> int:
     """Count the rows that would repeat if the columns were independent."""
+    return count_shuffled_repeats(hash_cells(each, rows_S) for each in columns)
+
+
+def count_shuffled_repeats(columns: Iterable[Hashes]) -> int:
+    """Shuffle each column of hashes, and count the rows that repeat."""
     random = np.random.RandomState(0)
-    hashes_S = np.sort(combine(random.permutation(hash_cells(each, rows_S)) for each in columns))
+    hashes_S = np.sort(combine(map(random.permutation, columns)))
     return int((hashes_S[1:] == hashes_S[:-1]).sum())

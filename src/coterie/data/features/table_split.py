@@ -16,14 +16,17 @@ from numpy.typing import NDArray
 from coterie.data.features.column_cells import is_blank, locate
 from coterie.data.features.column_dates import fit_century, fit_date_format
 from coterie.data.features.duplicates import combine, count_chance_repeats, first_equal, hash_cells
-from coterie.data.samples.split import choose_groups, choose_held_out, choose_latest
+from coterie.data.samples.split import (
+    MIN_DISTINCT_ROWS,
+    are_observations,
+    choose_groups,
+    choose_held_out,
+    choose_latest,
+)
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 
 HOLDOUT = 0.2
-FEW_REPEATS = 0.1  # Keeping this share of the rows with their equals costs nothing.
-MAX_CONFLICTS = 0.1  # If more of the repeats have another label, they are not copies.
-MIN_DISTINCT_ROWS = 10
 
 
 @dataclass(frozen=True)
@@ -94,25 +97,14 @@ class LabelledRows:
         return times_S
 
     def fit_split(self, wanted: Split, has_text: bool) -> Split:
-        """Split at random if equal inputs are separate observations, as with a few categories.
-
-        New data will have these inputs too, so the model has to train on each of them.
-        """
+        """Split at random if equal inputs are separate observations, as with a few categories."""
         if wanted.kind != "distinct":
             return wanted
-        num_rows = len(self.rows_S)
-        num_repeats = self.is_repeat_S.sum()
-        if num_rows - num_repeats < MIN_DISTINCT_ROWS:
+        if len(self.rows_S) - self.is_repeat_S.sum() < MIN_DISTINCT_ROWS:
             return replace(wanted, kind="random")
-        num_conflicts = (self.targets_S != self.targets_S[self.first_S]).sum()
         columns = [*map(self.table.cells, self.inputs)]
-        is_natural = (
-            num_repeats > FEW_REPEATS * num_rows
-            and not has_text
-            and (
-                num_conflicts > MAX_CONFLICTS * num_repeats
-                or 2 * count_chance_repeats(columns, self.rows_S) > num_repeats
-            )
+        is_natural = not has_text and are_observations(
+            self.first_S, self.targets_S, lambda: count_chance_repeats(columns, self.rows_S)
         )
         return replace(wanted, kind="random") if is_natural else wanted
 

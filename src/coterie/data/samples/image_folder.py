@@ -15,6 +15,7 @@ from pathlib import Path
 from coterie.config.installed import require_package
 from coterie.data.samples.datasets import class_number
 from coterie.data.samples.images import decode_image, list_images, list_subfolders, on_white
+from coterie.data.samples.split import find_groups
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
@@ -140,9 +141,8 @@ def hold_out_distinct(
         ]
     except OSError as error:
         raise JobError(f"{error.filename} cannot be read: {error.strerror}. Check it.") from None
-    first: dict[bytes | int, LabelledImage] = {}
-    originals = {i: first.setdefault(c, i) for i, c in zip(images, contents, strict=True)}
-    held = set(hold_out([*first.values()], fraction)[1])
+    originals = {i: images[n] for i, n in zip(images, find_groups(contents), strict=True)}
+    held = set(hold_out([*dict.fromkeys(originals.values())], fraction)[1])
     return [i for i in images if originals[i] not in held], [
         i for i in images if originals[i] in held
     ]

@@ -5,6 +5,10 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Hashable, Sequence
 
+import numpy as np
+
+from coterie.data.samples.split import choose_in_order, find_groups
+
 VALIDATION_FRACTION = 0.05
 MAX_VALIDATION_RECORDS = 200  # More would slow down each evaluation for little gain in precision.
 MIN_SCORED_RECORDS = 32  # Fewer would let the luck of single records choose the best weights.
@@ -19,18 +23,10 @@ def held_out_records(keys: Sequence[Hashable], fraction: float | None) -> set[in
     [0, 2]
     """
     count = len(keys)
-    groups = dict[Hashable, list[int]]()
     default = min(VALIDATION_FRACTION * count, MAX_VALIDATION_RECORDS)
     size = max(1, min(round(default if fraction is None else fraction * count), count - 1))
-    for position, key in enumerate(keys):
-        groups.setdefault(key, []).append(position)
-    ordered = sorted(groups.values(), key=lambda group: hashlib.sha256(b"%d" % group[0]).digest())
-    chosen: set[int] = set()
-    for group in ordered:
-        if len(chosen) + len(group) <= size:
-            chosen.update(group)
-    smallest = min(ordered, key=len)
-    return chosen or set(smallest)
+    order = sorted(range(count), key=lambda position: hashlib.sha256(b"%d" % position).digest())
+    return set(np.flatnonzero(choose_in_order(find_groups(keys), order, size)).tolist())
 
 
 def scored_records(count: int) -> list[int]:
