@@ -80,7 +80,9 @@ def test_the_owner_and_a_guest_reproduce_the_printed_loss(options):
 def test_copies_of_a_chat_stay_on_one_side_for_owner_and_guests(options):
     write(Path(), *[{"messages": chat(f"{n}?", "Yup")} for n in range(12)] * 10)
     options += " --set federation.split=distinct"
-    owner = owner_task(pin_base_model(job_of(f"chats.jsonl --guests 1 {options}"), None))
+    job = pin_base_model(job_of(f"--guests 1 {options}"), None)
+    task = job.task.model_copy(update={"train": "chats.jsonl"})
+    owner = owner_task(job.model_copy(update={"task": task}))
     for parts in own_data(options).load(), (owner.train, owner.test):
         train, test = ({str(record[0]["input_ids"]) for record in part} for part in parts)
         assert (len(train) + len(test), bool(test)) == (12, True)

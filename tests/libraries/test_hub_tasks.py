@@ -1,5 +1,6 @@
 """A Hub model gives what its own library gives, or is refused when it is opened."""
 
+import base64
 import io
 import json
 import string
@@ -202,9 +203,65 @@ def test_audio_files_are_transcribed(parts, seconds, options):
     )
 
 
+def test_every_route_warns_about_a_recording_that_is_cut_off(capsys):
+    for part in ctc_parts():
+        part.save_pretrained("model")
+    Path("cut.wav").write_bytes(audio := as_wav(np.ones(32000))[:16044])
+    warning = "The recording ends after 0.5 of the 2.0 s"
+    coterie.predict("model", "cut.wav")
+    assert warning in capsys.readouterr().err
+    coterie.evaluate("model", table(file_name=["cut.wav"], label="a"))
+    assert warning in capsys.readouterr().err
+    files, cell = {"file": ("a.wav", audio)}, {"b64": base64.b64encode(audio).decode()}
+    tensor = {"name": "input", "datatype": "BYTES", "shape": [1]}
+    head = json.dumps({"inputs": [tensor | {"parameters": {"binary_data_size": 4 + len(audio)}}]})
+    binary = {
+        "content": head.encode() + len(audio).to_bytes(4, "little") + audio,
+        "headers": {"inference-header-content-length": str(len(head))},
+    }
+    with TestClient(ServingApp(open_model("model", device="cpu")), "http://127.0.0.1") as client:
+        for path, request in [
+            ("/v1/models/model:predict", {"json": {"instances": [cell]}}),
+            ("/v1/models/model:predict", {"files": files}),
+            ("/v1/audio/transcriptions", {"files": files}),
+        ]:
+            assert warning in client.post(path, **request).json()["warnings"][0]
+        response = client.post("/v2/models/model/infer", **binary).json()
+        assert warning in response["parameters"]["warnings"]
+        assert [each["name"] for each in response["outputs"]] == ["text"]
+        for form in "text", "srt", "vtt":
+            response = client.post(path, files=files, data={"response_format": form})
+            assert warning in response.headers["coterie-warning"]
+
+
+@pytest.mark.parametrize(("parts", "language"), [(whisper_parts, "en"), (ctc_parts, "und")])
+def test_a_verbose_transcript_has_the_fields_of_openais_schema(parts, language):
+    schema = pytest.importorskip("openai.types.audio").TranscriptionVerbose
+    model, tokenizer, extractor = parts()
+    for part in model, tokenizer, extractor:
+        part.save_pretrained("model")
+    samples = np.random.default_rng(0).integers(-9000, 9000, 16000)
+    request = {"path": "/v1/audio/transcriptions", "files": {"file": ("a.wav", as_wav(samples))}}
+    found = schema.model_validate(post(**request, data={"response_format": "verbose_json"}))
+    (segment,) = found.segments
+    assert (found.language, found.text) == (language, post(**request)["text"])
+    inputs = extractor(np.float32(samples / 32768), sampling_rate=16000, return_tensors="pt")
+    with torch.no_grad():
+        if parts is ctc_parts:
+            best, tokens = model.eval()(**inputs).logits[0].log_softmax(-1).max(-1)
+            wanted = best[tokens != 0].mean()
+        else:
+            tokens = torch.tensor([[27, 29, *segment.tokens]])
+            logits = model.eval()(**inputs, decoder_input_ids=tokens).logits[0]
+            wanted = -torch.nn.functional.cross_entropy(logits[1:-1], tokens[0, 2:])
+            no_speech_prob = logits[0].softmax(0)[28].item()
+            assert segment.no_speech_prob == pytest.approx(no_speech_prob, rel=1e-3)
+    assert segment.avg_logprob == pytest.approx(wanted.item(), rel=1e-3)
+
+
 def test_audio_is_resampled_and_a_playlist_opens_nothing():
     Path("own.wav").write_bytes(as_wav(np.full((44100, 2), 1000), 44100))
-    assert len(decode_audio(Path("own.wav"), 16000)) == 16000
+    assert len(decode_audio(Path("own.wav"), 16000).samples) == 16000
     for content in (b"ffconcat version 1.0\nfile own.wav\n", b"", "own.wav"):
         with pytest.raises(JobError, match="audio"):
             decode_audio(content, 16000)

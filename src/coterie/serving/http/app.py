@@ -55,6 +55,7 @@ from coterie.serving.http.table_responses import (
 from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, SIGNATURE
 from coterie.serving.models.model import (
     NO_CONTEXT,
+    SPEECH,
     Arrays,
     ServedModel,
     batching_of,
@@ -62,7 +63,7 @@ from coterie.serving.models.model import (
     joined,
     served_models,
 )
-from coterie.serving.models.results_model import with_results
+from coterie.serving.models.results_model import sample_warnings, task_name, with_results
 from coterie.serving.rows import Outputs
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -259,9 +260,10 @@ class ServingApp:
             outputs: Arrays = await self._predict(_model_for(plan, model), inputs)
         finally:
             self.bodies.release(body)
+        warnings = [*input_warnings(inputs, model), *sample_warnings(outputs).get("warnings", ())]
         if signature == DEFAULT_SIGNATURE:
             outputs = with_classes(outputs, model)
-        response, json_bytes = protocol.write(plan, outputs, input_warnings(inputs, model))
+        response, json_bytes = protocol.write(plan, outputs, warnings)
         self.figures.add_response(time.perf_counter() - start_s)
         if json_bytes is None:
             return Response(response)
@@ -371,6 +373,9 @@ async def _has_lost_its_gpu(model: ServedModel) -> bool:
 
 def _model_for(plan: InferPlan, model: ServedModel) -> ServedModel:
     """Prefer the pooled model, which can share batches, if it has all requested outputs."""
+    if task_name(model) == SPEECH:  # Its results include the warnings about the recordings.
+        speech: ServedModel = with_results(model)
+        return speech
     pooled: ServedModel | None = getattr(model, "pooled", None)
     if pooled and {each.name for each in plan.outputs} <= {spec.name for spec in pooled.outputs}:
         return pooled

@@ -32,6 +32,7 @@ from coterie.serving.models import huggingface
 from coterie.serving.models.model import NOTICE, RERANKING, SPEECH, Arrays
 from coterie.serving.models.sentence_embeddings import MODEL_FILE
 from coterie.serving.models.torch_model import OUTPUT, as_array
+from coterie.serving.models.transcript_details import Details, details_for
 from coterie.tasks.datasets.data_signature import INPUT
 
 Predict = Callable[[Arrays], Arrays]
@@ -212,7 +213,8 @@ class Transcription(PipelineTask):
 
     def predict(self, inputs: Arrays, plain: Predict) -> Arrays:
         languages = inputs.get("language", [""] * len(inputs[INPUT]))
-        rows = [*map(self._transcribe, inputs[INPUT], languages)]
+        is_verbose = inputs.get("is_verbose", [False] * len(languages))
+        rows = [*map(self._transcribe, inputs[INPUT], languages, is_verbose)]
         return {name: as_objects(row[name] for row in rows) for name in rows[0]}
 
     def decoder(self) -> Decode:
@@ -224,9 +226,10 @@ class Transcription(PipelineTask):
     def _count_pass(self, *_: object) -> None:
         self.num_passes += 1
 
-    def _transcribe(self, raw: Any, language: str) -> dict[str, Any]:
+    def _transcribe(self, raw: Any, language: str, is_verbose: bool) -> dict[str, Any]:
         pipeline, config = self.pipeline, self.module.config
-        samples = decoded(self._decode, raw)
+        recording = decoded(self._decode, raw)
+        samples = recording.samples
         rate_hz = pipeline.feature_extractor.sampling_rate
         is_long = (duration_s := len(samples) / rate_hz) > WINDOW_S
         options = self.language_options(language or self.use.language)
@@ -235,8 +238,9 @@ class Transcription(PipelineTask):
             options["return_timestamps"] = is_long
         elif is_long:
             options["chunk_length_s"] = WINDOW_S
+        details = details_for(pipeline) if is_verbose else Details(pipeline)
         with quiet_generation(), self.module.register_forward_hook(self._count_pass):
-            found = pipeline(samples, **options)
+            found = details.transcribe(samples, options)
         spans = [(*each["timestamp"], each["text"].strip()) for each in found.get("chunks", ())]
         text = found["text"].strip()
         segments = [
@@ -245,10 +249,17 @@ class Transcription(PipelineTask):
         ]
         limit = 0 if is_long else options.get("max_new_tokens", 0)
         is_cut = limit and len(pipeline.tokenizer(text, verbose=False).input_ids) >= limit
-        notice = f"The transcript was cut off at {limit} tokens. Divide the audio." * is_cut
+        notices = [*recording.warnings]
         if (language or self.use.language) and "language" not in options:
-            notice = f"The model has no choice of language, so `language` has no effect. {notice}"
-        return {"text": text, "segments": segments, "duration": duration_s, NOTICE: notice}
+            notices.append("The model has no choice of language, so `language` has no effect.")
+        if is_cut:
+            notices.append(f"The transcript was cut off at {limit} tokens. Divide the audio.")
+        row = {"text": text, "segments": segments, "duration": duration_s}
+        if is_verbose:
+            with self.module.register_forward_hook(self._count_pass):
+                row |= details.describe(samples, segments, language or self.use.language)
+            notices += details.warnings
+        return {**row, NOTICE: " ".join(notices)}
 
 
 @dataclass(frozen=True)

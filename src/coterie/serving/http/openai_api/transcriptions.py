@@ -11,10 +11,11 @@ from coterie.serving.http.openai_api.embeddings import Predict
 from coterie.serving.http.parameters import Parameters, invalid, read_parameters
 from coterie.serving.http.response import Response, json_response
 from coterie.serving.http.uploads import is_upload, read_form
-from coterie.serving.models.model import ServedModel
+from coterie.serving.models.model import NOTICE, ServedModel
 from coterie.serving.models.results_model import sample_warnings
 
 TEXT = b"text/plain; charset=utf-8"
+WARNING_HEADER = b"coterie-warning"  # for the formats that have no field for it
 
 
 class TranscriptionParameters(Parameters):
@@ -39,16 +40,18 @@ def read_transcription(content_type: bytes, body: bytes) -> tuple[TranscriptionP
 async def transcribe(
     parameters: TranscriptionParameters, audio: bytes, model: ServedModel, predict: Predict
 ) -> Response:
-    inputs = {"input": as_objects([audio]), "language": as_objects([parameters.language])}
-    outputs, form = await predict(model, inputs), parameters.response_format
+    form = parameters.response_format
+    given = {"input": audio, "language": parameters.language, "is_verbose": form == "verbose_json"}
+    outputs = await predict(model, {name: as_objects([each]) for name, each in given.items()})
     found, segments = {"text": outputs["text"][0]}, outputs["segments"][0]
     if form == "verbose_json":
-        found |= {"language": parameters.language, "duration": outputs["duration"][0]}
+        found |= {"language": outputs["language"][0], "duration": outputs["duration"][0]}
         found["segments"] = [{"id": number, **each} for number, each in enumerate(segments)]
     if form.endswith("json"):
         return json_response(found | sample_warnings(outputs))
     text = f"{found['text']}\n" if form == "text" else subtitles(segments, form == "vtt")
-    return Response(text.encode(), TEXT)
+    notice = outputs[NOTICE][0].encode("ascii", "backslashreplace")
+    return Response(text.encode(), TEXT, [(WARNING_HEADER, notice)] if notice else ())
 
 
 def subtitles(segments: list[dict[str, Any]], is_vtt: bool) -> str:

@@ -1,0 +1,95 @@
+"""A recording has the duration and times that FFmpeg gives it, and its faults are named."""
+
+import pytest
+
+from coterie.data.samples import audio
+from coterie.errors import JobError
+
+pytest.importorskip("av")
+from tests.libraries.recordings import CODECS, RATE_HZ, RECORDINGS, encode, measure
+
+# The duration and the times of the beeps according to FFmpeg 5.1, and a part of our warning.
+EXPECTED = {
+    "mp3 joined": (4.11, [0.5, 1.5, 2.59, 3.59], "skipped at 2.0 s"),
+    "mp3 mono then stereo": (4.18, [0.57, 1.57, 2.65, 3.65], ""),
+    "mp3 with two rates": (4.1, [0.52, 1.52, 2.58, 3.58], ""),
+    "mp3 with two bit rates": (
+        10.26,
+        [0.57, 1.57, 2.57, 3.57, 4.57, 5.57, 6.65, 7.65, 8.74, 9.74],
+        "",
+    ),
+    "mp3 cut": (2.16, [0.5, 1.5], "ends after 2.2 of the 4.0 s"),
+    "mp3 cut, with a large tag": (2.16, [0.5, 1.5], "ends after 2.2 of the 4.0 s"),
+    "mp3 without its start": (3.85, [0.32, 1.32, 2.32, 3.32], ""),
+    "mp3 overwritten": (3.85, [0.5, 1.5, 2.32, 3.32], "skipped at 2.0 s"),
+    "mp3 with zeros": (3.56, [0.57, 1.57, 2.15, 3.03], "skipped at 2.1 s"),
+    "mp3 with a tag at its end": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "wav cut": (2.2, [0.5, 1.5], "ends after 2.2 of the 4.0 s"),
+    "wav from a pipe": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "wav with a size of 0": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "wav with an outdated size": (2.0, [0.5, 1.5], "about 2.0 s after"),
+    "wav joined": (2.0, [0.5, 1.5], "about 2.0 s after"),
+    "wav with a long tag": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "wav with NaN": (4.0, [0.5, 1.5, 2.5, 3.5], "skipped at 2.0 s"),
+    "wav with six channels": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "wav from a telephone": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "rf64 cut": (2.2, [0.5, 1.5], "bytes that its header"),
+    "w64 cut": (2.2, [0.5, 1.5], "bytes that its header"),
+    "aiff cut": (2.2, [0.5, 1.5], "ends after 2.2 of the 4.0 s"),
+    "caf cut": (2.2, [0.5, 1.5], "bytes that its header"),
+    "flac cut": (2.59, [0.5, 1.5, 2.5], "ends after 2.6 of the 4.0 s"),
+    "flac overwritten": (4.0, [0.5, 1.5, 2.52, 3.5], "Silence replaces 0.9 s"),
+    "ogg cut": (1.99, [0.5, 1.5], "no end mark"),
+    "ogg chained": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "ogg with a bad page": (4.0, [0.5, 3.5], "Silence replaces 2.0 s"),
+    "ogg with a bad last page": (3.99, [0.5, 1.5, 2.5, 3.5], "Damaged pages"),
+    "aac mono then stereo": (4.22, [0.56, 1.56, 2.67, 3.67], ""),
+    "aac with two rates": (4.15, [0.52, 1.52, 2.6, 3.6], ""),
+    "aac overwritten": (3.14, [0.56, 1.56, 2.6], "skipped at 1.6 s"),
+    "aac cut": (2.56, [0.56, 1.56], "skipped at 2.6 s"),
+    "m4a cut": (2.56, [0.5, 1.5, 2.5], "ends after 2.6 of the 4.0 s"),
+    "m4a with bad packets": (4.03, [0.5, 2.5, 3.5], "Silence replaces 0.6 s"),
+    "m4a with a gap": (7.03, [0.5, 1.5, 5.5, 6.5], "Silence replaces 3.0 s"),
+    "mp4 whose sound starts late": (6.03, [2.5, 3.5, 4.5, 5.5], ""),
+    "mp4 with two tracks": (4.03, [0.5, 1.5, 2.5, 3.5], "Only audio track 1 of 2"),
+    "webm cut": (2.58, [0.51, 1.51, 2.51], "ends after 2.6 of the 4.0 s"),
+    "webm with a gap": (19.01, [0.51, 1.51, 17.51, 18.51], "Silence replaces 15.0 s"),
+    "webm from a browser": (4.01, [0.51, 1.51, 2.51, 3.51], ""),
+    "mkv that starts at 100 s": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "mkv whose video is longer": (4.0, [0.5, 1.5, 2.5, 3.5], ""),
+    "mkv whose default is track 2": (4.0, [0.5, 1.5, 2.5, 3.5], "Only audio track 2 of 2"),
+    "wma cut": (2.18, [0.53, 1.53], "bytes that its header"),
+    "avi cut": (2.13, [0.5, 1.5], "bytes that its header"),
+    "mpeg": (4.03, [0.53, 1.53, 2.53, 3.53], ""),
+    "mpeg joined": (4.03, [0.53, 1.53, 2.54, 3.54], "timestamps jump at 2.0 s"),
+    "ts cut": (2.16, [0.53, 1.53], "incomplete packet"),
+    "ts with a gap": (7.03, [0.53, 1.53, 5.53, 6.53], "Silence replaces 3.0 s"),
+    "ts whose clock jumps": (4.03, [0.53, 1.53, 2.53, 3.53], "timestamps jump at 2.1 s"),
+}
+
+
+@pytest.mark.parametrize("name", EXPECTED)
+def test_a_recording_is_read_as_ffmpeg_reads_it(name):
+    duration_s, beeps_s, warning = EXPECTED[name]
+    recording = audio.decode_audio(RECORDINGS[name](), RATE_HZ)
+    found_s, found_beeps_s = measure(recording.samples)
+    assert [found_s, *found_beeps_s] == pytest.approx([duration_s, *beeps_s], abs=0.1)
+    assert warning in " ".join(recording.warnings)
+    assert bool(recording.warnings) == bool(warning)
+
+
+def test_a_recording_that_ffmpeg_cannot_read_is_refused():
+    (name,) = RECORDINGS.keys() - EXPECTED.keys()
+    with pytest.raises(JobError, match="damaged or is not audio"):
+        audio.decode_audio(RECORDINGS[name](), RATE_HZ)
+
+
+@pytest.mark.parametrize("form", CODECS)
+def test_a_whole_recording_has_no_warning(form):
+    assert audio.decode_audio(encode(form, 1, 48000, "stereo"), RATE_HZ).warnings == []
+
+
+def test_silence_counts_towards_the_longest_duration():
+    content = encode("webm", options=(("live", "1"),), shift=(2, 11 * 3600))
+    with pytest.raises(JobError, match="longer than 10 hours"):
+        audio.decode_audio(content, RATE_HZ)
