@@ -143,7 +143,8 @@ def _pin_split(job: Job, checkpoint_folder: Path | None) -> Job:
     wanted = job.federation.split
     split: str | None = wanted or "distinct"
     if checkpoint_folder is not None:
-        stored = read_meta(checkpoint_folder)[1].get("job", {}).get("federation") or {}
+        meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1]
+        stored = meta.get("job", {}).get("federation") or {}
         split = stored.get("split")  # Without this key, a run was split at random.
         if wanted not in (None, split or "random"):
             raise JobError(
