@@ -203,6 +203,23 @@ def test_audio_files_are_transcribed(parts, seconds, options):
     )
 
 
+def test_a_window_without_a_last_timestamp_does_not_move_later_segments():
+    model, *others = whisper_parts()
+    with torch.no_grad():  # Its only timestamp is 0 s, which is then forced only at the start.
+        model.model.decoder.layer_norm.bias[0] = 100
+        model.proj_out.weight[:, 0] = torch.tensor([1.0] * 26 + [-1.0] * 5)
+    for part in model, *others:
+        part.save_pretrained("model")
+    samples = np.random.default_rng(0).integers(-9000, 9000, 16000 * 38)
+    request = {"path": "/v1/audio/transcriptions", "files": {"file": ("a.wav", as_wav(samples))}}
+    found = post(**request, data={"response_format": "verbose_json"})
+    times = [(each["seek"], each["start"], each["end"]) for each in found["segments"]]
+    assert times == [(0, 0, 30), (3000, 30, 38)]
+    library = transformers.pipeline("automatic-speech-recognition", "model")
+    wanted = library(np.float32(samples / 32768), return_timestamps=True, max_new_tokens=8)
+    assert found["text"] == wanted["text"].strip() != ""
+
+
 def test_every_route_warns_about_a_recording_that_is_cut_off(capsys):
     for part in ctc_parts():
         part.save_pretrained("model")

@@ -91,7 +91,7 @@ class PrivateGuest(Guest):
             return BudgetUsed(ticket=request.ticket)
         names = sent_scores(self.trainer.job)
         num_test = self._sizes.num_test if self._sizes else None
-        is_scored = self._has_test if num_test is None else num_test > 0
+        is_scored = self._has_test or num_test is not None
         if not (isinstance(request, FinalModel) and self.records and names and is_scored):
             return answer
         held_out = on_data(self.task, self.task.args["test"]) if self._has_test else None

@@ -107,10 +107,9 @@ def hold_out(
     >>> [len(part) for part in hold_out(range(10), 0.2)]
     [8, 2]
     """
-    num = int(len(dataset) * fraction)
-    is_private = splits_by_content(job)
-    if not (fraction if is_private else num):
+    if not (num := int(len(dataset) * fraction)):
         return dataset, None
+    is_private = splits_by_content(job)
     keys = _keys_of(dataset, job) if job and (note or keeps_duplicates(job)) else None
     order_S = np.random.default_rng(0).permutation(len(dataset))
     first_S = np.arange(len(dataset))

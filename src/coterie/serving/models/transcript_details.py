@@ -15,6 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coterie.serving.models.whisper_windows import transcribe_windows, whole_features
+
 Segment = dict[str, Any]
 UNDETERMINED = "und"  # the code of ISO 639 for an unknown language
 NO_SCORES = "The model gives no `avg_logprob` and `no_speech_prob`, so they are 0."
@@ -29,7 +31,9 @@ class Details:
         self.pipeline = pipeline
 
     def transcribe(self, samples: Any, options: dict[str, Any]) -> Any:
-        """Return what the pipeline returns."""
+        """Return the `text`, and any timed `chunks`."""
+        if options.get("return_timestamps"):
+            return transcribe_windows(self.pipeline, samples, options)
         return self.pipeline(samples, **options)
 
     def describe(self, samples: Any, segments: list[Segment], language: str | None) -> Segment:
@@ -103,10 +107,10 @@ class WhisperDetails(Details):
     @torch.inference_mode()
     def describe(self, samples: Any, segments: list[Segment], language: str | None) -> Segment:
         model, extractor = self.pipeline.model, self.pipeline.feature_extractor
-        whole = {"truncation": False, "padding": "longest"} if self._is_timed else {}
-        found = extractor(
-            samples, sampling_rate=extractor.sampling_rate, return_tensors="pt", **whole
-        )
+        if self._is_timed:
+            found = whole_features(self.pipeline, samples)
+        else:
+            found = extractor(samples, sampling_rate=extractor.sampling_rate, return_tensors="pt")
         features_1FT = found["input_features"]
 
         def window_at(seek: int) -> Tensor:
