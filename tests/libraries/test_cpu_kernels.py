@@ -361,3 +361,32 @@ def test_telemetry_is_off_before_the_runtime_loads(tmp_path):
     variables = {name: each for name, each in os.environ.items() if not name.startswith("ORT_")}
     command = [sys.executable, "-c", code]
     assert subprocess.check_output(command, cwd=tmp_path, env=variables, text=True) == "1\n"
+
+
+@pytest.mark.parametrize(("forced", "kernel"), [("", "float32"), ("int8", "int8")])
+def test_only_a_layer_with_outliers_keeps_its_activations(use_kernel, forced, kernel):
+    use_kernel(forced)
+    weight_OI = normal(256, 128)
+    weight_OI[:, 7] = 1  # As in GPT-2's head, the outlier shifts all outputs together.
+    usual_TI = normal(5, 128)
+    rows = [usual_TI, usual_TI.index_fill(1, torch.tensor([7]), 300)]
+    matrix = round_matrix(weight_OI, 8)
+    layers = [nn.Linear(1, 1, bias=False) for _ in rows]
+    for layer in layers:
+        layer.weight = frozen_weight([matrix], matrix.shape, torch.empty(0))
+    packed_matrix.pack_matrices(layers, lambda: [f(x) for f, x in zip(layers, rows, strict=True)])
+    assert [packed_matrix.packed_kernels([each]) for each in layers] == [{"int8"}, {kernel}]
+    is_exact = torch.allclose(layers[1](rows[1]), rows[1] @ matrix.dense().T, atol=0.01)
+    assert is_exact == (kernel == "float32")
+
+
+def test_an_engine_finds_the_outliers_before_a_head(use_kernel, tmp_path):
+    use_kernel("")
+    config = families.transformers.GPT2Config(vocab_size=96, n_embd=64, n_layer=1, n_head=2)
+    model = families.transformers.GPT2LMHeadModel(config)
+    model.transformer.ln_f.bias.data[7] = 300
+    model.lm_head.weight.data[:, 7] = 0
+    model.save_pretrained(tmp_path)
+    start(loaded := load(tmp_path, 8))
+    assert packed_matrix.packed_kernels([loaded.lm_head]) == {"float32"}
+    assert packed_matrix.packed_kernels(loaded.transformer.h) == {"int8"}

@@ -14,6 +14,7 @@ from coterie.errors import JobError, quoted
 from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.generation.choose_runner import (
     NEW_TOKENS,
+    PROMPT_TOKENS,
     Choice,
     Example,
     example_length,
@@ -175,7 +176,8 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
     if part.device.type == "cpu":
         limit_threads_to_quota()
         _check_adapters(module)
-        pack_matrices([part.model])
+        num_prompt = max(1, min(PROMPT_TOKENS, limits.context_tokens - NEW_TOKENS))
+        pack_matrices([part.model], lambda: _example(module, num_prompt, limits))
     watch = functools.partial(part.imitate, lambda: _example(module, 2, limits))
     layers = replaceable_layers(part.model, watch) if is_tokenwise else []
     with torch.inference_mode():

@@ -154,6 +154,17 @@ def integer_panels(matrix: IntegerMatrix) -> Panels | None:
     return None
 
 
+def unrounded_panels(matrix: IntegerMatrix, form: Format) -> Panels | None:
+    """Pack a matrix for activations in float32, or return None if that kernel fails."""
+    form = form._replace(rounds=False)
+    return None if _problem(form) else Panels(matrix, form)
+
+
+def is_kernel_forced() -> bool:
+    """Return whether the user has chosen one kernel for all layers."""
+    return bool(_wanted())
+
+
 def is_close(found: Tensor, expected: Tensor, tolerance: float) -> bool:
     """Check that the error of each row is at most a fraction of that row's norm."""
     errors, sizes = (each.square().sum(-1) for each in (found - expected, expected))
