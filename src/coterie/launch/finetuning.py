@@ -70,7 +70,7 @@ def write_job(
         warn_if_newer_run(model, runs)
         task |= start.start_keys(settings)
         write_output(None, start.describe("starting point"))
-    elif found := find_kind(model):
+    elif found := find_kind(model, lambda text: write_output(None, [WARNING_PREFIX + text])):
         from coterie.launch.jobs.task_job import task_job
 
         other = task_job(model, *found, source, settings, is_dry_run)

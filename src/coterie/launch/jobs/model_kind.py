@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -10,18 +10,24 @@ from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.gguf_files import is_gguf
 from coterie.data.pretrained.hub.failures import DownloadError
 from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.purposes import ModelKind as ModelKind
+from coterie.data.pretrained.purposes import classes_by_type, purpose_of
 from coterie.errors import JobError
 
+LEARNED = {
+    ModelKind.LANGUAGE: "to continue texts",
+    ModelKind.ENCODER: "to predict one class or number for a whole text",
+    ModelKind.SEQ2SEQ: "to write a text for each text",
+    ModelKind.DETECTOR: "to find the boxes of objects",
+    ModelKind.IMAGES: "to predict one class for a whole image",
+}
 
-class ModelKind(StrEnum):
-    ENCODER = "a text encoder"
-    SEQ2SEQ = "an encoder-decoder"
-    DETECTOR = "a detector"
-    IMAGES = "an image classifier"
 
+def find_kind(model: str, warn: Callable[[str], object] = bool) -> tuple[ModelKind, Any] | None:
+    """Return a model's kind and configuration, or None if it may be a causal language model.
 
-def find_kind(model: str) -> tuple[ModelKind, Any] | None:
-    """Return a model's kind and configuration, or None if it may be a causal language model."""
+    `warn` is told if the model was made for another task than the one that it will learn.
+    """
     if Path(model).is_file() or is_gguf(model):
         return None
     try:
@@ -30,29 +36,37 @@ def find_kind(model: str) -> tuple[ModelKind, Any] | None:
         raise
     except JobError:  # It may have code of its own. Otherwise, loading it explains the problem.
         return None
-    from transformers.models.auto import modeling_auto
+    purpose = purpose_of(next(iter(config.architectures or ()), ""), config)
+    if (kind := _kind_of(config)) is None:
+        made_for = f" for {purpose.name}" if purpose else ""
+        raise JobError(
+            f"{model} is a {config.model_type} model{made_for}, which coterie finetune cannot "
+            f"train. Choose {', '.join(ModelKind)}, or train it with `coterie run SCRIPT`."
+        )
+    if purpose and kind not in purpose.tuned_as:
+        warn(
+            f"{model} is a model for {purpose.name}, and the result will no longer be one. coterie "
+            f"finetune only trains it {LEARNED[kind]}. To keep its task, train it with `coterie "
+            "run SCRIPT`."
+        )
+    return None if kind is ModelKind.LANGUAGE else (kind, config)
 
-    def class_for(task: str) -> Any:
-        return getattr(modeling_auto, f"MODEL_FOR_{task}_MAPPING_NAMES").get(config.model_type)
 
-    if class_for("OBJECT_DETECTION"):
-        return ModelKind.DETECTOR, config
-    if class_for("IMAGE_CLASSIFICATION"):
-        return ModelKind.IMAGES, config
+def _kind_of(config: Any) -> ModelKind | None:
+    def has_class(mapping: str) -> bool:
+        return config.model_type in classes_by_type(mapping)
+
+    if has_class("OBJECT_DETECTION"):
+        return ModelKind.DETECTOR
+    if has_class("IMAGE_CLASSIFICATION"):
+        return ModelKind.IMAGES
     if config.is_encoder_decoder:
-        if class_for("SEQ_TO_SEQ_CAUSAL_LM"):
-            return ModelKind.SEQ2SEQ, config
-    elif any(getattr(config, key, None) for key in ("is_decoder", "causal", "auto_map")):
-        return None
-    elif class_for("MASKED_LM") and class_for("SEQUENCE_CLASSIFICATION"):
-        return ModelKind.ENCODER, config
-    elif (
-        class_for("CAUSAL_LM")
-        or class_for("IMAGE_TEXT_TO_TEXT")
-        or config.get_text_config() is not config
-    ):
-        return None
-    raise JobError(
-        f"{model} is a {config.model_type} model, which coterie finetune cannot train. Choose a "
-        f"causal language model, {', '.join(ModelKind)}, or train it with `coterie run SCRIPT`."
-    )
+        return ModelKind.SEQ2SEQ if has_class("SEQ_TO_SEQ_CAUSAL_LM") else None
+    if any(getattr(config, key, None) for key in ("is_decoder", "causal", "auto_map")):
+        return ModelKind.LANGUAGE
+    if has_class("MASKED_LM") and has_class("SEQUENCE_CLASSIFICATION"):
+        return ModelKind.ENCODER
+    is_wrapper = config.get_text_config() is not config
+    if has_class("CAUSAL_LM") or has_class("IMAGE_TEXT_TO_TEXT") or is_wrapper:
+        return ModelKind.LANGUAGE
+    return None

@@ -45,6 +45,7 @@ from coterie.serving.models.hub_tasks import (
     Transcription,
     find_task,
     task_of,
+    warn_of_other_purpose,
 )
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import EMBEDDING, Batching
@@ -172,7 +173,7 @@ def _generator(trained: TrainedModel, use: UseSpec) -> huggingface.TextGenerator
         )
     place = str(found.path)
     if isinstance(found.spec, Seq2SeqSpec):
-        place, columns = found.spec.pretrained, columns or (found.spec.text,)
+        place, columns = huggingface.tokenizer_name(module), columns or (found.spec.text,)
     tokenizer = huggingface.load_tokenizer(use.tokenizer or place, found.root)
     generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
     generator = replace(generator, max_tokens=use.max_tokens, columns=columns)
@@ -188,6 +189,8 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
     content = "" if signature.content else preprocessing.inputs[0].content
     task = find_task(module, found, use_spec, content)
     is_watched = found.is_huggingface and not task
+    if is_watched and not use_spec.raw:
+        warn_of_other_purpose(module, found.name)
     with module.register_forward_hook(_warn_of_omitted) if is_watched else nullcontext():
         outputs = find_outputs(module, signature)
     model = TorchModel(

@@ -13,6 +13,7 @@ import torch
 
 from coterie.config.installed import require_package
 from coterie.config.use_spec import UseSpec
+from coterie.data.pretrained import purposes
 from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.loading import (
     load_feature_extractor,
@@ -281,25 +282,31 @@ def find_task(module: Any, source: Source, use: UseSpec, content: str) -> HubTas
 
 
 def task_of(module: Any) -> type[HubTask] | None:
-    """Return the task under which transformers lists a model's class, if it has fields."""
-    if not type(base := base_model(module)).__module__.startswith("transformers."):
-        return None
-    from transformers.models.auto import modeling_auto
+    """Return the task that adds fields to a model's outputs, if there is one."""
+    match _purpose_of(module):
+        case purposes.TRANSCRIPTION if base_model(module).main_input_name != huggingface.TOKENS:
+            return Transcription
+        case purposes.TAGGING:
+            return Tagging
+        case purposes.DETECTION:
+            return Detection
+        case purposes.LABELLING:
+            return Labelling
+        case purposes.RANKING | purposes.REGRESSION:
+            return Ranking
+    return None
 
-    def is_for(kind: str) -> bool:
-        return (
-            type(base).__name__
-            in getattr(modeling_auto, f"MODEL_FOR_{kind}_MAPPING_NAMES").values()
+
+def warn_of_other_purpose(module: Any, name: str) -> None:
+    """Warn if a model was made for a task whose results Coterie does not compute."""
+    if (purpose := _purpose_of(module)) and not purpose.is_predicted:
+        say_once(
+            f"{name} is a model for {purpose.name}, which Coterie does not support, so it returns "
+            "only raw outputs. To get the task's results, use the model with transformers."
         )
 
-    if is_for("CTC") or is_for("SPEECH_SEQ_2_SEQ"):
-        return Transcription if base.main_input_name != huggingface.TOKENS else None
-    if is_for("TOKEN_CLASSIFICATION"):
-        return Tagging
-    if is_for("OBJECT_DETECTION"):
-        return Detection
-    if not (is_for("SEQUENCE_CLASSIFICATION") or is_for("IMAGE_CLASSIFICATION")):
+
+def _purpose_of(module: Any) -> purposes.Purpose | None:
+    if not type(base := base_model(module)).__module__.startswith("transformers."):
         return None
-    if getattr(base.config, "problem_type", None) == "multi_label_classification":
-        return Labelling
-    return Ranking if getattr(base.config, "num_labels", 0) == 1 else None
+    return purposes.purpose_of(type(base).__name__, getattr(base, "config", None))
