@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from coterie.config.data_names import DataNames, Encoding
-from coterie.config.fields import JobSection, Positive
+from coterie.config.fields import JobSection, Positive, omitted_if_none
 from coterie.config.images_spec import Name
 
 
@@ -16,11 +16,16 @@ class HubSpec(JobSection):
 
     pretrained: Name
     """The Hub ID or folder of the model to fine-tune."""
+    revision: Name | None = None
+    """The branch, tag or commit of `pretrained` on the Hub. A run replaces it with the commit, or
+    with the SHA-256 of a folder's weights, so that it always loads the same model."""
     holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] | None = None
     """The fraction of the samples that is held out if the job names no test data. The default is
     0.05, but at most 200 samples."""
     max_grad_norm: Positive | None = 1.0
     """The norm to which gradients are clipped."""
+
+    _serialize = omitted_if_none("revision")
 
     @property
     def scores(self) -> tuple[str, ...]:

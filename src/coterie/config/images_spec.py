@@ -39,6 +39,9 @@ class ImagesSpec(JobSection):
     """The names of the subfolders, in the order of the model's outputs."""
     pretrained: Name | None = None
     """The Hub ID or folder of a transformers or timm model to fine-tune."""
+    revision: Name | None = None
+    """The branch, tag or commit of `pretrained` on the Hub. A run replaces it with the commit, or
+    with the SHA-256 of a folder's weights, so that it always loads the same model."""
     freeze_batch_norm: Flag | None = None
     """Whether the batch normalisation of the `pretrained` model keeps its statistics. The result
     then does not depend on how agents divide a batch. It needs a lower learning rate."""
@@ -63,12 +66,14 @@ class ImagesSpec(JobSection):
     """Changes to how the trained model reads raw input. By default it reads images as in
     training."""
 
-    _serialize = omitted_if_none("freeze_batch_norm")
+    _serialize = omitted_if_none("revision", "freeze_batch_norm")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> ImagesSpec:
         if self.model is not None and self.pretrained is not None:
             raise JobError("`model` and `pretrained` cannot both be set. Remove one of them.")
+        if self.revision and self.pretrained is None:
+            raise JobError("`revision` needs a `pretrained` model. Remove the key.")
         if self.freeze_batch_norm and self.pretrained is None:
             raise JobError("`freeze_batch_norm` needs a `pretrained` model. Remove the key.")
         if self.test is not None and self.holdout != ImagesSpec.model_fields["holdout"].default:

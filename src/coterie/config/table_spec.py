@@ -70,6 +70,9 @@ class TableSpec(JobSection):
     pretrained: Name | None = None
     """The Hub ID or folder of an encoder, such as BERT, that is fine-tuned on the text columns. By
     default, word embeddings are trained from scratch."""
+    revision: Name | None = None
+    """The branch, tag or commit of `pretrained` on the Hub. A run replaces it with the commit, or
+    with the SHA-256 of a folder's weights, so that it always loads the same model."""
     pretrained_head: Flag | None = None
     """Whether the encoder gets its usual head from transformers instead of `model`. It then reads
     only one text column, and can be exported for `from_pretrained`."""
@@ -78,7 +81,13 @@ class TableSpec(JobSection):
     multilayer perceptron with the arguments `width`, `depth` and `dropout`."""
 
     _serialize = omitted_if_none(
-        "encoding", "data_version", "missing", "label_missing", "pretrained_head", "forecast"
+        "encoding",
+        "data_version",
+        "missing",
+        "label_missing",
+        "revision",
+        "pretrained_head",
+        "forecast",
     )
 
     @property
@@ -133,6 +142,8 @@ class TableSpec(JobSection):
             raise JobError("All `columns` are ignored. Give one of them another `type`.")
         if self.pretrained and all(column.kind != "text" for column in self.columns):
             raise JobError("`pretrained` needs a column with `type: text`. Add one, or remove it.")
+        if self.revision and self.pretrained is None:
+            raise JobError("`revision` needs a `pretrained` model. Remove the key.")
         has_more = self.inputs[1:] or self.model != TableSpec.model_fields["model"].default
         if self.pretrained_head and (has_more or not self.pretrained):
             raise JobError(

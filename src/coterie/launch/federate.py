@@ -16,7 +16,7 @@ from coterie.federation.owner import OwnerAgent, owner_task
 from coterie.federation.server import FederatedRun, GuestLink
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.launch.result import RunResult
-from coterie.launch.start.choose_trainer import pin_base_model
+from coterie.launch.start.choose_trainer import keep_base_files, pin_base_model
 from coterie.launch.train import (
     MakeOptimizer,
     RunOptions,
@@ -149,6 +149,7 @@ def run_federation(
         closing(TrackerProcesses(folder, trackers)),
         RunRecorder(folder, job, show) as run,
     ):
+        keep_base_files(job, folder)
         try:
             federation = FederatedRun(owner, link, run, saved)
         except CoterieError as error:

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
 from coterie.config.images_spec import ImagesSpec
-from coterie.config.installed import require_package
-from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, load_image_processor
+from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.data.pretrained.whole_model import head_weights, load_model
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import BatchNorm
@@ -38,7 +35,7 @@ def build_image_model(spec: ImagesSpec, root: str, is_pretrained: bool = True) -
         return built("model", given if isinstance(given, nn.Module) else create)
     if spec.pretrained is None:
         return small_network(spec.shape, len(spec.classes))
-    source = locate_model(spec.pretrained, root, with_weights=is_pretrained)
+    source = locate_pretrained(spec, root, with_weights=is_pretrained)
     model = pretrained_classifier(source, spec.classes, is_pretrained)
     for layer in model.train().modules() if spec.freeze_batch_norm else ():
         if isinstance(layer, BatchNorm):
@@ -75,29 +72,6 @@ def _start_at_zero(head: nn.Module) -> None:
     """Zero a head, so that its first gradients do not push the features in random directions."""
     for parameter in head.parameters():
         nn.init.zeros_(parameter)
-
-
-def locate_model(name: str, root: str | Path, with_weights: bool = False) -> str:
-    """Return the folder or Hub ID of a model. A name such as `resnet18` is looked up in timm."""
-    if folder := find_folder(name, root, with_weights=with_weights):
-        return str(folder)
-    if name.startswith("timm/"):
-        require_package("timm", f"the model {name}")
-    if not re.fullmatch(r"\w[\w.-]*", name):
-        return name
-    require_package("timm", f"a model name without a slash, such as {name},")
-    import timm
-
-    try:
-        found = timm.models.get_pretrained_cfg(name)
-    except RuntimeError:  # The architecture has no weights with this tag.
-        found = None
-    if found is None or not found.hf_hub_id:
-        raise JobError(
-            f"{name} is neither a folder nor a pretrained model of timm. Check its spelling, or "
-            "give a Hub ID such as microsoft/resnet-50."
-        )
-    return str(found.hf_hub_id)
 
 
 def pretrained_classifier(source: str, classes: Sequence[str], is_pretrained: bool) -> nn.Module:

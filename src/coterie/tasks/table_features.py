@@ -19,9 +19,9 @@ from torch import Tensor, nn
 from coterie.config.column_spec import DEFAULT_WIDTH, ColumnSpec
 from coterie.data.features.column_cells import MISSING
 from coterie.data.features.table_codes import Code, codes_of, num_tokens
-from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, without_warnings
+from coterie.data.pretrained.task_model import locate_version
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
 from coterie.machine.compute.torch_device import move_tensor
@@ -139,9 +139,11 @@ def text_columns_lengths(
     return [(part.shape[1], text_lengths(part)) for column, part in pairs if column.kind == "text"]
 
 
-def load_encoder(name: str, root: str | Path, with_weights: bool = True) -> Any:
+def load_encoder(
+    name: str, root: str | Path, with_weights: bool = True, revision: str | None = None
+) -> Any:
     """Load a text encoder such as BERT, without its head and pooler."""
-    source = find_folder(name, root, with_weights=with_weights) or name
+    source = locate_version(name, root, revision, with_weights)
     config = load_config(source)
     import transformers
 

@@ -115,7 +115,7 @@ class BackupCopy:
         elif isinstance(task, ImagesSpec | TableSpec | HubSpec) and task.pretrained:
             key = "pretrained"
             name = task.pretrained
-            revision = None
+            revision = task.revision
             runs_code = False
         else:
             return {}

@@ -52,6 +52,7 @@ def serve_on_ray(session: ServeSession, source: Source) -> None:
 
 def _host(source: Source, options: ServeOptions) -> RunHost:
     """Build the run's host with absolute paths, since Ray's processes start in another folder."""
+    source.check_base()  # The nodes of the cluster read the base model from its own folder.
     job = source.job and source.job.model_copy(update={"root": os.path.abspath(source.root)})
     return RunHost(replace(source, path=source.path.resolve(), job=job), options.step, options.ship)
 

@@ -56,7 +56,7 @@ class ModelOffer:
             is_whole = not task.trust_remote_code
             needed = [ModelRequest(name=task.model, revision=task.revision, with_weights=is_whole)]
         elif isinstance(task, ImagesSpec | TableSpec | HubSpec) and task.pretrained:
-            needed = [ModelRequest(name=task.pretrained)]
+            needed = [ModelRequest(name=task.pretrained, revision=task.revision)]
         names = set(_strings(job.model_dump(include={"task", "script"})))
         for text in read_sources(job).values():
             with suppress(SyntaxError, ValueError):

@@ -15,8 +15,8 @@ from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 
-from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.loading import load_tokenizer
+from coterie.data.pretrained.task_model import locate_version
 
 Tokenize = Callable[[Sequence[str], int], list[list[int]]]  # of texts and a limit on their length
 HASHES_PER_CATEGORY = 4  # Two categories almost never collide in all of them.
@@ -82,11 +82,13 @@ def hash_category(name: str, num_buckets: int) -> list[int]:
     return [int.from_bytes(digest[4 * n :][:4]) % num_buckets for n in range(HASHES_PER_CATEGORY)]
 
 
-def pretrained_tokenizer(name: str | None, root: str | Path) -> Tokenize | None:
+def pretrained_tokenizer(
+    name: str | None, root: str | Path, revision: str | None = None
+) -> Tokenize | None:
     """Load the tokenizer of a table's pretrained model, if it has one."""
     if name is None:
         return None
-    tokenizer = load_tokenizer(find_folder(name, root) or name)
+    tokenizer = load_tokenizer(locate_version(name, root, revision))
     lock = threading.Lock()
 
     def tokenize(texts: Sequence[str], max_tokens: int) -> list[list[int]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 from collections.abc import Mapping
@@ -11,6 +10,7 @@ from typing import Any
 
 from coterie.config.chat_options import DATA_VERSION
 from coterie.config.language_model import MODEL_VERSION, LanguageModelSpec
+from coterie.data.pretrained.file_digests import DIGEST_PREFIX, file_digest, joined_digest
 from coterie.data.pretrained.gguf_files import refuse_gguf
 from coterie.data.pretrained.model_files import (
     ADAPTER_FILE,
@@ -27,8 +27,12 @@ from coterie.data.pretrained.private_models import (
 from coterie.data.pretrained.received_models import check_adapter_base, read_origin, received_model
 from coterie.errors import JobError
 
-DIGEST_PREFIX = "sha256:"
 PINNED = re.compile(r"[0-9a-f]{40}|sha256:[0-9a-f]{64}")
+
+
+def is_digest(revision: str | None) -> bool:
+    """Return whether a revision pins the weights of a folder, and not a version on the Hub."""
+    return (revision or "").startswith(DIGEST_PREFIX)
 
 
 def find_folder(
@@ -42,7 +46,7 @@ def find_folder(
     folder = _own_path(name, root)
     is_here = os.path.isdir(folder)  # Another user's home may be unreadable.
     # A run that has pinned the digest of a folder's weights has them too.
-    is_pinned = (revision or "").startswith(DIGEST_PREFIX)
+    is_pinned = is_digest(revision)
     if is_here and (is_pinned or not is_withheld_folder(folder.absolute(), root)):
         return folder
     if received := received_model(name, revision, with_weights, may_run_code):
@@ -59,6 +63,30 @@ def _own_path(name: str, root: str | Path) -> Path:
     return Path(root, os.path.expanduser(name))
 
 
+def find_pinned_folder(
+    name: str,
+    root: str | Path,
+    revision: str | None,
+    with_weights: bool,
+    may_run_code: bool = False,
+    key: str = "model",
+) -> Path | None:
+    """Find the folder of the model in `task.KEY`, and check that its kind of revision suits it."""
+    own = _own_path(name, root)
+    found = find_folder(name, root, revision, with_weights, may_run_code)
+    if found is None and is_digest(revision):
+        raise JobError(
+            f"The run's base model is the folder {own}, which does not exist on this machine. "
+            f"Copy the model there, or correct `task.{key}` in the job file."
+        )
+    if found == own and revision and not is_digest(revision) and read_origin(own)[1] != revision:
+        raise JobError(
+            f"`task.revision` names a version on the Hub, but {own} is a local folder. Remove "
+            "the revision, or rename the folder."
+        )
+    return found
+
+
 def locate(
     spec: LanguageModelSpec, root: str | Path, with_weights: bool = False
 ) -> tuple[str, str | None]:
@@ -66,42 +94,47 @@ def locate(
 
     An agent that receives the model from its run waits for the weights only with `with_weights`.
     """
-    folder = _own_path(spec.model, root)
-    is_digest = (spec.revision or "").startswith(DIGEST_PREFIX)
-    found = find_folder(spec.model, root, spec.revision, with_weights, spec.trust_remote_code)
-    if found != folder:
-        if found is not None:
-            return str(found), None
-        if is_digest:
-            raise JobError(
-                f"The run's base model is the folder {folder}, which does not exist on this "
-                "machine. Copy the model there, or correct `task.model` in the job file."
-            )
-        refuse_gguf(spec.model, folder)
+    own = _own_path(spec.model, root)
+    found = find_pinned_folder(
+        spec.model, root, spec.revision, with_weights, spec.trust_remote_code
+    )
+    if found is None:
+        refuse_gguf(spec.model, own)
         return spec.model, spec.revision
-    if (folder / ADAPTER_FILE).is_file():
+    if found != own:
+        return str(found), None
+    if (own / ADAPTER_FILE).is_file():
         raise JobError(
-            f"{folder} holds an adapter, but `task.model` needs a whole model. Name its base model "
+            f"{own} holds an adapter, but `task.model` needs a whole model. Name its base model "
             "there, and the adapter in `task.adapter`."
         )
-    if spec.revision and not is_digest and read_origin(folder)[1] != spec.revision:
-        raise JobError(
-            f"`task.revision` names a version on the Hub, but {folder} is a local folder. Remove "
-            "the revision, or rename the folder."
-        )
-    return str(folder.resolve()), None
+    return str(own.resolve()), None
 
 
 def check_unchanged(spec: LanguageModelSpec, root: str | Path) -> None:
     """Raise JobError if the weights in a model's folder are not those that the job has pinned."""
-    name, _ = locate(spec, root, with_weights=True)
-    if not (spec.revision or "").startswith(DIGEST_PREFIX):
+    check_weights_digest(Path(locate(spec, root, with_weights=True)[0]), spec.revision)
+
+
+def check_weights_digest(folder: Path, revision: str | None) -> None:
+    """Raise JobError if a revision is the digest of other weights than those in a folder."""
+    if not is_digest(revision):
         return
     # Older runs have pinned all safetensors files of the folder.
-    if all(_digest(Path(name), of_all) != spec.revision for of_all in (False, True)):
+    if all(weights_digest(folder, of_all) != revision for of_all in (False, True)):
         raise JobError(
-            f"The weights in {name} are not those with which the run was started. Restore them, "
-            "or start a new run without `task.revision`."
+            f"The base model has changed. The weights in {folder} are not those with which the run "
+            "was started. Restore them, or start a new run without `task.revision`."
+        )
+
+
+def check_same_revision(asked: str | None, trained: str | None) -> None:
+    """Raise JobError if a job asks for another exact revision than the run that it resumes."""
+    if PINNED.fullmatch(asked or "") and asked != trained:
+        revision = f"the revision {trained}" if trained else "an unknown revision"
+        raise JobError(
+            f"This run was trained on {revision} of its base model. Remove `task.revision`, or "
+            "start a new run."
         )
 
 
@@ -124,7 +157,7 @@ def _exact_revision(spec: LanguageModelSpec, root: str | Path) -> str | None:
     if PINNED.fullmatch(spec.revision or ""):
         return spec.revision
     name, revision = locate(spec, root, with_weights=True)
-    return _digest(Path(name)) if Path(root, name).is_dir() else _hub_commit(name, revision)
+    return weights_digest(Path(name)) if Path(root, name).is_dir() else hub_commit(name, revision)
 
 
 def with_pinned_teacher(
@@ -140,7 +173,7 @@ def with_pinned_teacher(
     before = resumed and resumed.distillation
     if before and before.teacher == teaching.teacher:
         revision = revision or before.teacher_revision
-        revision = None if (revision or "").startswith(DIGEST_PREFIX) else revision
+        revision = None if is_digest(revision) else revision
     teacher = spec.model_copy(update={"model": teaching.teacher, "revision": revision})
     teaching = teaching.model_copy(update={"teacher_revision": _exact_revision(teacher, root)})
     return spec.model_copy(update={"distillation": teaching})
@@ -148,11 +181,7 @@ def with_pinned_teacher(
 
 def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageModelSpec:
     """Give a section what the resumed run has pinned, or raise JobError if the two disagree."""
-    if PINNED.fullmatch(spec.revision or "") and spec.revision != before.revision:
-        raise JobError(
-            f"This run was trained on the revision {before.revision} of its base model. Remove "
-            "`task.revision`, or start a new run."
-        )
+    check_same_revision(spec.revision, before.revision)
     if type(spec.objective) is not type(before.objective):
         raise JobError(
             "The objective cannot change when a run resumes. Restore the sections `dpo`, `grpo` "
@@ -192,7 +221,7 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
     return spec.model_copy(update={**kept, "data_version": data_version, "lora": lora}).as_stored()
 
 
-def _digest(folder: Path, of_all: bool = False) -> str:
+def weights_digest(folder: Path, of_all: bool = False) -> str:
     """Hash the model's own weights, which are all that a joined machine receives."""
     files = sorted(([] if of_all else weight_files(folder)) or folder.glob("*.safetensors"))
     if not files:
@@ -200,13 +229,9 @@ def _digest(folder: Path, of_all: bool = False) -> str:
             f"{folder} has no weights in safetensors format. Save a model there with "
             "save_pretrained."
         )
-    total = hashlib.sha256()
-    for path in files:
-        with path.open("rb") as file:
-            total.update(hashlib.file_digest(file, "sha256").digest())
-    return DIGEST_PREFIX + total.hexdigest()
+    return joined_digest(map(file_digest, files))
 
 
-def _hub_commit(name: str, revision: str | None) -> str:
+def hub_commit(name: str, revision: str | None) -> str:
     """Return the commit of a revision. Without a network, it is the one in the local cache."""
     return download_file(name, revision, CONFIG_FILE).parent.name

@@ -18,6 +18,7 @@ from coterie.data.pretrained.hub.repository import Repository
 from coterie.data.pretrained.hub.retries import in_parallel
 from coterie.data.pretrained.private_models import refuse_withheld
 from coterie.errors import JobError, quoted
+from coterie.runs.folder.find_run import BASE_FILES_FOLDER
 
 HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 
@@ -38,6 +39,7 @@ SENDABLE_FILES = re.compile(
 COMPANION_FILES = re.compile(
     r"(generation|tokenizer|processor|(video_)?preprocessor|audio_tokenizer|quantize)_config\.json"
     r"|(tokenizer|special_tokens_map|added_tokens|chat_template|normalizer|tekken)\.json"
+    r"|(byte_maps|emoji|word_pronunciation|word_shape)\.json|dict\.txt|prophetnet\.tokenizer"
     r"|(entity_|target_)?vocab\.json|vocab-(src|tgt)\.json|(vocab|merges)\.txt|bpe\.codes"
     r"|(tokenizer|tiktoken|spiece|spm(_char)?|sentencepiece(\.bpe)?)\.model|(source|target)\.spm"
     rf"|(chat_template|{TEMPLATES}/.*)\.jinja"
@@ -83,6 +85,15 @@ def model_files(folder: Path, with_weights: bool, is_from_hub: bool = False) -> 
     return {n: path for n, path in files.items() if SENDABLE_FILES.fullmatch(n) and is_wanted(n)}
 
 
+def small_files(folder: Path) -> dict[str, Path]:
+    """Return the configuration, tokenizer and processor files of a folder by relative name."""
+    paths = sorted([*folder.glob("*"), *folder.glob(f"{TEMPLATES}/*")])
+    files = {path.relative_to(folder).as_posix(): path for path in paths if path.is_file()}
+    return {
+        n: path for n, path in files.items() if n == CONFIG_FILE or COMPANION_FILES.fullmatch(n)
+    }
+
+
 def holds_model(folder: Path) -> bool:
     """Return whether the contents of a folder's files show a model, an adapter or a tokenizer."""
     return bool(_defining_files(folder))
@@ -97,6 +108,7 @@ def _defining_files(folder: Path) -> set[str]:
         "model_type" in config,
         not config.keys().isdisjoint(("transformers_version", "architectures", "pretrained_cfg")),
         bool(config) and any((folder / name).is_file() for name in weights),
+        bool(config) and folder.name == BASE_FILES_FOLDER,
     )
     if sum(signs) >= 2:
         names.add(CONFIG_FILE)

@@ -87,7 +87,7 @@ def pool_settings(options: PlacementSettings, source: Source) -> PoolSettings:
         root=Path(source.root),
         service="generate",
         device=options.device,
-        job=source.job,
+        job=source.job_for_agents,
         offer={"model": source.name},
     )
 

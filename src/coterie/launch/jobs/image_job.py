@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from coterie.data.pretrained.task_model import image_model_name, locate_version
 from coterie.data.samples.coco import annotation_files, split_name
 from coterie.data.samples.image_folder import (
     LAYOUT,
@@ -27,7 +28,7 @@ from coterie.data.samples.image_folder import (
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_internals import BatchNorm
-from coterie.tasks.image_models import locate_model, pretrained_classifier, pretrained_input
+from coterie.tasks.image_models import pretrained_classifier, pretrained_input
 
 HOLDOUT = 0.2
 MAX_HELD_OUT = 5000
@@ -114,7 +115,7 @@ def _choose_model(
     if not model or (":" in model and "/" not in model and not Path(model).is_dir()):
         adamw = {"call": "torch.optim:AdamW", "with": {"lr": 1e-3, "fused": True}}
         return ({"model": model} if model else {}), adamw
-    source = locate_model(model, Path())
+    source = locate_version(image_model_name(model, Path()), Path())
     with torch.device("meta"):
         layers = pretrained_classifier(source, classes, is_pretrained=False).modules()
     # Batch normalisation tolerates steps that would destroy the features of a transformer.

@@ -21,7 +21,9 @@ from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
 from coterie.config.run_names import script_run_name
 from coterie.config.support import unsupported
 from coterie.config.task_specs import BALANCE_VERSION, MultiSpec, SeparateSpec
+from coterie.data.pretrained.base_files import base_name, check_base_files, store_base_files
 from coterie.data.pretrained.base_model import pinned, with_pinned_teacher
+from coterie.data.pretrained.task_model import PretrainedSpec, pinned_pretrained
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
@@ -91,6 +93,7 @@ def launch(
         comparable_scores(job, run_folder, resume_point, setups),
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
+        keep_base_files(job, run_folder)
         if has_shards:
             stop_fork_server()
             show = trackers.watching(show)
@@ -305,11 +308,37 @@ def _pin_balance_version(job: Job, checkpoint_folder: Path | None) -> Job:
 
 
 def pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
-    """Give a language model's job its revisions and LoRA targets, or those of the checkpoint."""
-    if not isinstance(job.task, LanguageModelSpec):
+    """Give a job the exact revision of its base model, or that of the checkpoint."""
+    if not base_name(job.task):
         return job
     meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
     resumed = meta.get("job", {}).get("task")
+    spec: PretrainedSpec | LanguageModelSpec
+    if isinstance(job.task, PretrainedSpec):
+        spec = pinned_pretrained(job.task, job.root, resumed)
+    else:
+        spec = _pinned_language_model(job, resumed)
+    if checkpoint_folder is not None:
+        check_base_files(spec, job.root, checkpoint_folder.absolute().parent.parent)
+    return job.model_copy(update={"task": spec})
+
+
+def keep_base_files(job: Job, run_folder: Path) -> None:
+    """Store the small files of a job's base model in its run, or else refuse the run."""
+    try:
+        store_base_files(job.task, job.root, run_folder)
+    except OSError as error:
+        raise RunRefused(
+            f"Cannot copy the configuration and tokenizer of the base model to {run_folder} "
+            f"({error}). Free some space, or set --runs."
+        ) from None
+    except CoterieError as error:
+        raise RunRefused(str(error)) from None
+
+
+def _pinned_language_model(job: Job, resumed: Mapping[str, Any] | None) -> LanguageModelSpec:
+    """Return a job's task with its revisions and LoRA targets, or with those of `resumed`."""
+    assert isinstance(job.task, LanguageModelSpec)
     is_continued = resumed and resumed.get("kind") == job.task.kind
     before = LanguageModelSpec.model_validate(resumed) if is_continued else None
     spec = pinned(job.task, job.root, resumed).with_prompts(before, date.today())
@@ -325,7 +354,7 @@ def pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
         spec = spec.model_copy(update={"adapter_revision": digest})
     if spec.lora and not spec.lora.targets:
         spec = with_targets(spec, job.root)
-    return job.model_copy(update={"task": spec})
+    return spec
 
 
 def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:

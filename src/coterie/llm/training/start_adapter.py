@@ -20,7 +20,7 @@ from coterie.data.pretrained.adapter_folder import (
     apply_adapter,
     rewrites_base_weights,
 )
-from coterie.data.pretrained.base_model import DIGEST_PREFIX
+from coterie.data.pretrained.file_digests import DIGEST_PREFIX
 from coterie.data.pretrained.model_files import ADAPTER_FILE, ADAPTER_WEIGHTS_FILE, read_settings
 from coterie.data.pretrained.private_models import is_withheld_folder
 from coterie.data.pretrained.received_models import received_model

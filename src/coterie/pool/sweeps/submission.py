@@ -11,6 +11,7 @@ from pathlib import Path
 from coterie.config.installed import require_package
 from coterie.config.job import Job, dump_job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.base_files import base_name
 from coterie.errors import JobError
 from coterie.pool.queue import Submission
 from coterie.pool.run_claim import reserve_run
@@ -93,9 +94,13 @@ def _pinned(job: Job, space: Space, request: Request) -> Job:
     """Fix what could otherwise differ between trials that start on different days."""
     job_with_values = space.trial_job(job, space.checked_settings()[0])
     checked, _ = check_training(job_with_values, request, None)
-    if not isinstance(job.task, LanguageModelSpec):
+    compares_models = any(axis.key in ("task", "task.pretrained") for axis in space.axes)
+    if isinstance(job.task, LanguageModelSpec):
+        kept = {key: getattr(checked.task, key) for key in ("revision", "template_date")}
+    elif job.task and base_name(job.task) and not compares_models:
+        kept = {"revision": getattr(checked.task, "revision", None)}
+    else:
         return job.model_copy(update={"ranks": checked.ranks})
-    kept = {key: getattr(checked.task, key) for key in ("revision", "template_date")}
     return job.model_copy(update={"task": job.task.model_copy(update=kept)})
 
 

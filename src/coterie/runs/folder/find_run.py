@@ -16,6 +16,7 @@ SERVER_FILE = ".server.json"  # the arguments and the working folder of `coterie
 DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5
 # What a run writes into its folder, besides checkpoints.
+BASE_FILES_FOLDER = "base-model-files"
 OWN_FILES = re.compile(
     r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator)\.key|guests"
     r"|\.in-use|(agent-\d+|coordinator|hub|spare|data-source)\.log(\.1)?|best(-.+)?\.safetensors"

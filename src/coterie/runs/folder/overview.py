@@ -14,7 +14,7 @@ from coterie.errors import CoterieError
 from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints.best_weights import all_scores
 from coterie.runs.folder.backup_folder import BACKUP_MARK, DATA, INCOMING, INPUTS, MODELS, OUTGOING
-from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES
+from coterie.runs.folder.find_run import BASE_FILES_FOLDER, EVENTS_FILE, OWN_FILES
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.folder.written_files import remove_records
 from coterie.runs.limits import INTERRUPTED
@@ -87,7 +87,7 @@ def delete_run(folder: Path) -> list[Path]:
             continue
         if path.name == "checkpoints" and path.is_dir():
             _delete_checkpoints(path)
-        elif path.name in (INCOMING, OUTGOING):
+        elif path.name in (INCOMING, OUTGOING, BASE_FILES_FOLDER):
             shutil.rmtree(path, ignore_errors=True)
         elif path.name == INPUTS and not path.is_symlink():  # The user may have added files.
             for copied in (DATA, MODELS):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,7 +22,7 @@ from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.folder.backup_folder import release_backup
-from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES, reserve_folder
+from coterie.runs.folder.find_run import BASE_FILES_FOLDER, EVENTS_FILE, OWN_FILES, reserve_folder
 from coterie.runs.folder.run_lock import check_unused, exclusive_use
 from coterie.runs.folder.written_files import remove_records
 from coterie.runs.log.event_log import FREQUENT_KINDS, WARNING_PREFIX, StoredEvents
@@ -175,6 +176,7 @@ def _remove_new_folder(run_folder: Path) -> None:
     if any(entry.name == "checkpoints" or entry.suffix == ".safetensors" for entry in entries):
         return
     remove_records(run_folder)
+    shutil.rmtree(run_folder / BASE_FILES_FOLDER, ignore_errors=True)
     for entry in entries:
         if OWN_FILES.fullmatch(entry.name) and entry.is_file() and not entry.is_symlink():
             entry.unlink()

@@ -24,7 +24,7 @@ from typing import Literal
 import psutil
 
 from coterie.machine.files.atomic_file import replace_file
-from coterie.runs.folder.find_run import OWN_FILES
+from coterie.runs.folder.find_run import BASE_FILES_FOLDER, OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
@@ -44,7 +44,9 @@ UNWATCHED = re.compile(r"\.coterie.*|\.cache|\.git|__pycache__|(site|dist)-packa
 VIRTUAL_ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
 RUN_MARKS = (".in-use", ".backup")
 # A script's own output folder may happen to be the run folder, so only these entries are left out.
-RUN_ENTRIES = re.compile(rf"\..*|checkpoints|{RECORDS_FOLDER}|earlier-files|backup-inputs", re.I)
+RUN_ENTRIES = re.compile(
+    rf"\..*|checkpoints|{RECORDS_FOLDER}|earlier-files|backup-inputs|{BASE_FILES_FOLDER}", re.I
+)
 
 # A `withheld` file stays on its machine. A `moved` folder was renamed, or deleted without a target.
 State = Literal["open", "finished", "unfinished", "link", "withheld", "moved"]

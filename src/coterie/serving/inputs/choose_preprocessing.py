@@ -67,7 +67,7 @@ def choose_preprocessing(
 ) -> Preprocessing:
     """Return the preprocessing that `use` specifies, or else that of the training data."""
     if isinstance(source.spec, TableSpec):
-        tokenize = pretrained_tokenizer(source.spec.pretrained, source.root)
+        tokenize = pretrained_tokenizer(source.spec.pretrained, source.root, source.spec.revision)
         return encode_columns(source.spec.inputs, tokenize)
     named = {each.name for each in signature.inputs}
     input_shape = signature.inputs[0].shape if signature.inputs else (-1,)

@@ -129,4 +129,5 @@ def locate_base(source: Source) -> tuple[str, str | None]:
 def spec_and_root(source: Source) -> tuple[LanguageModelSpec, str]:
     """Return the `task` section of a run, and the folder that its paths are relative to."""
     assert isinstance(source.spec, LanguageModelSpec)
+    source.check_base()
     return source.spec, source.find_root((), [source.spec.model])

@@ -10,6 +10,7 @@ from coterie.config.hub_specs import HubSpec
 from coterie.config.job import Job, load_run_job
 from coterie.config.task_specs import AnySpec, SeparateSpec
 from coterie.config.user_code import called_names
+from coterie.data.pretrained.base_files import base_name, check_base_files, with_stored_base
 from coterie.data.pretrained.gguf_files import ask_for_file, is_gguf, model_name, repository_files
 from coterie.data.pretrained.hub.failures import DownloadError
 from coterie.data.pretrained.model_cache import NAME_FILE
@@ -128,10 +129,27 @@ class Source:
         return self.is_huggingface and not (self.path / CONFIG_FILE).is_file()
 
     @property
-    def spec(self) -> AnySpec | None:
+    def named_spec(self) -> AnySpec | None:
         """The job's task specification, or None for a script or a source without a job."""
         spec = self.job.task if self.job is not None else None
         return spec.tasks[self.task] if isinstance(spec, SeparateSpec) else spec
+
+    @property
+    def spec(self) -> AnySpec | None:
+        """The task specification, whose `pretrained` names the files that the run has stored."""
+        return with_stored_base(self.named_spec, self.path)
+
+    @property
+    def job_for_agents(self) -> Job | None:
+        """The job from which agents build the trained model, with the run's stored files."""
+        if self.job is None:
+            return None
+        return self.job.model_copy(update={"task": with_stored_base(self.job.task, self.path)})
+
+    def check_base(self) -> None:
+        """Raise JobError if the folder of the base model differs from the run's stored files."""
+        if name := base_name(self.named_spec):
+            check_base_files(self.named_spec, self.find_root((), [name]), self.path)
 
     @property
     def root(self) -> str:

@@ -56,8 +56,8 @@ class Invitation:
         )
 
     def _job(self) -> Job | None:
-        job = self.source.job and self.source.job.model_copy(update={"root": self.source.root})
-        return job and with_data_below_root(job)
+        job = self.source.job_for_agents
+        return job and with_data_below_root(job.model_copy(update={"root": self.source.root}))
 
     def model_offer(self, model: str) -> ModelOffer:
         """Offer a run's pretrained models, or a served folder and the base model of its adapter."""
@@ -66,6 +66,7 @@ class Invitation:
         if job is not None:
             offer = ModelOffer.of(job)
             if isinstance(job.task, LanguageModelSpec):
+                source.check_base()
                 return replace(offer, root=Path(source.find_root((), [job.task.model])))
             # The run's own weights replace the pretrained ones.
             needed = [each.model_copy(update={"with_weights": False}) for each in offer.needed]

@@ -137,7 +137,9 @@ def build_model(spec: TableSpec, root: str, is_pretrained: bool = True) -> nn.Mo
     """Create the model of a table task. Without `is_pretrained`, no weights are downloaded."""
     if spec.pretrained_head:
         return TextClassifier(spec, root, is_pretrained)
-    encoder = load_encoder(spec.pretrained, root, is_pretrained) if spec.pretrained else None
+    encoder = None
+    if spec.pretrained:
+        encoder = load_encoder(spec.pretrained, root, is_pretrained, spec.revision)
     features = TableFeatures(spec.inputs, encoder)
     num_lags = num_lag_features(spec.forecast) if spec.forecast else 0
     sizes = features.num_features + num_lags, len(spec.classes or [0])
@@ -280,7 +282,7 @@ def _encode(
     is_new_data: bool = False,
     remedy: str = REMEDY,
 ) -> TensorDataset:
-    tokenize = pretrained_tokenizer(spec.pretrained, root)
+    tokenize = pretrained_tokenizer(spec.pretrained, root, spec.revision)
     with reading(path):
         warn(path, table.notes)
         unknown = unknown_categories(table, spec.inputs)

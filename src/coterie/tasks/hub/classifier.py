@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.table_codes import num_tokens
-from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.data.pretrained.whole_model import head_weights, load_model
 from coterie.tasks.hub.model import with_classes
 from coterie.tasks.hub.padding import SKIPPING_PASS_TOKENS, can_skip_padding, skipping_padding
@@ -30,10 +30,9 @@ class TextClassifier(nn.Module):
 
     def __init__(self, spec: TableSpec, root: str, is_pretrained: bool) -> None:
         super().__init__()
-        assert spec.pretrained
-        source = find_folder(spec.pretrained, root, with_weights=is_pretrained) or spec.pretrained
+        source = locate_pretrained(spec, root, with_weights=is_pretrained)
         problem = "single_label_classification" if spec.classes else "regression"
-        config = with_classes(str(source), spec.classes or [spec.label], problem_type=problem)
+        config = with_classes(source, spec.classes or [spec.label], problem_type=problem)
         import transformers
 
         kind = transformers.AutoModelForSequenceClassification

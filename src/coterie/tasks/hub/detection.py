@@ -14,13 +14,14 @@ from torch import Tensor, nn
 from coterie.config.hub_specs import DetectionSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.files.sources import reading
+from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.data.samples.coco import average_precisions, read_coco
 from coterie.data.samples.images import convert_image, decode_image
 from coterie.errors import JobError
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.hub.base import HubTraining, digest
-from coterie.tasks.hub.model import place_of, with_classes
+from coterie.tasks.hub.model import with_classes
 from coterie.tasks.sharing.loading import LoadedData
 from coterie.types import Batch
 
@@ -98,7 +99,7 @@ class ObjectDetection(HubTraining):
     def _read(self, folder: str, name: str) -> list[Annotated]:
         """Read a file of annotations, and number its categories as the model does."""
         coco = read_coco(path := Path(self.root, folder, name), within=Path(self.root, folder))
-        config = with_classes(place_of(self.spec, self.root), self.spec.classes)
+        config = with_classes(locate_pretrained(self.spec, self.root), self.spec.classes)
         numbers = {name: number for number, name in config.id2label.items()}
         if unknown := [each for each in coco.used_classes if each not in numbers]:
             raise JobError(f"{path} has the category {unknown[0]!r:.60}. Add it to `task.classes`.")

@@ -9,25 +9,20 @@ import torch
 from torch import Tensor
 
 from coterie.config.hub_specs import DetectionSpec, HubSpec
-from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.loading import (
     load_config,
     load_generation_config,
     load_image_processor,
     load_tokenizer,
 )
+from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.data.pretrained.whole_model import load_model, read_model
 from coterie.tasks.optimizers import IS_HEAD
 
 
-def place_of(spec: HubSpec, root: str, with_weights: bool = False) -> str:
-    """Return the folder or Hub ID of the pretrained model."""
-    return str(find_folder(spec.pretrained, root, with_weights=with_weights) or spec.pretrained)
-
-
 def processor_of(spec: HubSpec, root: str) -> Any:
     load = load_image_processor if isinstance(spec, DetectionSpec) else load_tokenizer
-    return load(place_of(spec, root))
+    return load(locate_pretrained(spec, root))
 
 
 def with_classes(source: str, classes: Sequence[str] | None, **changes: Any) -> Any:
@@ -40,7 +35,7 @@ def with_classes(source: str, classes: Sequence[str] | None, **changes: Any) -> 
 
 def build_hub_model(spec: HubSpec, root: str, weights: Mapping[str, Tensor] | None = None) -> Any:
     """Load the pretrained model, or build it from trained `weights`, which the caller checks."""
-    source = place_of(spec, root, with_weights=weights is None)
+    source = locate_pretrained(spec, root, with_weights=weights is None)
     config = with_classes(source, classes := getattr(spec, "classes", None))
     import transformers
 

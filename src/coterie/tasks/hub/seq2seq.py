@@ -16,6 +16,7 @@ from coterie.config.hub_specs import Seq2SeqSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.files.sources import DataSource
 from coterie.data.pretrained.loading import load_config, load_generation_config, max_positions
+from coterie.data.pretrained.task_model import locate_pretrained
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.llm.training_data.labelled_records import read_labelled, text_pair
@@ -23,7 +24,6 @@ from coterie.machine.compute.host_copies import to_device
 from coterie.machine.dependencies.torch_modules import IGNORED, device_of
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.hub.base import HubTraining, digest
-from coterie.tasks.hub.model import place_of
 from coterie.tasks.hub.padding import SKIPPING_PASS_TOKENS, can_skip_padding, skipping_padding
 from coterie.tasks.sharing.loading import LoadedData
 from coterie.tasks.text_groups import length_groups
@@ -46,7 +46,7 @@ class Seq2Seq(HubTraining):
 
     def read(self) -> LoadedData:
         if hasattr(self.processor, "src_lang"):
-            _check_languages(self.processor, place_of(self.spec, self.root))
+            _check_languages(self.processor, locate_pretrained(self.spec, self.root))
         train = self._read(self.spec.train)
         if self.spec.test:
             test = self._read(self.spec.test)
@@ -66,7 +66,7 @@ class Seq2Seq(HubTraining):
         texts, labels, _ = zip(
             *read_labelled(data, [spec.text, spec.label], text_pair), strict=True
         )
-        config = load_config(place_of(spec, self.root))
+        config = load_config(locate_pretrained(spec, self.root))
         pairs, notes = tokenize_pairs(texts, labels, self.processor, config, spec.max_length)
         warn(data, notes)
         return pairs

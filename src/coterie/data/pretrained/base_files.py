@@ -1,0 +1,91 @@
+"""Keeps the configuration, tokenizer and processor of a base model in the folder of its run.
+
+A run that has trained `task.pretrained` stores all weights, so it opens with this copy alone. A
+language model is loaded from its own folder, which must still agree with the copy.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import TypeVar
+
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.base_model import find_folder, is_digest
+from coterie.data.pretrained.file_digests import file_digest
+from coterie.data.pretrained.model_files import CONFIG_FILE, small_files
+from coterie.data.pretrained.task_model import PretrainedSpec, locate_pretrained
+from coterie.errors import JobError
+from coterie.machine.files.atomic_file import atomic_write
+from coterie.runs.folder.find_run import BASE_FILES_FOLDER
+
+Spec = TypeVar("Spec")
+
+
+def base_name(spec: object) -> str | None:
+    """Return the Hub ID or folder of a task's base model, if it has one."""
+    if isinstance(spec, LanguageModelSpec):
+        return spec.model
+    return spec.pretrained if isinstance(spec, PretrainedSpec) else None
+
+
+def stored_base_files(run: Path) -> Path | None:
+    """Return the folder of a run's copy. The runs of earlier releases have none."""
+    folder = run.absolute() / BASE_FILES_FOLDER
+    return folder if (folder / CONFIG_FILE).is_file() else None
+
+
+def store_base_files(spec: object, root: str, run: Path) -> None:
+    """Copy the small files of a task's base model into its run, unless the run has them."""
+    if stored_base_files(run) or (folder := _folder_to_copy(spec, root)) is None:
+        return
+    files = small_files(folder)
+    # The configuration comes last, because it marks the copy as complete.
+    for name in sorted(files, key=lambda name: name == CONFIG_FILE):
+        target = run / BASE_FILES_FOLDER / name
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with atomic_write(target, is_durable=True) as partial:
+            shutil.copyfile(files[name], partial)
+
+
+def _folder_to_copy(spec: object, root: str) -> Path | None:
+    if isinstance(spec, LanguageModelSpec):  # On the Hub, its commit pins these files too.
+        return find_folder(spec.model, root, spec.revision) if is_digest(spec.revision) else None
+    if not (isinstance(spec, PretrainedSpec) and spec.pretrained):
+        return None
+    # An image model may have no processor, which a download without weights would wait for offline.
+    folder = Path(locate_pretrained(spec, root, with_weights=isinstance(spec, ImagesSpec)))
+    return folder if folder.is_dir() else None
+
+
+def with_stored_base(spec: Spec, run: Path) -> Spec:
+    """Return a task whose `pretrained` names the run's copy. It only suits trained weights."""
+    if not (isinstance(spec, PretrainedSpec) and spec.pretrained):
+        return spec
+    if (stored := stored_base_files(run)) is None:
+        return spec
+    return spec.model_copy(update={"pretrained": str(stored), "revision": None})
+
+
+def check_base_files(spec: object, root: str, run: Path) -> None:
+    """Raise JobError if the folder of a task's base model no longer agrees with the run's copy."""
+    name = base_name(spec)
+    if not (name and (stored := stored_base_files(run))):
+        return
+    # A commit pins the files on the Hub, and loading a missing folder reports it.
+    if (folder := find_folder(name, root, getattr(spec, "revision", None))) is None:
+        return
+    before, now = _digests(stored), _digests(folder)
+    if changed := sorted(file for file in before | now if before.get(file) != now.get(file)):
+        added = [file for file in changed if file not in before]
+        removal = f", and remove {', '.join(added)}" if added else ""
+        raise JobError(
+            f"The base model has changed. The files in {folder} are not those with which the run "
+            f"was started, and differ in {', '.join(changed)}. Restore that version of the model, "
+            f"whose configuration and tokenizer are kept in {stored}{removal}."
+        )
+
+
+def _digests(folder: Path) -> dict[str, bytes]:
+    return {name: file_digest(path) for name, path in small_files(folder).items()}
