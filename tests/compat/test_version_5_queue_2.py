@@ -12,11 +12,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import safetensors.numpy
 
 from tests.support import commands, stored_runs
 
 STORED = stored_runs.COMPAT / "version_5_queue_2"
 WEIGHTS_MODIFIED_NS = 1798888896593592532
+RESUME = "predict net.safetensors rows.npy --model nets:Net --use shape=[2] --out out.csv --resume"
 
 
 @pytest.fixture
@@ -94,16 +96,32 @@ def test_a_forecast_resumes(enter, coterie):
     assert coterie("train", "sales.yaml", "--resume", "--epochs", "4", "--json")["steps"] == 352
 
 
-@pytest.mark.smoke
-def test_a_batch_job_resumes_with_its_stored_rows(enter, monkeypatch):
+@pytest.fixture
+def _batch_job(enter, monkeypatch):
     enter("batch")
-    # The job identifies its weights by their modification time, which git does not keep.
-    os.utime("net.safetensors", ns=(WEIGHTS_MODIFIED_NS, WEIGHTS_MODIFIED_NS))
     # The model sleeps for each row, and an edit of its file would make it another model.
     monkeypatch.syspath_prepend(Path.cwd())
     nets = importlib.import_module("nets")
     monkeypatch.setattr(nets, "time", SimpleNamespace(sleep=lambda _: None))
-    options = "--model nets:Net --use shape=[2] --out out.csv --resume"
-    assert "2,816" in commands.coterie(f"predict net.safetensors rows.npy {options}").output
+
+
+@pytest.mark.smoke
+@pytest.mark.usefixtures("_batch_job")
+@pytest.mark.parametrize("has_same_date", [True, False])
+def test_a_batch_job_resumes_with_its_stored_rows(has_same_date):
+    if has_same_date:  # The job has stored the weights' modification time, which git does not keep.
+        os.utime("net.safetensors", ns=(WEIGHTS_MODIFIED_NS, WEIGHTS_MODIFIED_NS))
+    output = commands.coterie(RESUME).output
+    assert "2,816" in output
+    assert ("computed again" not in output) == has_same_date
     rows = csv.DictReader(Path("out.csv").read_text().splitlines())
     assert [float(row["output"]) for row in rows] == [4 + 2 * index for index in range(4000)]
+
+
+@pytest.mark.usefixtures("_batch_job")
+def test_a_batch_job_refuses_other_weights_of_the_same_size():
+    weights = safetensors.numpy.load_file("net.safetensors")
+    changed = {name: each * 1.01 for name, each in weights.items()}
+    safetensors.numpy.save_file(changed, "net.safetensors")
+    assert "give other outputs" in " ".join(commands.coterie(RESUME, 2).output.split())
+    assert not Path("out.csv").exists()

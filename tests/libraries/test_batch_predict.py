@@ -68,6 +68,21 @@ def test_a_resume_refuses_a_changed_job(change, named):
 
 
 @pytest.mark.usefixtures("_stopped")
+def test_equal_weights_with_a_new_date_are_the_same_model():
+    os.utime("net.safetensors", (1, 1))
+    coterie(f"{TO_JSONL} --resume")
+    assert (computed("."), read_rows("out.jsonl")) == ([*range(500, 600)], expected(600))
+
+
+@pytest.mark.usefixtures("_stopped")
+def test_other_weights_with_the_same_date_are_another_model():
+    status = os.stat("net.safetensors")
+    jobs.write_weights(".", 3.0)
+    os.utime("net.safetensors", ns=(status.st_atime_ns, status.st_mtime_ns))
+    assert "the model's files" in coterie(f"{TO_JSONL} --resume", 2).output
+
+
+@pytest.mark.usefixtures("_stopped")
 def test_forgetting_to_resume_destroys_nothing():
     jobs.write_rows(".", 600, {10: BAD})
     assert "Add --resume" in coterie(TO_JSONL, 2).output

@@ -25,9 +25,10 @@ from coterie.runs.log import events
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import format_duration, printable
 from coterie.runs.recorder import RunRecorder
-from coterie.serving.batch.identity import job_identity
+from coterie.serving.batch.identity import former_stamps, job_identity, resumed_identity
 from coterie.serving.batch.job import BatchJob, Replica, Replicas
 from coterie.serving.batch.messages import Order, Part
+from coterie.serving.batch.same_model import check_same_model
 from coterie.serving.batch.spool import Spool
 from coterie.serving.batch.store import START_AGAIN, Store
 from coterie.serving.loading.source import Source
@@ -52,6 +53,7 @@ class Batch:
     store: Store
     stack: ExitStack
     replicas: Replicas = field(default_factory=Replicas)
+    is_proven: bool = True  # whether the finished rows are known to come from this model
     _run: RunRecorder | None = None
 
     @classmethod
@@ -69,13 +71,17 @@ class Batch:
                 tell(
                     f"{WARNING_PREFIX}The job starts again. Add --resume to use the rows in {kept}."
                 )
-            store.begin(
-                job_identity(source, settings.step, settings.model, order) if kept else {}, resumes
-            )
+            identity = job_identity(source, settings.step, settings.model, order) if kept else {}
+            is_proven = True
+            if resumes and (attempts := [text for _, text, _ in store.attempts()]):
+                stamps = former_stamps(source, settings.step, order)
+                identity, is_proven = resumed_identity(identity, stamps, attempts)
+            store.begin(identity, resumes)
             folder = str(kept.parent) if kept else None  # The usual one may be in memory.
             file = tempfile.SpooledTemporaryFile(SPOOLED_BYTES, dir=folder)  # noqa: SIM115
             try:
-                yield cls(source, settings, order, Spool(stack.enter_context(file)), store, stack)
+                spool = Spool(stack.enter_context(file))
+                yield cls(source, settings, order, spool, store, stack, is_proven=is_proven)
             except (JobError, KeyboardInterrupt) as error:
                 if (
                     kept
@@ -145,6 +151,12 @@ class Batch:
     def compute(self, max_errors: int | None, check: Callable[[Part], object] = bool) -> BatchJob:
         """Compute the missing rows, and show the progress."""
         job, total = BatchJob(self.spool, self.store, max_errors, check), len(self.spool)
+        if not self.is_proven:
+            num_checked = check_same_model(self.spool, self.store, self.replicas)
+            tell(
+                "The model's files have another date, and the earlier release has stored no digest "
+                f"of them. {num_checked:,} finished rows were computed again, and they agree."
+            )
         if num_kept := job.num_done - len(job.errors):
             tell(f"Resuming with {num_kept:,} of {total:,} rows finished.")
         if total > 1 and (warning := self.replicas.model().warning):

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import hashlib
+import json
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from coterie.config.user_code import called_names, read_modules
+from coterie.data.pretrained.base_files import base_name
+from coterie.data.pretrained.file_digests import file_digest, joined_digest
+from coterie.data.pretrained.hub.repository import SHA256
 from coterie.data.pretrained.model_files import (
     ADAPTER_FILE,
     model_files,
     read_settings,
+    small_files,
 )
 from coterie.serving.batch.messages import Order
 from coterie.serving.loading.source import Source
+
+FILES = "the model's files"
 
 
 def job_identity(source: Source, step: str, model: str, order: Order) -> dict[str, Any]:
@@ -24,36 +32,95 @@ def job_identity(source: Source, step: str, model: str, order: Order) -> dict[st
     calls += called_names(source.job) if source.job else []
     modules = sorted({call.partition(":")[0] for call in calls if call})
     code = [read_modules(Path(source.find_root([name])), [name]) for name in modules]
-    task = source.spec and source.spec.model_dump(mode="json", exclude_defaults=True)
-    tokenizer = order.use.get("tokenizer") or getattr(
-        getattr(source.spec, "use", None), "tokenizer", ""
-    )
+    task = source.named_spec and source.named_spec.model_dump(mode="json", exclude_defaults=True)
+    paths = _own_files(source, step)
+    if source.is_huggingface:
+        paths += _base_files(source)
+    # A run either holds all weights, or its task pins those of the base model.
+    elif name := base_name(source.spec):
+        paths += small_files(_folder(source, name)).values()
+    if tokenizer := _tokenizer(source, order):
+        paths += small_files(_folder(source, tokenizer)).values()
     return {
-        "the model's files": [weights_stamp(source, step), _named_stamp(source, tokenizer)],
+        FILES: joined_digest(map(_digest, paths)),
         "the model's code": hashlib.sha256(repr([model, code]).encode()).hexdigest(),
         "the run's task": task,
         **{f"the option `{name}`": value for name, value in asdict(order).items()},
     }
 
 
+def former_stamps(source: Source, step: str, order: Order) -> list[Any]:
+    """Return what releases up to 0.22 have stored in place of the digest of a model's files."""
+    tokenizer = _named_files(source, _tokenizer(source, order))
+    return [weights_stamp(source, step), [*map(_stamp, tokenizer)]]
+
+
+def resumed_identity(
+    identity: dict[str, Any], stamps: list[Any], attempts: Sequence[str]
+) -> tuple[dict[str, Any], bool]:
+    """Return the identity under which a job's rows are stored, and whether it proves its model.
+
+    An attempt of an earlier release proves nothing if only the sizes of the files still agree.
+
+    >>> earlier = json.dumps({FILES: [[["net", 8, 100]], []]})
+    >>> resumed_identity({FILES: "sha256:0"}, [[["net", 8, 200]], []], [earlier])
+    ({"the model's files": [[['net', 8, 100]], []]}, False)
+    """
+    options = [identity, identity | {FILES: stamps}]
+    for files in (json.loads(each).get(FILES) for each in attempts):
+        if isinstance(files, list) and _sizes(files) == _sizes(stamps):
+            options.append(identity | {FILES: files})
+    stored = (each for each in options if json.dumps(each, default=str) in attempts)
+    # Without a match, the last option lets the error name only what else has changed.
+    found = next(stored, options[-1] if options[2:] else identity)
+    return found, found in options[:2]
+
+
 def weights_stamp(source: Source, step: str) -> list[Any]:
     """Return the sizes and times of a model's files, with its tokenizer and its base model."""
+    return [*map(_stamp, [*_own_files(source, step), *_base_files(source)])]
+
+
+def _own_files(source: Source, step: str) -> list[Path]:
     if source.is_huggingface:
-        paths = [*model_files(source.path, with_weights=True).values()]
+        return [*model_files(source.path, with_weights=True).values()]
+    return [*source.weights(step).paths]
+
+
+def _base_files(source: Source) -> list[Path]:
+    if source.is_huggingface:
         base = read_settings(source.path / ADAPTER_FILE).get("base_model_name_or_path")
     else:
-        paths = [*source.weights(step).paths]
         base = getattr(source.spec, "model", None)
-    return [*map(_stamp, paths), *_named_stamp(source, base)]
+    return _named_files(source, base)
 
 
-def _named_stamp(source: Source, name: object) -> list[Any]:
-    """Describe a local folder. A name on the Hub may be downloaded only after this call."""
+def _tokenizer(source: Source, order: Order) -> str:
+    own = getattr(getattr(source.spec, "use", None), "tokenizer", None)
+    return str(order.use.get("tokenizer") or own or "")
+
+
+def _named_files(source: Source, name: object) -> list[Path]:
     if not name or not isinstance(name, str):
         return []
-    folder = Path(source.find_root((), [name]), name)
-    return [*map(_stamp, model_files(folder, with_weights=True).values())]
+    return [*model_files(_folder(source, name), with_weights=True).values()]
+
+
+def _folder(source: Source, name: str) -> Path:
+    """Return a local folder. A name on the Hub may be downloaded only after this call."""
+    return Path(source.find_root((), [name]), name)
+
+
+def _digest(path: Path) -> bytes:
+    """Hash a file, unless the Hub cache has already named it after its SHA-256."""
+    blob = path.resolve()
+    is_named = blob.parent.name == "blobs" and SHA256.fullmatch(blob.name)
+    return bytes.fromhex(blob.name) if is_named else file_digest(path)
 
 
 def _stamp(path: Path) -> list[Any]:
     return [path.name, (status := path.stat()).st_size, status.st_mtime_ns]
+
+
+def _sizes(stamps: list[Any]) -> list[Any]:
+    return [[stamp[:2] for stamp in group] for group in stamps]
