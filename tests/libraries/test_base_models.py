@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,7 +22,8 @@ from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
 from coterie.runs.folder.overview import delete_run
 from coterie.serving.loading.load import say_once
 from coterie.serving.loading.source import Source
-from tests.libraries.test_finetune_tasks import SIZES, TEXTS, bert, t5, yolos
+from coterie.tasks.outputs import own_loss
+from tests.libraries.task_models import SIZES, TEXTS, bert, t5, yolos
 from tests.libraries.tiny_models import save_with_words, transformers
 from tests.support.llm.chats import write
 from tests.support.llm.finetuning import finetune
@@ -150,6 +152,25 @@ def test_a_language_model_names_the_small_files_that_have_changed():
     os.remove("base/chat_template.jinja")
     shutil.copytree(STORED, "base", dirs_exist_ok=True)
     coterie.load("run")
+
+
+def own_model():
+    return transformers.BertForSequenceClassification.from_pretrained("base")
+
+
+def test_a_model_that_own_code_loads_must_keep_its_tokenizer():
+    config = transformers.BertConfig(vocab_size=32, **SIZES)
+    save_with_words(transformers.BertForSequenceClassification(config), Path("base"))
+    shutil.copytree("base", "original")
+    data = [{"input_ids": torch.tensor([3 + n, 4]), "labels": n % 2} for n in range(4)]
+    task = coterie.Supervised("run", own_model, data, data, loss=own_loss)
+    coterie.train(task, partial(torch.optim.SGD, lr=0.1), 2, {"steps": 1}, root=".", show=bool)
+    Path("new.csv").write_text("text\nw3 w4 w5\n")
+    expected = coterie.predict("run", "new.csv")
+    swap_words()
+    with pytest.raises(JobError, match=r"differ in tokenizer\.json"):
+        coterie.predict("run", "new.csv")
+    assert coterie.predict("run", "new.csv", use={"tokenizer": "original"}) == expected
 
 
 @pytest.mark.parametrize(

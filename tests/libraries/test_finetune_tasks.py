@@ -1,13 +1,11 @@
 """`finetune` trains a model for what it is for, and the result reproduces the printed score."""
 
-import json
 from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from PIL import Image
 from torch.utils.flop_counter import FlopCounterMode
 from typer.testing import CliRunner
 
@@ -22,19 +20,13 @@ from coterie.tasks.hub import padding
 from coterie.tasks.sharing.codec import decode, encode
 from coterie.training.job_setup import setup_from_job
 from coterie.types import Batch
+from tests.libraries.task_models import SIZES, TEXTS, bert, t5, yolos
 from tests.libraries.tiny_models import save_with_words, transformers
 from tests.support.llm.finetuning import finetune
 from tests.support.simulate import simulate
 from tests.support.simulated_jobs import world
 
 pd = pytest.importorskip("pandas")
-SIZES = {
-    "hidden_size": 16,
-    "num_hidden_layers": 1,
-    "num_attention_heads": 2,
-    "intermediate_size": 16,
-}
-TEXTS = [" ".join(f"w{3 + (n + k) % 29}" for k in range(1 + n * n // 4)) for n in range(24)]
 LABELS = [" ".join(["w4"] * (1 + n % 3)) for n in range(24)]
 
 
@@ -43,47 +35,6 @@ def _in_own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
     pd.DataFrame({"原文": TEXTS, "label": LABELS}).to_csv("rows.csv", index=False)
-
-
-def bert():
-    config = transformers.BertConfig(vocab_size=32, initializer_range=0.5, **SIZES)
-    save_with_words(transformers.BertForMaskedLM(config), Path("base"))
-
-
-def t5():
-    sizes = {"d_model": 16, "d_kv": 8, "d_ff": 16, "num_layers": 1, "num_heads": 2}
-    config = transformers.T5Config(
-        vocab_size=32, decoder_start_token_id=0, dropout_rate=0.0, **sizes
-    )
-    model = transformers.T5ForConditionalGeneration(config)
-    model.lm_head.weight = torch.nn.Parameter(torch.randn(32, 16))  # untied, as in Flan-T5
-    model.generation_config.max_new_tokens = 3
-    save_with_words(model, Path("base"))
-
-
-def yolos(box=(10, 15, 20, 30), width=40):
-    config = transformers.YolosConfig(
-        **SIZES, num_detection_tokens=3, id2label={0: "ant", 1: "cat"}
-    )
-    transformers.YolosForObjectDetection(config).save_pretrained("base")
-    settings = {
-        "image_processor_type": "YolosImageProcessor",
-        "size": {"shortest_edge": 32, "longest_edge": 64},
-    }
-    Path("base/preprocessor_config.json").write_text(json.dumps(settings))
-    Path("coco/annotations").mkdir(parents=True)
-    for split, category in (("train2017", 7), ("val2017", 0)):
-        Path("coco", split).mkdir()
-        for n in range(4):
-            Image.new("RGB", (40, 60 + n), (category, 50 * n, 0)).save(f"coco/{split}/{n}.png")
-        coco = {
-            "images": [{"id": n, "file_name": f"{n}.png", "width": width} for n in range(4)],
-            "categories": [{"id": category, "name": "犬"}, {"id": 3, "name": "unused"}],
-            "annotations": [
-                {"image_id": n, "category_id": category, "bbox": box} for n in (1, 2, 3)
-            ],
-        }
-        Path(f"coco/annotations/instances_{split}.json").write_text(json.dumps(coco))
 
 
 def train(arguments):

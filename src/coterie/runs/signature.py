@@ -6,11 +6,11 @@ Remote agents report it too, so it contains only plain values and never names co
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_serializer
 
 from coterie.config.chat_options import TemplateOptions
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -50,6 +50,13 @@ class Signature(_Part):
     template_options: TemplateOptions = {}  # those of the job, and those chosen for the data
     # The mean length of a language model's training examples, and 0 for other models.
     tokens_per_sample: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    # The SHA-256 of each file of the tokenizer or the processor of a pretrained model.
+    processor_files: Annotated[dict[Name, Name], Field(max_length=1000)] = {}
+
+    @model_serializer(mode="wrap")
+    def _without_empty_files(self, dump: Callable[[Any], dict[str, Any]]) -> dict[str, Any]:
+        """Keep the digest of a federation's terms as it was in earlier releases."""
+        return {key: each for key, each in dump(self).items() if each or key != "processor_files"}
 
 
 def read_signature(run: Path, task: str = "") -> Signature | None:

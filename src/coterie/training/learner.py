@@ -44,7 +44,7 @@ from coterie.tasks.base import (
 from coterie.tasks.building.table_task import EncodedTableTask
 from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.datasets.columns import row_order_checksum
-from coterie.tasks.datasets.data_signature import describe_data
+from coterie.tasks.datasets.data_signature import describe_training
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.host_inputs import pair_to_device
@@ -195,7 +195,7 @@ class ModelLearner:
             order_digest=self.order_digest,
             batch=self.setup.user_loop.batch_size if self.setup.user_loop else None,
             sources=self.task.source_sizes if isinstance(self.task, MultiSourceTask) else (),
-            signature=describe_data(self.task),
+            signature=describe_training(self.task, self.model),
             data=self.setup.data_fingerprint,
             sample_costs=self.sample_costs,
             counts_steps=self.setup.count_round is not None,

@@ -1,26 +1,32 @@
 """Keeps the configuration, tokenizer and processor of a base model in the folder of its run.
 
 A run that has trained `task.pretrained` stores all weights, so it opens with this copy alone. A
-language model is loaded from its own folder, which must still agree with the copy.
+language model is loaded from its own folder, which must still agree with the copy. If the
+user's own code loads a model, its run has only the digests of the tokenizer and the processor.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.base_model import find_folder, is_digest
 from coterie.data.pretrained.file_digests import file_digest
-from coterie.data.pretrained.model_files import CONFIG_FILE, small_files
+from coterie.data.pretrained.model_files import CONFIG_FILE, cached_snapshot, small_files
+from coterie.data.pretrained.prefetch import prefetch
 from coterie.data.pretrained.task_model import PretrainedSpec, locate_pretrained
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.folder.find_run import BASE_FILES_FOLDER
 
 Spec = TypeVar("Spec")
+MODEL_SETTINGS = (CONFIG_FILE, "generation_config.json")
 
 
 def base_name(spec: object) -> str | None:
@@ -65,7 +71,7 @@ def with_stored_base(spec: Spec, run: Path) -> Spec:
         return spec
     if (stored := stored_base_files(run)) is None:
         return spec
-    return spec.model_copy(update={"pretrained": str(stored), "revision": None})
+    return cast(Spec, spec.model_copy(update={"pretrained": str(stored), "revision": None}))
 
 
 def check_base_files(spec: object, root: str, run: Path) -> None:
@@ -84,6 +90,26 @@ def check_base_files(spec: object, root: str, run: Path) -> None:
             f"The base model has changed. The files in {folder} are not those with which the run "
             f"was started, and differ in {', '.join(changed)}. Restore that version of the model, "
             f"whose configuration and tokenizer are kept in {stored}{removal}."
+        )
+
+
+def processor_digests(name: str) -> dict[str, str]:
+    """Return the SHA-256 of each tokenizer or processor file that this machine has of a model."""
+    with suppress(OSError):
+        if folder := Path(name) if os.path.isdir(name) else cached_snapshot(name, None):
+            digests = _digests(folder).items()
+            return {file: each.hex() for file, each in digests if file not in MODEL_SETTINGS}
+    return {}
+
+
+def check_processor(name: str, root: str, recorded: Mapping[str, str]) -> None:
+    """Raise JobError if a model's files differ from an earlier result of `processor_digests`."""
+    now = processor_digests(str(find_folder(name, root) or prefetch(name, None) or name))
+    if changed := sorted(file for file in recorded if now and now.get(file) != recorded[file]):
+        raise JobError(
+            f"The base model has changed. The files of {name} are not those with which the run was "
+            f"trained, and differ in {', '.join(changed)}. Restore them, or choose the "
+            "preprocessing with --use tokenizer=NAME or --use transform=my_task:prepare."
         )
 
 

@@ -121,6 +121,8 @@ class ModelSignature(Record, kind="signature"):
     """The options with which that template is rendered."""
     tokens_per_sample: float = OPTIONAL
     """The mean number of tokens in a language model's training examples, or else 0."""
+    processor_files: Mapping[str, str] = OPTIONAL
+    """The SHA-256 of each tokenizer or processor file of a pretrained model."""
 
 
 class ModelLayout(Record, kind="layout"):

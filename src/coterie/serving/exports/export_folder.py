@@ -114,6 +114,7 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
     has_own = (source.path / "tokenizer_config.json").is_file()  # as an adapter's folder may
     name = str(source.path.resolve()) if has_own else huggingface.tokenizer_name(module)
     if reads_tokens and name:
+        trained.check_processor()
         with suppress(JobError):
             huggingface.load_tokenizer(name, source.root).save_pretrained(folder)
             copy_tokenizer_files(name, None, Path(folder))

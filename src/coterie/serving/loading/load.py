@@ -32,6 +32,7 @@ from coterie.config.task_specs import (
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.data.pretrained.adapter_folder import apply_adapter
+from coterie.data.pretrained.base_files import base_name, check_processor
 from coterie.errors import CheckpointError, JobError, quoted
 from coterie.machine.compute.torch_device import best_device, device_for, fork_random_state
 from coterie.machine.dependencies.torch_internals import COMPILED_PREFIX
@@ -45,6 +46,7 @@ from coterie.serving.loading.in_bits import bits_warning, load_in_bits
 from coterie.serving.loading.language_run import build_language_model, with_trained
 from coterie.serving.loading.pretrained import load_pretrained, open_adapter
 from coterie.serving.loading.source import Source
+from coterie.serving.models.huggingface import tokenizer_name
 from coterie.serving.models.policy import add_actions, remove_actions, serve_actions
 from coterie.tasks.building.kinds import model_source, reinforcement_task
 from coterie.tasks.building.references import instantiate
@@ -189,6 +191,13 @@ class TrainedModel:
     signature: Signature
     metrics: Mapping[str, float] = field(default_factory=dict)  # evaluation metrics, if known
     policy_task: ReinforcementTask | None = None  # set if the module is a policy
+
+    def check_processor(self) -> None:
+        """Raise JobError if the user's code loads a model whose tokenizer has changed since."""
+        recorded = self.signature.processor_files
+        name = tokenizer_name(self.module)
+        if recorded and name and not base_name(self.source.spec):
+            check_processor(name, self.source.root, recorded)
 
 
 def load(

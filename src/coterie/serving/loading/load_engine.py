@@ -98,6 +98,7 @@ def _own_tokenizer(trained: TrainedModel) -> str:
     if source.is_huggingface and (has_own or not source.is_adapter):
         return str(source.path.resolve())
     if name := tokenizer_name(trained.module):
+        trained.check_processor()
         return name
     raise JobError(
         f"It is not known which tokenizer {source.name} needs. Name it with --use tokenizer=NAME."

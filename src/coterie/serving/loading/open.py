@@ -184,6 +184,8 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
     found = trained.source
     module = trained.module
     signature = _find_signature(trained, use_spec)
+    if not (use_spec.tokenizer or use_spec.transform or use_spec.shape or signature.content):
+        trained.check_processor()
     reader = module.trunk if isinstance(module, MultiTaskNet) else module
     preprocessing = choose_preprocessing(found, reader, signature, use_spec)
     content = "" if signature.content else preprocessing.inputs[0].content

@@ -10,9 +10,11 @@ from typing import Any, Literal
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from coterie.data.pretrained.base_files import processor_digests
 from coterie.machine.compute.torch_device import fork_random_state
+from coterie.machine.dependencies.torch_modules import base_model
 from coterie.runs.signature import MAX_NAME_CHARS, MAX_NAMES, InputTensor, Signature
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.fine_tuning import LanguageModel
@@ -40,6 +42,15 @@ DATATYPES = {
     torch.float32: "FP32",
     torch.float64: "FP64",
 }
+
+
+def describe_training(task: IndexedTask, model: nn.Module) -> Signature:
+    """Describe a task's data, and the tokenizer or processor that predictions will load by name."""
+    signature = describe_data(task)
+    name = getattr(getattr(base_model(model), "config", None), "name_or_path", None)
+    if not (name and isinstance(name, str)) or isinstance(task, LanguageModel | HubTraining):
+        return signature
+    return signature.model_copy(update={"processor_files": processor_digests(name)})
 
 
 def describe_data(task: IndexedTask) -> Signature:
