@@ -15,8 +15,8 @@ MACHINES_FILE = "machines.json"  # the versions of the packages with which a que
 SERVER_FILE = ".server.json"  # the arguments and the working folder of `coterie serve`
 DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5
-# What a run writes into its folder, besides checkpoints.
 BASE_FILES_FOLDER = "base-model-files"
+# The files that a run writes into its folder, besides checkpoints.
 OWN_FILES = re.compile(
     r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator)\.key|guests"
     r"|\.in-use|(agent-\d+|coordinator|hub|spare|data-source)\.log(\.1)?|best(-.+)?\.safetensors"
