@@ -9,9 +9,10 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from coterie.pool.consent import Consent, private_folder
 from coterie.pool.queue import Queue
 from coterie.runs.folder.find_run import reserve_folder
 from coterie.workspaces import outside, repository, roles
+from coterie.workspaces.home import earlier_outputs
 from coterie.workspaces.packages import add_extras, find_packages
 from coterie.workspaces.plan import Kind, Plan, workspaces_folder
 from coterie.workspaces.snapshot import frozen_names, write_snapshot
@@ -88,6 +90,9 @@ def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bo
         local = {*named} - {name_of(root / name) for each in jobs for name in read_sources(each)}
         plan = plan.model_copy(update={"code": [each for each in plan.code if each not in local]})
     text = outside.text_of(files if job.script else files & {*plan.code})
+    if job.script and (not is_command or _is_observed(words)):
+        plan = plan.model_copy(update={"is_python": True, "outputs": earlier_outputs(plan)})
+    plan = _with_variables(plan, text, words, consent, files)
     plan = _with_needs(plan, text, words, consent)
     if job.script:
         run = name_of(snapshot.with_suffix(""))
@@ -171,15 +176,37 @@ def _with_files(
     return plan.model_copy(update=values | limits), project
 
 
+def _is_observed(words: Sequence[str]) -> bool:
+    """Check for a Python command without an option that keeps `sitecustomize` from loading."""
+    options = takewhile(lambda word: word.startswith("-"), words[1:])
+    is_isolated = any(re.match(r"-[bBdiOPqsuvx]*[EIS]", each) for each in options)
+    return bool(roles.PYTHON.fullmatch(words[0])) and not is_isolated
+
+
+def _with_variables(
+    plan: Plan, text: str, words: Sequence[str], consent: Consent, files: Collection[str]
+) -> Plan:
+    """Add the variables that the job might read, although they are not sent."""
+    unsent = {n for n in consent.environment if not roles.MACHINE_VARIABLE.fullmatch(n)}
+    unsent -= {*plan.passed}
+    unusual = unsent & consent.unusual_variables() if plan.is_script else set()
+    needed = required = unsent
+    if plan.inputs or not plan.is_script:
+        needed = required = {n for n in unsent if n in unusual or n in text or n in " ".join(words)}
+    if plan.is_python:  # Only the variables that its other programs read cannot be observed.
+        others = outside.text_of(n for n in files if roles.CODE.search(n) and n[-3:] != ".py")
+        needed = {name for name in required if name in others}
+    values = {"needed_variables": sorted(needed)}
+    if plan.is_script:
+        values["watched_variables"] = sorted(unsent)
+        values["required_variables"] = sorted(required)
+        values["unusual_variables"] = sorted(unusual)
+    return plan.model_copy(update=values)
+
+
 def _with_needs(plan: Plan, text: str, words: Sequence[str], consent: Consent) -> Plan:
     """Add what the job might read outside its workspace. That can only keep it at home."""
-    unsent = {n for n in consent.environment if not roles.MACHINE_VARIABLE.fullmatch(n)} - {
-        *plan.passed
-    }
-    if plan.inputs or not plan.is_script:
-        unusual = consent.unusual_variables() if plan.is_script else set()
-        unsent = {n for n in unsent if n in unusual or n in text or n in " ".join(words)}
-    values: dict[str, Any] = {"needed_variables": sorted(unsent)}
+    values: dict[str, Any] = {}
     if plan.is_script:
         arguments = [*words[plan.kind == "command" :], *consent.variables().values()]
         values |= outside.needed_paths(plan, arguments, text)

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -27,16 +28,18 @@ from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.key_files import TOKEN_FILE, read_key_files
 from coterie.transport.fetch.broker import FetchBroker
-from coterie.workspaces import tree
+from coterie.workspaces import notes, tree
 from coterie.workspaces.delivery import deliver, show_new_files, take_back
 from coterie.workspaces.home import Delivered, HomeWorkspace
 from coterie.workspaces.host import WorkspaceHost
 from coterie.workspaces.inside import Location
 from coterie.workspaces.offer import WorkspaceOffer
+from coterie.workspaces.overlay import installed_versions
 from coterie.workspaces.plan import place_in
 from coterie.workspaces.snapshot import private_snapshot
 from coterie.workspaces.visit import REPEAT_S, job_variables, repeat_until
 
+INCOMPLETE_FILE = "incomplete.json"  # in a job's folder, for the jobs after it
 CANCEL_S = 20.0  # in which a cancelled script must have begun to save
 LACKS_SOMETHING = re.compile(r"NotFoundError|ImportError|No module named|No such file|code 12[67]")
 Result = tuple[int, str]
@@ -67,6 +70,7 @@ def run_hosted(
         (keys / TOKEN_FILE).read_text("ascii"),
         lambda: entry.submission.is_resumable or is_resumable(home.run),
         command.record,
+        lost={each: job for job, (_, lost) in _incomplete(queue, entry).items() for each in lost},
     )
     if plan.roots:
         location = Location(path=home.path, roots=offer.common.roots)
@@ -114,6 +118,10 @@ def create_workspace(home: HomeWorkspace, entry: Entry) -> None:
 def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Result:
     """Fail a job whose outputs are incomplete, and requeue one that may have lacked an input."""
     home, state = host.home, host.home.state
+    if host.failure:
+        return EXIT_FAILED, host.failure
+    if host.must_restart:
+        return EXIT_INTERRUPTED, ""
     if exit_code == EXIT_INTERRUPTED or not home.plan.is_script:
         return exit_code, text
     if exit_code:
@@ -185,20 +193,49 @@ def _record_machines(host: WorkspaceHost) -> None:
         machines |= {v.name: v.status.versions for v in host.visitors.values() if v.status.versions}
         if machines:
             path.write_text(json.dumps(machines, indent=2), "ascii")
+        _note_versions(host)
+
+
+def _note_versions(host: WorkspaceHost) -> None:
+    home, plan = host.home, host.home.plan
+    own = installed_versions(sys.executable, plan.packages)
+    is_command = plan.kind == "command"  # It may use another interpreter than this one at home.
+    if is_command and "torch" not in plan.packages.imports:
+        own = {"python": own["python"]} if plan.is_python else {}
+    for each in (v for v in host.visitors.values() if not (is_command and v.is_own)):
+        versions = notes.other_versions(plan.packages, own, each.status.versions)
+        home.note_words("version", versions, each.name)
+    if home.state.differences:
+        home.save()
+
+
+def _incomplete(queue: Queue, entry: Entry) -> dict[str, list[list[str]]]:
+    """Return the incomplete files and the lost workspaces of the jobs before one, by name."""
+    found = {}
+    for earlier in queue.existing(entry.submission.dependencies):
+        with suppress(OSError, ValueError):
+            path = queue.job_folder(earlier.id) / INCOMPLETE_FILE
+            found[earlier.name] = json.loads(path.read_bytes())
+    return found
 
 
 def deliver_files(queue: Queue, entry: Entry, is_done: bool) -> list[str]:
     """Bring the files of a job that ends into the project, and return notes for the user."""
     home = home_of(entry)
+    for job, (names, _) in _incomplete(queue, entry).items() if entry.started_s else ():
+        home.note_words("after", names, job)
     if not home.state.initial:
-        return []
-    home.keep(home.kept)
+        return home.notes()
     is_trial = bool(entry.submission.sweep)
+    if is_trial:  # Its score is read there.
+        home.keep(home.kept)
     is_best = is_trial and is_done and is_best_so_far(queue, entry)
-    notes = deliver(home, is_trial, is_best, is_done)
+    sentences = deliver(home, is_trial, is_best, is_done)
+    incomplete = [notes.incomplete_names(home.state.differences), home.state.lost]
+    (queue.job_folder(entry.id) / INCOMPLETE_FILE).write_text(json.dumps(incomplete), "ascii")
     home.state.is_delivered = True
     home.save()
-    return [*home.state.notes, *notes]
+    return sentences
 
 
 def reopen(entry: Entry) -> None:

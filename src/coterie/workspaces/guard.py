@@ -45,7 +45,7 @@ def guard_missing_files(location: Location) -> None:
 
 def _check(location: Location, file: object, action: str) -> None:
     # While a dataset is being read, the agent has no loader. The run then sends the samples.
-    if not (is_remote_agent() and isinstance(file, str | os.PathLike)):
+    if not ((location.is_script or is_remote_agent()) and isinstance(file, str | os.PathLike)):
         return
     path = os.path.abspath(os.fsdecode(file))
     if not path.startswith(prefix := f"{location.path}{os.sep}"):

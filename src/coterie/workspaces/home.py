@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -19,8 +20,10 @@ from coterie.runs.folder.find_run import OWN_FILES, reserve_folder
 from coterie.runs.folder.written_files import RECORDS_FOLDER, RUN_ENTRIES, key_of
 from coterie.transport.fetch.files import link_or_copy
 from coterie.workspaces import snapshot, tree
+from coterie.workspaces.notes import Differences, sentences
 from coterie.workspaces.plan import Plan, place_in
-from coterie.workspaces.tree import Item, Tree, name_of, parents_of, path_of, stamp_at
+from coterie.workspaces.stored_paths import Relocation, mentions, path_in
+from coterie.workspaces.tree import Item, Tree, is_within, name_of, parents_of, path_of, stamp_at
 
 
 class Delivered(NamedTuple):
@@ -38,12 +41,43 @@ class State(BaseModel):
     project: Tree = {}  # as the job has got it
     initial: Tree = {}  # the workspace before the job ran
     notes: list[str] = []
+    differences: Differences = {}
+    outputs: list[str] = []  # the files in `project` that earlier jobs have written
+    places: dict[str, str] = {}  # the other machines, by the paths of the workspace there
+    lost: list[str] = []  # the folder names of those workspaces that its files still refer to
+    appended: list[str] = []  # the files to which it was seen only to append
+    merged: list[str] = []  # the project's files in which its lines follow those of others
+    shown_bytes: dict[str, int] = {}  # of the files that it has put into the project
+    foreign_folders: list[str] = []  # of others in `initial`, which count as new if it writes there
+    moved: dict[str, str] = {}  # the names in the project of the folders whose own were taken
+    modes: dict[str, int] = {}  # of the folders that a machine has made read-only
+    removed_links: list[str] = []
     obstacle: str = ""  # why other machines no longer get the job
     unsent: dict[str, str] = {}  # the stamps of files of which another machine has a newer version
     unseen: list[str] = []  # the files that a machine wrote without having their earlier content
     result: tuple[int, str] | None = None  # the exit code and reason, once only delivery is left
     writer: str = ""  # the other machine, if any, whose last files have yet to arrive
     is_delivered: bool = False  # whether the job has ended, and its files are also kept elsewhere
+
+
+def earlier_outputs(plan: Plan) -> set[str]:
+    """Return the files that jobs have put into a project, and that nobody has changed since."""
+    return {*_unchanged(_read_ledger(plan))}
+
+
+def _ledger_path(plan: Plan) -> Path:
+    return Path(plan.store, f"project-{key_of(plan.roots[0])}.json")
+
+
+def _read_ledger(plan: Plan) -> dict[str, Delivered]:
+    with suppress(FileNotFoundError, ValueError):
+        stored = json.loads(_ledger_path(plan).read_bytes())
+        return {name: Delivered(*each) for name, each in stored.items()}
+    return {}
+
+
+def _unchanged(ledger: dict[str, Delivered]) -> dict[str, Delivered]:
+    return {name: each for name, each in ledger.items() if each.stamp == stamp_at(path_of(name))}
 
 
 class HomeWorkspace:
@@ -61,8 +95,23 @@ class HomeWorkspace:
             self.state = State.model_validate(json.loads(self._state_path.read_bytes()))
 
     def save(self) -> None:
+        self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with atomic_write(self._state_path, is_durable=True) as partial:
             partial.write_text(json.dumps(dict(self.state)), "ascii")
+
+    def note(self, kind: str, names: Iterable[str], machine: str = "") -> None:
+        """Record a difference from a direct run that concerns entries of the workspace."""
+        self.note_words(kind, map(self.plan.relative, names), machine)
+
+    def note_words(self, kind: str, words: Iterable[str], machine: str = "") -> None:
+        if new := {*words}:
+            known = self.state.differences.setdefault(kind, {})
+            known[machine] = sorted(new.union(known.get(machine, ())))
+
+    def notes(self) -> list[str]:
+        """Return the sentences that say how the job has differed from a direct run."""
+        kept = os.path.join(self.kept.parent.name, self.kept.name)
+        return [*self.state.notes, *sentences(self.state.differences, kept)]
 
     def changes(self) -> dict[str, Item | None]:
         """Return what the job has written or deleted."""
@@ -88,12 +137,10 @@ class HomeWorkspace:
     def ledger(self) -> Iterator[dict[str, Delivered]]:
         """Lock the project against other jobs, and yield what jobs have put into it."""
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path = self.path.with_name(f"project-{key_of(self.plan.roots[0])}.json")
+        path = _ledger_path(self.plan)
         with FileLock(path.with_suffix(".lock")):
-            stored = {}
-            with suppress(FileNotFoundError, ValueError):
-                stored = {n: Delivered(*each) for n, each in json.loads(path.read_bytes()).items()}
-            ledger = {n: each for n, each in stored.items() if each.stamp == stamp_at(path_of(n))}
+            stored = _read_ledger(self.plan)
+            ledger = _unchanged(stored)
             try:
                 yield ledger
             finally:
@@ -152,12 +199,24 @@ class HomeWorkspace:
         hidden |= {self._run_name, *filter(self._is_of_run, project)}
         project = {name: item for name, item in project.items() if name not in hidden}
         newer = [n for n, i in project.items() if i.mtime_ns > plan.frozen_ns and n not in outputs]
-        if plan.is_script and (shown := plan.shown({*newer} - {*frozen})):
-            self.state.notes.append(f"It has started with the newer data in {shown}.")
+        if plan.is_script:
+            self.note("newer_data", {*newer} - {*frozen})
+        self.state.outputs = sorted(outputs & project.keys())
+        running = {job for job in {ledger[name].job for name in outputs} if self._is_running(job)}
+        self.state.foreign_folders = [
+            name
+            for name in self.state.outputs
+            if project[name].kind == "folder" and ledger[name].job in running
+        ]
         self.state.project = project | {n: i for n, p in frozen.items() if (i := tree.item_at(p))}
         for name in [*frozen, *plan.inputs]:
             self._open_folders_above(name)
         return frozen
+
+    def _is_running(self, job: str) -> bool:
+        with suppress(OSError, ValueError):
+            return not json.loads(self.path.with_name(f"{job}.json").read_bytes())["is_delivered"]
+        return False
 
     def _open_folders_above(self, name: str) -> None:
         """Replace each link on the way to a name with a folder that links to the contents."""
@@ -190,6 +249,36 @@ class HomeWorkspace:
                     if os.name != "nt" or (folder and source.is_dir()):
                         tree.link(source, self.path / folder / source.name)
 
+    def adopt_paths(self) -> None:
+        """Make the paths that the job has written on other machines lead into this workspace."""
+        roots = self.plan.roots
+        relocation = Relocation(
+            {path_in(p, root): str(self.path / root) for p in self.state.places for root in roots}
+        )
+        for name in self.changes() if self.state.places else ():
+            relocation.apply(self.path / name)
+
+    def settle_paths(self, names: Collection[str]) -> None:
+        """Make the paths in the job's files lead into the project, and note those that cannot."""
+        state = self.state
+        targets = {root: root for root in self.plan.roots} | state.moved
+        places = [str(self.path), *state.places]
+        paths = {
+            path_in(p, name): str(path_of(new)) for p in places for name, new in targets.items()
+        }
+        relocation = Relocation(paths | {f"{place}/": "/" for place in places})
+        removed = [name.rpartition("/")[2] for name in state.removed_links]
+        for name in names:
+            with suppress(PermissionError):  # The job has locked this file or its folder.
+                relocation.apply(self.path / name)
+            with suppress(PermissionError):
+                for place, machine in state.places.items():
+                    if mentions(self.path / name, [last := re.split(r"[/\\]", place)[-1]]):
+                        self.note("broken_path", [name], machine)
+                        state.lost = sorted({*state.lost, last})
+                if mentions(self.path / name, removed):
+                    self.note("removed_link", [name])
+
     def keep(self, folder: Path) -> None:
         """Store everything that the job has written in a folder that mirrors the working folder."""
         for name, item in self.changes().items():
@@ -204,18 +293,22 @@ class HomeWorkspace:
         return path
 
     def copy_out(self, name: str, item: Item, path: Path, may_link: bool = False) -> None:
-        """Give a path the content of an entry of the workspace."""
+        """Give a path the content of an entry of the workspace. Only kept copies `may_link`."""
+        moved = {} if may_link else self.state.moved
         source = self.path / name
         if item.kind == "folder":
             path.mkdir(parents=True, exist_ok=True)
+            if item.mode is not None:  # Its files have yet to arrive.
+                tree.set_mode(path, item.mode | 0o700)
         elif item.kind == "link":
             tree.remove(path)
             if target := tree.link_target(self.path, name):
-                tree.link_within(target, name, path)
+                tree.link_within(moved_name(target, moved), moved_name(name, moved), path)
             else:
                 tree.link(os.readlink(source), path)
         elif may_link:
             link_or_copy(source, path)
+            tree.set_mode(path, item.mode)
         else:
             with atomic_write(path) as partial:
                 tree.copy(source, partial)
@@ -223,8 +316,15 @@ class HomeWorkspace:
     def remove(self) -> None:
         """Delete the workspace. Absolute paths in the job's files then lead to the project."""
         self._state_path.unlink(missing_ok=True)
-        shutil.rmtree(self.path, ignore_errors=True)
+        tree.remove_workspace(self.path)
         if self.state.initial:
             for root in self.plan.roots:
                 with suppress(OSError):
                     tree.link(path_of(root), self.path / root)
+
+
+def moved_name(name: str, moved: Mapping[str, str]) -> str:
+    """Return the name that an entry gets in the project, if its folder has got another one."""
+    return next(
+        (new + name[len(old) :] for old, new in moved.items() if is_within(name, [old])), name
+    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import os
 import shutil
 import threading
 import time
@@ -12,12 +13,13 @@ from dataclasses import dataclass, field
 from coterie.runs.folder.written_files import key_of
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.endpoint import FetchError
-from coterie.workspaces import messages
+from coterie.workspaces import messages, notes
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.intake import Intake
-from coterie.workspaces.messages import Application, Offer, Status
+from coterie.workspaces.lacks import Lacks
+from coterie.workspaces.messages import Application, Findings, Offer, Status
 from coterie.workspaces.offer import WorkspaceOffer
-from coterie.workspaces.tree import Tree, scan, stamp_at
+from coterie.workspaces.tree import Tree, is_within, name_of, scan, stamp_at
 
 POLL_S = 0.05
 SILENCE_S = 10.0  # after which another machine may take over
@@ -33,10 +35,12 @@ class Visitor:
     missing: set[str]  # the keys of the project's files that it has not received
     status: Status
     known: Tree  # the workspace at home, as far as this machine has seen it
+    lacks: Lacks | None = None  # on another machine
     heard_s: float = field(default_factory=time.monotonic)
     writes_since_s: float = 0.0
     unsent: dict[str, str] = field(default_factory=dict)  # with their stamps at home
     is_dismissed: bool = False
+    lacked: set[str] = field(default_factory=set)  # the files that it has looked for in vain
 
     def is_present(self, silence_s: float = SILENCE_S) -> bool:
         return self.status.phase != "left" and time.monotonic() < self.heard_s + silence_s
@@ -54,6 +58,9 @@ class WorkspaceHost:
     visitors: dict[str, Visitor] = field(default_factory=dict)
     lock: threading.Lock = field(default_factory=threading.Lock)  # for changes of the workspace
     is_closed: bool = False
+    lost: dict[str, str] = field(default_factory=dict)  # earlier jobs, by their lost workspaces
+    must_restart: bool = False  # because it needs something that only the user's machine has
+    failure: str = ""  # why the job can run nowhere
 
     def serve(self, broker: FetchBroker) -> None:
         self._intake = Intake(self.home)
@@ -99,12 +106,69 @@ class WorkspaceHost:
             for each in self.visitors.values():
                 state.unsent |= each.unsent
                 if each.writes_since_s and each.missing and plan.is_script:
-                    state.unseen += [n for n in self.home.changes() if key_of(n) in each.missing]
+                    self._record_unseen(each)
             if writers or not is_final:  # Otherwise, an earlier process has seen the end.
                 state.writer = next((w.name for w in writers if not _has_sent_all(w)), "")
             self.home.save()
             shutil.rmtree(self._intake.folder, ignore_errors=True)
         return " ".join(filter(None, (each.status.problem for each in writers)))
+
+    def _record_unseen(self, visitor: Visitor) -> None:
+        """Record the files that a machine has changed without having their earlier content."""
+        home, findings = self.home, visitor.status.findings
+        replaced = {*findings.replaced} - visitor.lacked
+        changes = {n: i for n, i in home.changes().items() if not (i and i.kind == "folder")}
+        unseen = [n for n in changes if key_of(n) in visitor.missing and n not in replaced]
+        home.state.unseen += unseen
+        if (unknown := {*unseen} - {*findings.appended}) and not home.plan.inputs:
+            text = notes.sentence("lacked", map(home.plan.relative, unknown), visitor.name)
+            self._send_home(text)
+
+    def _send_home(self, reason: str) -> None:
+        """Keep the job from other machines. A command that can start anew also leaves this one."""
+        self.home.state.obstacle = self.home.state.obstacle or reason
+        if self.home.plan.kind == "command" and not self.can_continue():
+            self.must_restart = True
+            self.dismiss()
+
+    def _take_findings(self, visitor: Visitor, findings: Findings) -> None:
+        """Note what the job has missed on a machine, or has left behind there."""
+        home, plan, machine = self.home, self.home.plan, visitor.name
+        home.state.appended += findings.appended
+        home.state.removed_links += findings.removed_links
+        for path in findings.absent_outside:
+            for job in (job for lost, job in self.lost.items() if lost in path.split("/")):
+                self.failure = self.failure or notes.sentence("lost", [path], job)
+                if plan.kind == "command":
+                    self.dismiss()
+        if (lacks := visitor.lacks) is None:
+            return
+        home.note_words("left_outside", findings.left_outside, machine)
+        if lacks.has_missed_git(findings):
+            home.note("git", [f"{plan.roots[0]}/.git"], machine)
+        watched = {*plan.watched_variables}.intersection(findings.variables)
+        home.note_words("variable", watched, machine)
+        if findings.may_read_variables:
+            home.note_words("unsent_variable", lacks.unusual_variables - watched, machine)
+        files = lacks.files(findings)
+        visitor.lacked |= files
+        home.note("lacked", files, machine)
+        outside = [*lacks.outside(findings)]
+        home.note_words("lacked_outside", outside, machine)
+        # Declared inputs do not excuse the paths in earlier jobs' files, which work only at home.
+        ours = [*plan.roots, name_of(plan.store)]
+        needed = {
+            "variable": watched.intersection(plan.required_variables),
+            "lacked": [] if plan.inputs else [*map(plan.relative, files)],
+            "lacked_outside": [
+                path
+                for path in outside
+                if not plan.inputs or is_within(name_of(os.path.expanduser(path)), ours)
+            ],
+        }
+        for kind, names in needed.items():
+            if names:
+                self._send_home(notes.sentence(kind, names, machine))
 
     def _await_reports(self) -> None:
         """Wait until each machine has said that it still works, has left, or is silent."""
@@ -124,8 +188,10 @@ class WorkspaceHost:
                 raise FetchError("The job takes no further machine.")
             if is_first := plan.is_script and not (self.present() or self.can_continue()):
                 self.visitors.clear()
-                if self.home.changes():
+                if self.home.changes() or self.home.state.places:
                     self.home.create()
+            if is_own and not self.present():
+                self.home.adopt_paths()
             admission = self.offer.for_home() if is_own else self.offer.for_other(machine)
             if not admission.refusal:
                 status = Status(visit=machine.visit)
@@ -135,11 +201,14 @@ class WorkspaceHost:
                     {*admission.missing},
                     status,
                     {} if is_own else scan(self.home.path),
+                    None if is_own or not plan.roots else Lacks(self.home, admission),
                 )
-                if plan.is_script and not is_own:
-                    self.home.state.writer = agent
+                if plan.roots and not is_own:
+                    self.home.state.places |= {machine.place: agent} if machine.place else {}
+                    self.home.state.writer = agent if plan.is_script else ""
                     self.home.save()
-        return admission.model_copy(update={"is_first": is_first}).encode()
+        has_reads = admission.has_reads or bool(self.lost and plan.is_script)
+        return admission.model_copy(update={"is_first": is_first, "has_reads": has_reads}).encode()
 
     def _on_status(self, agent: str, body: bytes) -> bytes:
         status = Status.decode(body)
@@ -150,6 +219,8 @@ class WorkspaceHost:
             visitor.writes_since_s = visitor.heard_s
         if status.number > visitor.status.number:
             visitor.unsent = {name: stamp_at(self.home.path / name) for name in status.unsent}
+            if status.findings != Findings():
+                self._take_findings(visitor, status.findings)
             self.on_status(visitor.name, status)
             visitor.status = status
         return messages.DISMISSED if visitor.is_dismissed else b""
@@ -159,8 +230,13 @@ class WorkspaceHost:
         with self.lock:
             if offer.visit not in self.visitors or self.home.plan.kind == "built-in":
                 raise FetchError("The job has started again on another machine.")
-            known = self.visitors[offer.visit].known
-            return " ".join(self._intake.take(offer.entries, known)).encode()
+            visitor = self.visitors[offer.visit]
+            state = self.home.state
+            for name, entry in offer.entries.items():
+                is_created = visitor.lacks and name not in visitor.lacks.received
+                if entry.kind == "folder" and is_created and name in state.project:
+                    state.foreign_folders.append(name)
+            return " ".join(self._intake.take(offer.entries, visitor.known, agent)).encode()
 
 
 def _has_sent_all(visitor: Visitor) -> bool:

@@ -8,10 +8,12 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from coterie.machine.files.written_paths import report_writes
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
+from coterie.workspaces.startup import sitecustomize
 
 LOCATION_FILE = "location.json"
-EXIT_CANNOT_RUN = 78  # of an agent whose machine cannot give the job what it needs
+EXIT_CANNOT_RUN = sitecustomize.EXIT_CANNOT_RUN
 
 
 class Location(BaseModel, frozen=True):
@@ -20,6 +22,9 @@ class Location(BaseModel, frozen=True):
     path: Path
     roots: dict[str, str]  # the names of its files and folders, by their paths in the project
     missing: set[str] = set()  # the keys of what a task would find only at home
+    is_script: bool = False
+    watch_variables: dict[str, str] = {}  # with which the job's processes log what they do
+    listener: str = ""  # the address at which the lender hears of their writes
 
     @classmethod
     def current(cls) -> Location | None:
@@ -34,3 +39,15 @@ class Location(BaseModel, frozen=True):
             return text
         pattern = rf"(?<![\w.-])({'|'.join(map(re.escape, self.roots))})(?=$|[/\\:;,\]'\"]| -)"
         return re.sub(pattern, lambda found: str(self.path / self.roots[found[0]]), text)
+
+
+def observe_job(is_agent: bool) -> None:
+    """Have the lender observe the programs that this thread starts, and an agent's own code."""
+    if (location := Location.current()) is None or not location.watch_variables:
+        return
+    os.environ.update(location.watch_variables)
+    folders = [os.path.dirname(sitecustomize.__file__), os.environ.get("PYTHONPATH")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
+    report_writes(location.listener)
+    if is_agent:
+        sitecustomize.watch()

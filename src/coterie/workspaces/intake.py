@@ -14,12 +14,6 @@ from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.messages import Entry, entry_of
 from coterie.workspaces.tree import is_within
 
-SET_ASIDE = (
-    "Some of its files are only in {}, because another machine may neither add code to the "
-    "project nor write outside it."
-)
-TWO_VERSIONS = "Several machines have written the same files. The earlier versions are in {}."
-
 
 class Intake:
     """Receives a job's outputs, and requests only the blocks that have changed."""
@@ -32,7 +26,7 @@ class Intake:
         (self.folder / block_hash(block)).write_bytes(block)
         return b""
 
-    def take(self, entries: dict[str, Entry], known: tree.Tree) -> list[str]:
+    def take(self, entries: dict[str, Entry], known: tree.Tree, machine: str) -> list[str]:
         """Apply all changes if their content is here, and otherwise return the missing blocks.
 
         `known` is the workspace as the sender has seen it, and is updated.
@@ -53,7 +47,7 @@ class Intake:
             is_changed = present[name] not in (set(), {*enumerate(entry.info.blocks)})
             if is_changed and item != known.get(name) and entry.kind == "file":
                 self._keep_other_version(name)
-            self._apply(name, entry, self._assemble(name, entry, present[name]))
+            self._apply(name, entry, self._assemble(name, entry, present[name]), machine)
             if item := tree.item_at(self._home.path / name):
                 known[name] = item
         for block in wanted:
@@ -62,10 +56,8 @@ class Intake:
 
     def _keep_other_version(self, name: str) -> None:
         home = self._home
-        folder = home.kept / ".other-machines"
-        tree.copy(home.path / name, home.kept_path(name, folder))
-        if (note := TWO_VERSIONS.format(folder)) not in home.state.notes:
-            home.state.notes.append(note)
+        tree.copy(home.path / name, home.kept_path(name, home.kept / ".other-machines"))
+        home.note("two_versions", [name])
 
     def _is_inside(self, name: str) -> bool:
         folder = (self._home.path / name).parent
@@ -89,17 +81,25 @@ class Intake:
             file.truncate(entry.info.num_bytes)
         return content
 
-    def _apply(self, name: str, entry: Entry, content: Path) -> None:
+    def _apply(self, name: str, entry: Entry, content: Path, machine: str) -> None:
         home = self._home
         path = home.path / name
+        is_safe = self._is_safe(name, entry, content)
+        if entry.is_outer_link or (entry.kind == "link" and not is_safe):
+            home.note("broken_link", [name], machine)
+        if entry.kind == "folder" and is_safe:
+            home.state.modes.pop(name, None)
+            if entry.mode is not None and entry.mode & 0o700 != 0o700:
+                home.state.modes[name] = entry.mode
         if entry.kind == "folder" and path.is_dir():
+            if is_safe:
+                entry.create(name, path, content, shutil.move)
             return
-        if not self._is_safe(name, entry, content):
+        if not is_safe:
             if entry.kind != "file":
                 return
             path = home.kept_path(name, home.kept)
-            if (note := SET_ASIDE.format(home.kept)) not in home.state.notes:
-                home.state.notes.append(note)
+            home.note("set_aside", [name], machine)
         if entry.kind != "file" or path.is_dir():
             tree.remove(path)
         entry.create(name, path, content, shutil.move)
@@ -114,8 +114,10 @@ class Intake:
         is_hidden = relative.startswith(".") and "/" not in relative
         if entry.kind in ("folder", "deleted") or not is_code(relative, content):
             return True
-        if entry.kind == "link" or name in home.state.project:
+        if entry.kind == "link":
             return False
+        if name in home.state.project:  # Only its time or its permissions may change.
+            return entry_of(home.path, name).info == entry.info
         if is_hidden and not entry.info.num_bytes:
             return True
         return any(  # Many scripts store a copy of their code with their results.

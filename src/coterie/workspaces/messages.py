@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator
+from pydantic import AfterValidator, Field
 
 from coterie.machine.files.records import read_record, records_folder, write_record
 from coterie.runs.folder.written_files import key_of
@@ -54,7 +54,9 @@ class Entry(Message, frozen=True):
     info: FileInfo = FileInfo()
     mtime_ns: Time = 0
     is_executable: bool = False
+    mode: Annotated[int, Field(ge=0, le=0o777)] | None = None
     target: Name | None = None
+    is_outer_link: bool = False  # whether it stands for a link that leads out of the workspace
 
     @property
     def digest(self) -> str:
@@ -66,6 +68,8 @@ class Entry(Message, frozen=True):
         """Create this entry at a path. `put` copies or moves a file's content there."""
         if self.kind == "folder":
             path.mkdir(parents=True, exist_ok=True)
+            if self.mode is not None:  # Its files have yet to arrive.
+                tree.set_mode(path, self.mode | 0o700)
         elif self.target:
             tree.link_within(self.target, name, path)
         elif self.kind == "file":
@@ -73,6 +77,7 @@ class Entry(Message, frozen=True):
             put(content, path)
             if self.is_executable:
                 path.chmod((mode := path.stat().st_mode) | (mode & 0o444) >> 2)
+            tree.set_mode(path, self.mode)
             os.utime(path, ns=(self.mtime_ns, self.mtime_ns))
 
 
@@ -95,6 +100,7 @@ class Application(Message, frozen=True):
     visit: str
     own_token: str = ""  # which only the pool's machine knows
     accepts_code: bool = False
+    place: str = ""  # the path that the workspace gets there
     files: dict[str, str] = {}
     variables: dict[str, str] = {}
     paths: list[str] = []
@@ -115,6 +121,30 @@ class Admission(Message, frozen=True):
     packages: Packages = Packages()
     python: str = ""  # on the pool's machine
     path: str = ""  # of the workspace there
+    name: str = ""  # of the job
+    places: list[str] = []  # the paths of the job's workspaces, which its files may contain
+    watched: list[str] = []  # the variables that differ on the machine
+    required: list[str] = []  # those of them without which the job must not go on
+    is_guarded: bool = False  # whether an agent ends as soon as it looks for a missing file
+    has_reads: bool = False  # whether the job may look for something that the machine lacks
+
+
+class Findings(Message, frozen=True):
+    """What a job was seen to do. Paths outside its workspace use `~` for the home folder."""
+
+    absent: list[Name] = []  # what it has looked for in vain
+    listed: list[Name] = []
+    started: list[Name] = []  # the words in the command lines of its subprocesses
+    absent_outside: list[str] = []
+    read_outside: list[str] = []  # in the machine's home folder
+    variables: list[str] = []
+    # The other fields are known once it has ended.
+    appended: list[Name] = []  # and not changed in any other way
+    replaced: list[Name] = []  # whole, among the files that the machine lacked
+    removed_links: list[Name] = []
+    left_outside: list[str] = []
+    has_git_failed: bool = False
+    may_read_variables: bool = False  # in a way that cannot be observed
 
 
 class Status(Message, frozen=True):
@@ -129,6 +159,7 @@ class Status(Message, frozen=True):
     exit_code: int | None = None  # of a command that has ended by itself
     problem: str = ""  # why its last files cannot be sent
     versions: dict[str, str] = {}
+    findings: Findings = Findings()  # since the last report
 
 
 class Offer(Message, frozen=True):
@@ -143,12 +174,19 @@ def entry_of(workspace: Path, name: str) -> Entry:
     path = workspace / name
     if path.is_symlink() and (target := tree.link_target(workspace, name)):
         return Entry(kind="link", target=target)
-    if not path.is_file():
-        return Entry(kind="folder" if path.is_dir() else "deleted")
+    if not (path.is_file() or path.is_dir()):
+        return Entry(kind="deleted", is_outer_link=path.is_symlink())
     found = path.stat()
-    is_executable = bool(found.st_mode & 0o100)
-    mtime_ns = max(0, found.st_mtime_ns)
-    return Entry(kind="file", info=_info(path), mtime_ns=mtime_ns, is_executable=is_executable)
+    if path.is_dir():
+        return Entry(kind="folder", mode=tree.mode_of(found), is_outer_link=path.is_symlink())
+    return Entry(
+        kind="file",
+        info=_info(path),
+        mtime_ns=max(0, found.st_mtime_ns),
+        is_executable=bool(found.st_mode & 0o100),
+        mode=tree.mode_of(found),
+        is_outer_link=path.is_symlink(),
+    )
 
 
 def content_digest(path: Path) -> str:

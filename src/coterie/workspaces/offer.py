@@ -21,6 +21,7 @@ from coterie.workspaces.messages import (
     entry_of,
     is_valid_name,
 )
+from coterie.workspaces.plan import Division
 from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
 
 NO_CODE = "Let that machine join with --accept-code."
@@ -40,14 +41,18 @@ class WorkspaceOffer:
             roots={str(path_of(name)): name for name in plan.roots},
             search_path=[*map(name_of, plan.packages.search_path)],
             words=[*words],
+            name=home.run.name,
             packages=plan.packages,
         )
+
+    def divide(self) -> Division:
+        return self._plan.divide(self._home.state.project, {*self._home.state.outputs})
 
     def terms(self) -> Terms:
         plan = self._plan
         if plan.kind == "built-in":
             return Terms(kind=plan.kind, variables=plan.passed)
-        sent, withheld, _ = plan.divide(self._home.state.project)
+        sent, withheld, _ = self.divide()
         return Terms(
             kind=plan.kind,
             folder=plan.folder,
@@ -55,7 +60,7 @@ class WorkspaceOffer:
             withheld={*map(key_of, withheld)},
             offered={key_of(name) for name, item in sent.items() if item.kind != "folder"},
             folders={*map(key_of, {each for name in sent | withheld for each in parents_of(name)})},
-            variables=[*plan.needed_variables, *plan.passed],
+            variables=sorted({*plan.needed_variables, *plan.watched_variables, *plan.passed}),
             paths=plan.needed_paths,
         )
 
@@ -66,7 +71,7 @@ class WorkspaceOffer:
     def for_other(self, machine: Application) -> Admission:
         """Return the job's files and variables, or the reason why a machine does not get it."""
         plan = self._plan
-        sent, withheld, needed = plan.divide(self._home.state.project)
+        sent, withheld, needed = self.divide()
         same = {name for name in sent | withheld if self._has_same(machine, name)}
         files = {name for name, item in sent.items() if item.kind != "folder"}
         if refusal := self._refusal(machine, {*needed} - same, files - same):
@@ -82,7 +87,13 @@ class WorkspaceOffer:
             return Admission(refusal=f"The name {odd[0]} cannot be sent. Rename that file.")
         missing = {each for name in {*withheld} - same for each in parents_of(f"{name}//")}
         passed = [*plan.passed, SECRETS_VARIABLE] if machine.accepts_code else []
+        watched = self._differing(machine).intersection(plan.watched_variables)
         values = {
+            "places": [str(self._home.path), *self._home.state.places],
+            "is_guarded": plan.kind == "task" or not plan.inputs,
+            "has_reads": plan.is_script,
+            "watched": sorted(watched),
+            "required": sorted(watched.intersection(plan.required_variables)),
             "entries": self._entries(names),
             "same": {*map(key_of, same)},
             "missing": [*map(key_of, missing)],
@@ -95,9 +106,12 @@ class WorkspaceOffer:
             return machine.files[key_of(name)] == content_digest(self._home.path / name)
         return False
 
+    def _differing(self, machine: Application) -> set[str]:
+        return {n for n, v in self._variables.items() if machine.variables.get(n) != key_of(v)}
+
     def _refusal(self, machine: Application, needed: Collection[str], sent: Collection[str]) -> str:
         plan = self._plan
-        differing = {n for n, v in self._variables.items() if machine.variables.get(n) != key_of(v)}
+        differing = self._differing(machine)
         if obstacle := plan.obstacle or self._home.state.obstacle:
             return obstacle
         if needed:

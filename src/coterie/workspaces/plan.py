@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import posixpath
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -54,6 +54,11 @@ class Plan(BaseModel, frozen=True):
     inputs: list[str] = []
     passed: list[str] = []  # the variables that may be sent
     needed_variables: list[str] = []  # that another machine must have with the same values
+    watched_variables: list[str] = []  # that another machine may lack, unless the job reads them
+    required_variables: list[str] = []  # those of them that send the job home if it does
+    unusual_variables: list[str] = []  # those of them that were set for this submission
+    is_python: bool = False  # whether the job starts as a Python process that can be observed
+    outputs: set[str] = set()  # of earlier jobs when it was submitted, if it is a Python process
     needed_paths: list[str] = []  # outside the workspace, as the job's files spell them
     warning: str = ""
     obstacle: str = ""  # why no other machine can run it
@@ -76,8 +81,15 @@ class Plan(BaseModel, frozen=True):
         """Return a file's path relative to the job's working folder."""
         return posixpath.relpath(f"/{name}", f"/{self.folder}")
 
-    def divide(self, tree: Tree) -> Division:
-        """Decide which entries of the project may leave this machine."""
+    def name_at(self, relative: str) -> str:
+        """Return the name of the file that has a path relative to the job's working folder."""
+        return posixpath.normpath(f"{self.folder}/{relative}")
+
+    def divide(self, tree: Tree, outputs: Collection[str] = ()) -> Division:
+        """Decide which entries of the project may leave this machine.
+
+        A Python process needs the `outputs` of earlier jobs only once it is seen to look for them.
+        """
         division = Division({}, {}, [])
         for name, item in tree.items():
             is_of_tool = item.kind == "tool" or (item.num_bytes and roles.OF_TOOL.search(name))
@@ -85,7 +97,10 @@ class Plan(BaseModel, frozen=True):
                 division.sent[name] = item
             elif item.kind != "folder" and not (is_of_tool or "/.git/" in name):
                 division.withheld[name] = item
-                if self.is_script and (not self.inputs or is_within(name, self.inputs)):
+                is_excused = self.is_python and (name in outputs or name in self.outputs)
+                if self.is_script and (
+                    is_within(name, self.inputs) or not (self.inputs or is_excused)
+                ):
                     division.needed.append(name)
         if self.is_script:  # A script may expect the folders for its outputs to exist.
             private = {each for name in division.withheld for each in parents_of(name)}

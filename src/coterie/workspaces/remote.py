@@ -21,8 +21,9 @@ from coterie.runs.folder.written_files import JOINED_FOLDER, WrittenFiles, key_o
 from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.files import BLOCK_BYTES
 from coterie.transport.fetch.shared_folder import is_code, is_hidden
-from coterie.workspaces import messages, tree
+from coterie.workspaces import messages, roles, tree
 from coterie.workspaces.messages import Admission, Entry, Offer, Terms, entry_of
+from coterie.workspaces.stored_paths import Relocation, path_in
 
 MAX_CACHE_BYTES = 20 * 10**9
 MAX_COPIED_BYTES = 8 * 10**9  # of one of the machine's own files
@@ -75,7 +76,20 @@ class RemoteWorkspace:
             if key_of(name) in admission.same and not os.path.lexists(self.path / name):
                 is_small = source.is_file() and source.stat().st_size <= MAX_COPIED_BYTES
                 (tree.copy if is_small else tree.link)(source, self.path / name)
+        if accepts_code:
+            self._relocate(admission)
         self._sent = tree.scan(self.path)
+
+    def _relocate(self, admission: Admission) -> None:
+        """Make the absolute paths in text files lead into this workspace, as arguments do."""
+        paths = {}
+        for path, root in admission.roots.items():
+            for old in (path, *(path_in(place, root) for place in admission.places)):
+                paths[old] = str(self.path / root)
+        relocation = Relocation(paths)
+        for name, item in tree.scan(self.path).items():
+            if item.kind == "file" and "/.git/" not in name and not roles.CODE.search(name):
+                relocation.apply(self.path / name)
 
     def send(self, visit: str, is_last: bool, has_succeeded: bool = False) -> None:
         """Send the changes. While the job runs, a file waits until it has stopped changing."""
@@ -140,4 +154,4 @@ def _trim(cache: Path) -> None:
     for path in cache.parent.glob("job-*"):
         with suppress(OSError):
             if file_age_s(path) > KEPT_S:
-                shutil.rmtree(path)
+                tree.remove_workspace(path)

@@ -22,6 +22,7 @@ from coterie.runs.folder.find_run import CLAIM_FILE, EVENTS_FILE
 from coterie.runs.folder.written_files import JOINED_FOLDER
 
 SKIPPED = ("__pycache__", JOINED_FOLDER)
+MAX_MERGED_BYTES = 64 << 20
 JOB_MARK = ".coterie-job"  # in the folders with a job's code and files
 TOOL_FOLDERS = re.compile(
     r"\.(git\w*|hg|svn|dvc|venv|idea|vscode|[tn]ox|\w+_cache|ipynb_checkpoints)"
@@ -38,6 +39,7 @@ class Item(NamedTuple):
     mtime_ns: int = 0
     inode: int = 0
     is_executable: bool = False
+    mode: int | None = None  # the permissions, which Windows and the states of release 0.22 lack
 
     @property
     def stamp(self) -> str:
@@ -82,8 +84,23 @@ def item_at(path: str | Path) -> Item | None:
     if stat.S_ISLNK(found.st_mode) or is_junction:
         return Item("link", 0, found.st_mtime_ns, found.st_ino)
     if not stat.S_ISREG(found.st_mode):
-        return Item("folder" if is_folder else "tool")
-    return Item("file", found.st_size, found.st_mtime_ns, found.st_ino, bool(found.st_mode & 0o100))
+        return Item("folder", mode=mode_of(found)) if is_folder else Item("tool")
+    is_executable = bool(found.st_mode & 0o100)
+    return Item(
+        "file", found.st_size, found.st_mtime_ns, found.st_ino, is_executable, mode_of(found)
+    )
+
+
+def mode_of(found: os.stat_result) -> int | None:
+    """Return the permissions of a file. Those of Windows mean nothing on other machines."""
+    return None if os.name == "nt" else found.st_mode & 0o777
+
+
+def set_mode(path: Path, mode: int | None) -> None:
+    """Give a file or folder these permissions, as far as its file system allows."""
+    if mode is not None and os.name != "nt" and not path.is_symlink():
+        with suppress(OSError):
+            path.chmod(stat.S_IMODE(path.stat().st_mode) & ~0o777 | mode)
 
 
 def stamp_at(path: Path) -> str:
@@ -153,7 +170,21 @@ def _has_code(path: str, entries: Iterable[str]) -> bool:
 def changes(before: Tree, now: Tree) -> dict[str, Item | None]:
     """Return the deleted entries as None, and then the new and changed ones, in a usable order."""
     deleted = dict.fromkeys(sorted(before.keys() - now.keys(), reverse=True))
-    return deleted | {n: i for n, i in now.items() if i != before.get(n) and i.kind != "tool"}
+    changed = {n: i for n, i in now.items() if i.kind != "tool" and not _is_same(before.get(n), i)}
+    return deleted | changed
+
+
+def _is_same(before: Item | None, now: Item) -> bool:
+    return before is not None and before[:-1] == now[:-1] and before.mode in (None, now.mode)
+
+
+def is_extended(path: Path, other: Path, before: Item) -> bool:
+    """Return whether a file has grown, and begins as another copy of its earlier version does."""
+    with suppress(OSError):
+        if 0 < before.num_bytes < path.stat().st_size < MAX_MERGED_BYTES:
+            with path.open("rb") as ours, other.open("rb") as theirs:
+                return ours.read(before.num_bytes) == theirs.read(before.num_bytes)
+    return False
 
 
 def copy(source: Path, target: Path) -> None:
@@ -191,8 +222,16 @@ def link_within(target: str, name: str, path: Path) -> None:
 
 def remove(path: Path) -> None:
     """Delete a file, a link or an empty folder."""
-    if item_at(path) == Item("folder"):
+    if (item := item_at(path)) and item.kind == "folder":
         with suppress(OSError):
             path.rmdir()
     elif os.path.lexists(path):
         path.unlink()
+
+
+def remove_workspace(path: Path) -> None:
+    """Delete a workspace, including the folders that its job has made read-only."""
+    shutil.rmtree(path, ignore_errors=True)
+    for folder, _, _ in os.walk(path):
+        set_mode(Path(folder), 0o700)
+    shutil.rmtree(path, ignore_errors=True)

@@ -23,6 +23,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError, JobError, quoted
+from coterie.machine.files.written_paths import listen_for_writes
+from coterie.runs.folder.find_run import JOB_NAME_VARIABLE
 from coterie.runs.folder.written_files import (
     JOB_CACHE_VARIABLE,
     WORKSPACE_VARIABLE,
@@ -34,8 +36,9 @@ from coterie.transport.fetch.endpoint import FetchError
 from coterie.workspaces import messages, overlay, roles
 from coterie.workspaces.inside import LOCATION_FILE, Location
 from coterie.workspaces.messages import Admission, Application, Status, Terms, content_digest
+from coterie.workspaces.observer import Observer
 from coterie.workspaces.remote import RemoteWorkspace, own_copies
-from coterie.workspaces.tree import is_within
+from coterie.workspaces.tree import is_within, remove_workspace
 
 REPORT_S = 0.25
 REPEAT_S = 1.0
@@ -79,6 +82,9 @@ class Visit:
         self._status = Status(visit=secrets.token_hex(6))
         self.own_folder = machine.store / f"job-{self._status.visit}.state"
         self._remote: RemoteWorkspace | None = None
+        self._observer: Observer | None = None
+        self._missing: set[str] = set()
+        self._resources = ExitStack()
         self._kind = ""
         self._has_ended = threading.Event()
         self._has_left = threading.Event()
@@ -99,7 +105,7 @@ class Visit:
 
     def run(self, on_ready: Callable[[], object]) -> None:
         try:
-            with closing(self._client), ExitStack() as stack:
+            with closing(self._client), self._resources as stack:
                 self._machine.store.mkdir(mode=0o700, parents=True, exist_ok=True)
                 self.own_folder.mkdir()
                 stack.callback(shutil.rmtree, self.own_folder, ignore_errors=True)
@@ -111,7 +117,7 @@ class Visit:
         finally:
             self.is_over = True
             if self._remote and not self._status.problem:
-                shutil.rmtree(self._remote.path, ignore_errors=True)
+                remove_workspace(self._remote.path)
 
     def _request(self, service: str, body: bytes = b"") -> Future[bytes]:
         if self._has_ended.is_set() and self.setup is None and service != messages.STATUS:
@@ -130,6 +136,7 @@ class Visit:
             visit=self._status.visit,
             own_token=machine.own_token,
             accepts_code=machine.accepts_code,
+            place=str(self.own_folder.with_suffix("")),
             files={key_of(name): content_digest(path) for name, path in own.items()},
             variables={n: key_of(os.environ[n]) for n in terms.variables if n in os.environ},
             paths=[each for each in paths if os.path.exists(os.path.expanduser(each))],
@@ -176,11 +183,20 @@ class Visit:
         self, terms: Terms, admission: Admission, python: str, path: Path, own: dict[str, str]
     ) -> Setup:
         self._update(versions=overlay.installed_versions(python, admission.packages))
-        missing = {*admission.missing} if terms.kind == "task" else set()
-        location = Location(path=path, roots=admission.roots, missing=missing)
+        self._missing = {*admission.missing}
+        location = Location(
+            path=path,
+            roots=admission.roots,
+            missing=self._missing if admission.is_guarded else set(),
+            is_script=terms.kind == "script",
+        )
         variables = own | job_variables(admission, location, own.get("PYTHONPATH", ""))
         if terms.kind == "built-in":
             return Setup(python, variables)
+        if terms.kind != "task" or self._remote:
+            location = self._observe(location, admission)
+        if admission.words:
+            variables[JOB_NAME_VARIABLE] = admission.name
         (self.own_folder / LOCATION_FILE).write_text(location.model_dump_json(), "utf-8")
         variables |= {WORKSPACE_VARIABLE: str(self.own_folder), "PWD": str(path / terms.folder)}
         if self._remote is not None:
@@ -192,6 +208,16 @@ class Visit:
         # At home, a task finds its code and data through the snapshot, as its model does later.
         root = "" if self._machine.own_token and terms.kind == "task" else str(path / terms.root)
         return Setup(python, variables, words, str(path / terms.folder), root)
+
+    def _observe(self, location: Location, admission: Admission) -> Location:
+        """Begin to observe the job, and return what its processes must know for that."""
+        observer = Observer(self.own_folder, location.path, is_at_home=self._remote is None)
+        variables = observer.variables(admission.has_reads, admission.watched, admission.required)
+        listener = ""
+        if self._remote:  # At home, a file outside the workspace is where a direct run puts it.
+            listener = self._resources.enter_context(listen_for_writes(observer.on_write))
+        self._observer = observer
+        return location.model_copy(update={"watch_variables": variables, "listener": listener})
 
     @property
     def _is_writer(self) -> bool:
@@ -235,6 +261,10 @@ class Visit:
                 "unsent": self._remote.unsent[:MAX_UNSENT] if self._remote else [],
                 "output": decoder.decode(output),
             }
+            if observer := self._observer:
+                values["findings"] = (
+                    observer.summary(self._missing) if has_left else observer.news()
+                )
             request = self._status.model_copy(update=values).encode()
             try:
                 self.is_dismissed |= bool(self._request(messages.STATUS, request).result())

@@ -21,6 +21,7 @@ from coterie.machine.console.output_relay import write_all
 from coterie.machine.host.lent_agents import follow_lender
 from coterie.machine.processes.child_process import shell_exit_code, start_process
 from coterie.machine.processes.signals import receive_signals, send_signal
+from coterie.workspaces.inside import observe_job
 
 EXIT_NOT_FOUND = 127
 
@@ -37,6 +38,8 @@ def main(exit_file: str, words: Sequence[str]) -> int:
 
     receive_signals()
     follow_lender()
+    if exit_file:
+        observe_job(is_agent=False)
     program = shutil.which(words[0]) or words[0]
     try:
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}

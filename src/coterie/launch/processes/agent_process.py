@@ -100,7 +100,7 @@ from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
 from coterie.transport.fetch.client import FetchClient
 from coterie.workspaces.guard import guard_missing_files
-from coterie.workspaces.inside import Location
+from coterie.workspaces.inside import Location, observe_job
 
 NUM_SCRIPT_FAILURES = 5  # A new process forgets its failures, so it always waits as after these.
 SERVING = "serving"  # the kind of job with which a pool welcomes its replicas or stages
@@ -522,6 +522,7 @@ def main(
     _configure_torch(num_threads)
     if location := Location.current():
         guard_missing_files(location)
+        observe_job(is_agent=True)
     return _run_with_exit_code(lambda: join_run(name, settings, rest_s))
 
 

@@ -13,6 +13,7 @@ EVENTS_FILE = "events.jsonl"
 CLAIM_FILE = ".queued"
 MACHINES_FILE = "machines.json"  # the versions of the packages with which a queued job has run
 SERVER_FILE = ".server.json"  # the arguments and the working folder of `coterie serve`
+JOB_NAME_VARIABLE = "COTERIE_QUEUED_AS"  # the name of the job, within a queued command
 DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5
 # What a run writes into its folder, besides checkpoints.
@@ -88,6 +89,9 @@ def reserve_folder(runs: Path, name: str) -> Path:
     ['digits', 'digits-2', 'digits-3']
     """
     runs.mkdir(parents=True, exist_ok=True)
+    job = os.environ.get(JOB_NAME_VARIABLE, "")
+    if job and re.fullmatch(re.escape(name) + r"(-\d+)?", job):
+        name = f"{job}-run"  # The job itself has this name, although its workspace hides that.
     numbered = re.compile(re.escape(name) + r"-(\d+)")
     folder = runs / name
     while True:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import errno
 import os
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -61,6 +62,7 @@ class ReplayedFiles:
     def _remove_links(self) -> None:
         for path in filter(os.path.islink, map(self._files.project.joinpath, self.links)):
             if self.is_main():  # The main process may still need them when another agent ends.
+                sys.audit("coterie.remove_link", path)  # A queued job names the files that use it.
                 path.unlink()
 
     def _names(self) -> list[str]:

@@ -1,0 +1,157 @@
+"""The sentences that tell the user how a queued job has differed from a direct run."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable, Mapping
+
+from coterie.transport.fetch.shared_folder import MAX_NAMES, name_files
+from coterie.workspaces.packages import Packages
+
+AT_HOME = "run it on the pool's machine with --on"
+MOVED_TO = " is now "
+NOTES = {
+    "newer_data": (
+        "It has started with the newer data in {names}. To keep a job's data as it was, change "
+        "it only after the job has started."
+    ),
+    "not_delivered": "The project keeps another version of {names}. This job's is in {kept}.",
+    "protected": (
+        "It has written to {names}, using names that are reserved for Git or for the job's own "
+        "run. Those files are in {kept}."
+    ),
+    "unseen": (
+        "It has written {names} on a machine that lacked the project's version, so its own is only "
+        "in {kept}. To let a job change a file, name it with --input."
+    ),
+    "shared": (
+        "Another job has also written {names}. Each job's own version is in its .files folder."
+    ),
+    "same_header": (
+        "Another job has begun {names} with the same line, which is now there twice. If it is a "
+        "header, remove the second one."
+    ),
+    "changed": (
+        "{names} was too large to be copied, and was changed in the project while the job ran. "
+        "If the job did not change it, submit the job again."
+    ),
+    "moved": (
+        "Another job or run has a folder of the same name, so this job's {names}. Relative paths "
+        "in its files still have the first name. Give each job its own output folder."
+    ),
+    "taken": (
+        "Another job or run has the folder {names}, so this job's is only in {kept}. Give each job "
+        "its own output folder."
+    ),
+    "set_aside": (
+        "It has written {names} on {machine}, which may neither add code to the project nor write "
+        "outside it, so that is only in {kept}. Check it, and copy what you need."
+    ),
+    "two_versions": (
+        "Several machines have written {names}. The earlier versions are in {kept}/.other-machines."
+    ),
+    "left_outside": (
+        "It has written {names} on {machine}, outside its workspace, so that has stayed there. "
+        f"Write results into the project, or {AT_HOME}."
+    ),
+    "broken_link": (
+        "It has linked {names} to a path on {machine} that the project cannot have, so that is a "
+        f"copy or is missing. Link to files in the project, or {AT_HOME}."
+    ),
+    "broken_path": (
+        "The paths in {names} lead into its workspace on {machine}, which has been deleted. Store "
+        f"relative paths, or {AT_HOME}."
+    ),
+    "removed_link": (
+        "After an interruption, it has continued in its first output folder, so the paths in "
+        "{names} have a folder's name that does not exist. Give that folder a fixed name."
+    ),
+    "lacked": (
+        "It has looked for {names}, which {machine} lacked. To send files, name them with --input."
+    ),
+    "lacked_outside": (
+        "It has looked for {names} on {machine}, which lacks your version. Pass that path as an "
+        f"argument and with --input, or {AT_HOME}."
+    ),
+    "variable": (
+        "It has read the variable {names}, which differs on {machine}. To send variables, name "
+        "them with --env or --secret."
+    ),
+    "unsent_variable": (
+        "It has run on {machine} without the variable {names}, which its libraries may have read. "
+        "Send it with --env, or pass --remember if jobs do not need it."
+    ),
+    "git": (
+        "It has used Git on {machine}, which lacked the repository, so it could not record its "
+        "commit. To send the repository, add --input {names}."
+    ),
+    "version": (
+        "It has run on {machine} with {names}, as machines.json in its run folder shows. Install "
+        f"your versions there, or {AT_HOME}."
+    ),
+    "after": (
+        "It has run after {machine}, so it may have lacked that job's {names}. Follow that job's "
+        "note, and submit both again."
+    ),
+    "lost": (
+        "It needs {names}, which the job {machine} has left on another machine. Follow that job's "
+        "note, and submit both again."
+    ),
+}
+INCOMPLETE = (
+    *("not_delivered", "unseen", "moved", "taken", "set_aside", "left_outside"),
+    *("broken_link", "broken_path", "removed_link"),
+)
+Differences = dict[str, dict[str, list[str]]]  # the names for each note and machine
+
+
+def sentences(differences: Differences, kept: str) -> list[str]:
+    """Return one note for each kind of difference and machine."""
+    return [
+        sentence(kind, names, machine, kept)
+        for kind, machines in differences.items()
+        for machine, names in machines.items()
+    ]
+
+
+def sentence(kind: str, names: Iterable[str], machine: str = "", kept: str = "") -> str:
+    return NOTES[kind].format(names=_listed({*names}), machine=machine, kept=kept)
+
+
+def _listed(paths: set[str]) -> str:
+    """List paths. If there are too many, folders stand for the deepest ones."""
+    if any(MOVED_TO in path for path in paths):
+        return name_files(paths)
+    while len(paths) > MAX_NAMES and (depth := max(p.rstrip("/").count("/") for p in paths)):
+        paths = {
+            f"{posixpath.dirname(p.rstrip('/'))}/" if p.rstrip("/").count("/") == depth else p
+            for p in paths
+        }
+    return name_files(paths)
+
+
+def incomplete_names(differences: Differences) -> list[str]:
+    """Return what a later job does not find in the project as it would after a direct run."""
+    found = (names for kind in INCOMPLETE for names in differences.get(kind, {}).values())
+    return sorted({name.partition(MOVED_TO)[0] for names in found for name in names})
+
+
+def other_versions(
+    packages: Packages, own: Mapping[str, str], used: Mapping[str, str]
+) -> list[str]:
+    """Describe how a machine's versions differ from those of the submission.
+
+    >>> other_versions(Packages(required={"numpy": "2.1"}), {"python": "3.11.2", "torch": "2.9"},
+    ...                {"python": "3.11.9", "torch": "2.9+cpu", "numpy": "1.26"})
+    ['numpy 1.26 instead of 2.1']
+    """
+
+    def release(name: str, version: str) -> list[str]:
+        return version.partition("+")[0].split(".")[: 2 if name == "python" else None]
+
+    wanted = {name: own[name] for name in ("python", "torch") if name in own} | packages.required
+    return [
+        f"{name} {used[name]} instead of {version}"
+        for name, version in wanted.items()
+        if name in used and version != "0" and release(name, used[name]) != release(name, version)
+    ]

@@ -1,0 +1,163 @@
+"""Collects what a job's processes have done on this machine, apart from changing its workspace."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import tempfile
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.machine.host.identity import config_folder
+from coterie.runs.folder.written_files import key_of
+from coterie.workspaces import tree
+from coterie.workspaces.messages import Findings, is_valid_name
+from coterie.workspaces.startup import sitecustomize as log
+
+LOG_FILE = "observed"
+GIT_LOG_FILE = "git-trace"
+MAX_PATHS = 1000  # of one kind, in the last report
+CLOCK_ERROR_NS = 2 * 10**9  # Some file systems round the times of files.
+OF_SYSTEM = re.compile(r"/(dev(?!/shm/)|proc|sys|run|var/(run|cache))/")
+# Libraries fill these again wherever they run, so they hold no results.
+OF_LIBRARY = re.compile(
+    r"/(\.cache/(coterie|huggingface|torch\w*|matplotlib|fontconfig|pip|uv)|\.config/matplotlib"
+    r"|\.nv|\.triton|\.matplotlib|\.keras/keras\.json|torchinductor_[^/]*|__pycache__"
+    r"|_remote_module_non_scriptable\.py)(/|$)"
+)
+CACHE_VARIABLE = re.compile(r"(HF|TORCH)_HOME|HF_\w+_CACHE|COTERIE_(DATA|MEASUREMENTS|\w*CACHE)")
+
+
+class Observer:
+    """Reads the log of the job's Python processes, and hears of the writes of all others."""
+
+    def __init__(self, folder: Path, workspace: Path, is_at_home: bool) -> None:
+        self._folder = folder
+        self._workspace = workspace
+        self._is_at_home = is_at_home
+        self._began_ns = time.time_ns() - CLOCK_ERROR_NS
+        self._offset_bytes = 0
+        self._seen = defaultdict[str, set[str]](set)
+        self._lock = threading.Lock()
+        (folder / LOG_FILE).touch()
+
+    def variables(
+        self, has_reads: bool, watched: Collection[str], required: Collection[str]
+    ) -> dict[str, str]:
+        """Return the variables with which the job's processes log what they do."""
+        variables = {log.LOG_VARIABLE: str(self._folder / LOG_FILE)}
+        variables |= {log.READS_VARIABLE: "1"} if has_reads else {}
+        if not self._is_at_home:
+            variables[log.NAMES_VARIABLE] = "=".join(watched)
+            variables[log.REQUIRED_VARIABLE] = "=".join(required)
+            variables["GIT_TRACE2"] = str(self._folder / GIT_LOG_FILE)
+            # A repository around this machine's workspaces is not the job's.
+            variables["GIT_CEILING_DIRECTORIES"] = str(self._workspace)
+        return variables
+
+    def on_write(self, path: str, flags: int) -> None:
+        with self._lock:
+            self._seen[log.kind_of_open(flags)].add(path)
+
+    def news(self) -> Findings:
+        """Return what the job has looked for since the last call."""
+        data = b""
+        with suppress(OSError), (self._folder / LOG_FILE).open("rb") as file:
+            file.seek(self._offset_bytes)
+            data = file.read()
+        self._offset_bytes += data.rfind(b"\0") + 1
+        new = defaultdict[str, set[str]](set)
+        with self._lock:
+            for record in map(os.fsdecode, data.split(b"\0")[:-1]):
+                if record[1:] not in self._seen[record[:1]]:
+                    self._seen[record[:1]].add(record[1:])
+                    new[record[:1]].add(record[1:])
+            written = self._seen[log.REPLACED] | self._seen[log.CREATED_FOLDER]
+        read = [path for path in new[log.READ] | new[log.LISTED] if self._is_users(path)]
+        return Findings(
+            absent=self._names(new[log.ABSENT]),
+            listed=self._names(new[log.LISTED]),
+            started=self._names(new[log.STARTED]),
+            absent_outside=self._outside(new[log.ABSENT]),
+            read_outside=self._outside(each for each in read if each not in written),
+            variables=sorted(new[log.VARIABLE]),
+        )
+
+    def summary(self, missing: Collection[str]) -> Findings:
+        """Return the last news, and what the job has left behind now that it has ended."""
+        news = self.news()
+        with self._lock:
+            seen = defaultdict[str, set[str]](set, {k: {*v} for k, v in self._seen.items()})
+        appended = seen[log.APPENDED] - seen[log.REPLACED] - seen[log.WRITTEN]
+        values: dict[str, object] = {
+            "appended": self._names(appended),
+            "removed_links": self._names(seen[log.REMOVED_LINK]),
+        }
+        if not self._is_at_home:
+            written = seen[log.APPENDED] | seen[log.REPLACED] | seen[log.WRITTEN]
+            values |= {
+                "replaced": [n for n in self._names(seen[log.REPLACED]) if key_of(n) in missing],
+                "left_outside": self._left_outside(written, seen[log.CREATED_FOLDER]),
+                "has_git_failed": self._has_git_failed(seen[log.STARTED]),
+                "may_read_variables": bool(seen[log.UNOBSERVED]),
+            }
+        return news.model_copy(update=values)
+
+    def _names(self, paths: Iterable[str]) -> list[str]:
+        prefix = f"{self._workspace}{os.sep}"
+        names = (p[len(prefix) :].replace(os.sep, "/") for p in paths if p.startswith(prefix))
+        return sorted(filter(is_valid_name, names))
+
+    def _outside(self, paths: Iterable[str]) -> list[str]:
+        """Return the paths outside the workspace, with `~` for the home folder."""
+        home = os.path.join(os.path.expanduser("~"), "")
+        others = (each for each in paths if not Path(each).is_relative_to(self._workspace))
+        shown = (f"~/{p[len(home) :]}" if p.startswith(home) else p for p in others)
+        return sorted(each.replace(os.sep, "/").encode(errors="replace").decode() for each in shown)
+
+    def _is_users(self, path: str) -> bool:
+        """Check for a path in the home folder, apart from those of tools and of this machine."""
+        home, place = Path(os.path.expanduser("~")), Path(path)
+        if self._is_at_home or not place.is_relative_to(home) or self._is_spare(path):
+            return False
+        is_hidden = any(part.startswith(".") for part in place.relative_to(home).parts)
+        with suppress(OSError):
+            return not is_hidden and place.stat().st_ctime_ns < self._began_ns
+        return False
+
+    def _is_spare(self, path: str) -> bool:
+        caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.fullmatch(name)]
+        caches.append(os.path.join(os.environ.get("XDG_CACHE_HOME", ""), "coterie"))
+        own = [self._folder.parent, config_folder(), *map(Path, filter(os.path.isabs, caches))]
+        is_own = any(map(Path(path).is_relative_to, own))
+        return is_own or bool(OF_SYSTEM.match(path) or OF_LIBRARY.search(Path(path).as_posix()))
+
+    def _left_outside(self, written: set[str], folders: set[str]) -> list[str]:
+        """Return the files outside the workspace that the job has changed and that still exist."""
+        shared = {os.path.expanduser("~"), tempfile.gettempdir(), "/tmp", "/"}
+        # Where only Python is observed, this finds what native code has put in the job's folders.
+        for folder in folders - shared:
+            if not Path(folder).is_relative_to(self._workspace):
+                written |= {str(each) for each in Path(folder).glob("*") if each.is_file()}
+        left = set()
+        for path in (each for each in written if not OF_SYSTEM.match(each)):
+            real = os.path.realpath(path)
+            if os.path.islink(path) and not Path(path).is_relative_to(self._workspace):
+                real = path
+            if not Path(real).is_relative_to(self._workspace) and not self._is_spare(real):
+                with suppress(OSError):
+                    found = os.lstat(real)
+                    is_changed = max(found.st_mtime_ns, found.st_ctime_ns) >= self._began_ns
+                    if is_changed and (item := tree.item_at(real)) and item.kind != "tool":
+                        left.add(real)
+        return self._outside(left)[:MAX_PATHS]
+
+    def _has_git_failed(self, started: Iterable[str]) -> bool:
+        with suppress(OSError):
+            return b" code:128" in (self._folder / GIT_LOG_FILE).read_bytes()
+        return any(Path(each).stem == "git" for each in started) and not shutil.which("git")

@@ -1,0 +1,234 @@
+"""Logs which files and variables a Python process of a queued job uses.
+
+Any interpreter that the job starts imports this file, so it needs only the standard library. A
+record is a letter for its kind, a path or a name, and a null byte.
+"""
+
+from __future__ import annotations
+
+import _thread
+import functools
+import os
+import sys
+
+TYPE_CHECKING = False  # Importing `typing` would slow down the start of each process.
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from typing import Any
+
+LOG_VARIABLE = "COTERIE_WATCH"  # the path of the log
+READS_VARIABLE = "COTERIE_WATCH_READS"  # is set if this machine may lack a file
+NAMES_VARIABLE = "COTERIE_WATCH_VARIABLES"  # those that differ here, joined by equal signs
+REQUIRED_VARIABLE = "COTERIE_REQUIRED_VARIABLES"  # A process that reads one of these ends.
+EXIT_CANNOT_RUN = 78  # of an agent whose machine cannot give the job what it needs
+APPENDED = "a"
+REPLACED = "r"
+WRITTEN = "w"  # in any other way
+CREATED_FOLDER = "d"
+ABSENT = "m"
+READ = "o"
+LISTED = "l"
+VARIABLE = "v"
+STARTED = "p"  # a word in the command line of another program
+REMOVED_LINK = "x"  # which stood for the first output folder of a resumed script
+UNOBSERVED = "u"  # The process may read variables in a way that leaves no record.
+_lstat, _open = os.lstat, os.open  # A script that catches up gets other functions in their place.
+
+
+def kind_of_open(flags: int) -> str:
+    """Return how opening a file with these flags changes it, or "" if it only reads."""
+    if not flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
+        return ""
+    if flags & (os.O_TRUNC | os.O_EXCL):
+        return REPLACED
+    return APPENDED if flags & os.O_APPEND and not flags & os.O_RDWR else WRITTEN
+
+
+class _Watcher:
+    def __init__(self) -> None:
+        self._log = os.environ[LOG_VARIABLE]
+        self._has_reads = READS_VARIABLE in os.environ
+        self._names = {*filter(None, os.environ.get(NAMES_VARIABLE, "").split("="))}
+        self._required = os.environ.get(REQUIRED_VARIABLE, "").split("=")
+        self._home = os.path.join(os.path.expanduser("~"), "")
+        self._logged: set[tuple[str, str]] = set()
+        self._quiet: set[int] = set()  # the threads whose calls are not the job's own
+
+    def install(self) -> None:
+        sys.addaudithook(self._audit)
+        if self._has_reads:
+            os.makedirs = self._quietly(os.makedirs)
+            for name in ("stat", "listdir", "scandir"):
+                setattr(os, name, self._looking(getattr(os, name), is_listing=name != "stat"))
+            if os.name == "nt":  # These do not call `stat` there.
+                for name in ("exists", "isfile", "isdir"):
+                    setattr(os.path, name, self._looking(getattr(os.path, name), False))
+        if self._names:
+            self._watch_variables()
+        if "torch" in sys.modules:  # An agent has loaded its native code already.
+            self._record(UNOBSERVED, "")
+
+    def _record(self, kind: str, text: str) -> None:
+        if (kind, text) in self._logged:
+            return
+        self._logged.add((kind, text))
+        try:
+            descriptor = _open(self._log, os.O_WRONLY | os.O_APPEND | getattr(os, "O_BINARY", 0))
+            try:
+                os.write(descriptor, os.fsencode(f"{kind}{text}\0"))
+            finally:
+                os.close(descriptor)
+        except (OSError, ValueError):  # The job has ended, or the path is invalid anyway.
+            return
+
+    def _see(self, kind: str, file: object) -> None:
+        if _thread.get_ident() in self._quiet or not isinstance(file, (str, bytes, os.PathLike)):
+            return
+        try:
+            path = os.path.abspath(os.fsdecode(file))
+        except (OSError, ValueError):
+            return
+        if path == self._log or "__pycache__" in path:
+            return
+        if kind in (READ, LISTED, ABSENT):
+            if not self._has_reads:
+                return
+            if not _exists(path):
+                kind = ABSENT
+            elif kind == ABSENT or (kind == READ and not self._is_visible_at_home(path)):
+                return
+        self._record(kind, path)
+
+    def _is_visible_at_home(self, path: str) -> bool:
+        return path.startswith(self._home) and not path.startswith(f"{self._home}.")
+
+    def _audit(self, event: str, args: tuple[Any, ...]) -> None:
+        if event == "open":
+            kind = kind_of_open(args[2])
+            # Without a mode, the event is from `os.open`, whose path may be relative to any folder.
+            if kind or args[1]:
+                self._see(kind or READ, args[0])
+        elif event in ("os.rename", "os.link", "os.symlink"):
+            self._see(ABSENT, args[0] if event == "os.rename" else None)
+            self._see(REPLACED, args[1])
+        elif event == "os.remove" and args[1] == -1:
+            self._see(ABSENT, args[0])
+        elif event == "os.mkdir":
+            self._see(CREATED_FOLDER, args[0])
+        elif event == "coterie.remove_link":
+            self._see(REMOVED_LINK, args[0])
+        elif event == "sqlite3.connect":
+            self._see(WRITTEN, args[0])
+        elif event in ("subprocess.Popen", "os.exec", "os.posix_spawn", "os.system"):
+            self._see_command(args[0] if event == "os.system" else args[1])
+        elif event == "import" and args[1] and self._names:  # Only native modules have a file here.
+            standard = (os.path.dirname(os.__file__), os.path.join(sys.base_prefix, "DLLs"))
+            if "-packages" in args[1] or not args[1].startswith(standard):
+                self._record(UNOBSERVED, "")
+
+    def _see_command(self, command: Any) -> None:
+        arguments = [command] if isinstance(command, (str, bytes, os.PathLike)) else command
+        text = " ".join(map(os.fsdecode, arguments))
+        self._record(UNOBSERVED, "")
+        for name in self._names:
+            if any(form.format(name) in text for form in ("${}", "${{{}", "%{}%")):
+                self._see_variable(name)
+        for word in text.split()[:100] if self._has_reads else ():
+            word = word.strip("\"';()<>").partition("*")[0]
+            if word and not word.startswith("-"):
+                self._see(STARTED, word)
+
+    def _see_variable(self, name: str) -> None:
+        self._record(VARIABLE, name)
+        if name in self._required:
+            text = f"It reads {name}. To send variables, name them with --env or --secret."
+            os.write(2, f"coterie: {text}\n".encode(errors="replace"))
+            os._exit(EXIT_CANNOT_RUN)
+
+    def _looking(self, original: Callable[..., Any], is_listing: bool) -> Any:
+        def look(*args: Any, **options: Any) -> Any:
+            file = args[0] if args else options.get("path", ".")
+            is_on_import_path = isinstance(file, str) and file in sys.path
+            if options.get("dir_fd") is None and not is_on_import_path:
+                self._see(LISTED if is_listing else ABSENT, file)
+            return original(*args, **options)
+
+        # Unlike a function, this stays unbound in a class, where `pathlib` and `glob` store it.
+        wrapper = functools.update_wrapper(functools.partial(look), original)
+        for known in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+            if original in known:
+                known.add(wrapper)
+        return wrapper
+
+    def _quietly(self, makedirs: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(makedirs)
+        def make(name: Any, *args: Any, **options: Any) -> None:
+            self._see(CREATED_FOLDER, name)
+            self._quiet.add(_thread.get_ident())
+            try:
+                makedirs(name, *args, **options)
+            finally:
+                self._quiet.discard(_thread.get_ident())
+
+        return make
+
+    def _watch_variables(self) -> None:
+        kind: Any = type(os.environ)
+        get, iterate = kind.__getitem__, kind.__iter__
+
+        copied: list[Any] = []  # A copy of all variables reads them in this order, from the end.
+
+        def read(variables: Any, key: Any) -> Any:
+            if copied[-1:] == [key]:
+                del copied[-1:]
+                return get(variables, key)
+            copied.clear()
+            name = key.upper() if os.name == "nt" else key
+            if name in self._names:
+                self._see_variable(name)
+            return get(variables, key)
+
+        def read_all(variables: Any) -> Iterator[Any]:
+            self._record(UNOBSERVED, "")
+            keys = [*iterate(variables)]
+            copied[:] = reversed(keys)
+            return iter(keys)
+
+        kind.__getitem__ = read
+        kind.__iter__ = read_all
+
+
+def _exists(path: str) -> bool:
+    try:
+        _lstat(path)
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def watch() -> None:
+    """Begin to log, if this process belongs to a queued job."""
+    if LOG_VARIABLE in os.environ and not hasattr(sys, "coterie_watcher"):
+        vars(sys)["coterie_watcher"] = watcher = _Watcher()
+        watcher.install()
+
+
+def _import_hidden_module() -> None:
+    """Import the `sitecustomize` of the user or the system, which this one hides."""
+    folder = os.path.dirname(__file__)
+    sys.path[:] = [each for each in sys.path if each != folder]
+    this = sys.modules.pop(__name__)
+    try:
+        __import__(__name__)
+    except ImportError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, this)
+
+
+if __name__ == "sitecustomize":
+    try:
+        _import_hidden_module()
+    finally:
+        watch()

@@ -1,0 +1,121 @@
+"""Finds the paths of workspaces in a job's files, and replaces them where the file is text."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import json
+import lzma
+import os
+import re
+import shutil
+import zipfile
+import zlib
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+from coterie.machine.files.atomic_file import atomic_write
+
+CHUNK_BYTES = 1 << 20
+OVERLAP_BYTES = 1 << 13  # which is more than any path has
+CONTROL_CHARACTER = re.compile(rb"[\x00-\x06\x0e-\x1a\x1c-\x1f]")
+NAME_CHARACTER = rb"[\w.\x80-\xff-]"
+COMPRESSIONS = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
+UNREADABLE = (OSError, EOFError, RuntimeError, ValueError, zipfile.BadZipFile, zlib.error)
+
+
+def path_in(place: str, name: str) -> str:
+    """Return the path of a name in a workspace, as the machine with that workspace writes it."""
+    separator = "/" if place.startswith("/") else "\\"
+    return separator.join([place, *name.split("/")])
+
+
+class Relocation:
+    """Replaces the beginnings of paths in text files, also where JSON has escaped them."""
+
+    def __init__(self, paths: Mapping[str, str]) -> None:
+        # Between Windows and other systems, the rest of each path would have to change too.
+        pairs = [(a, b) for a, b in paths.items() if a.startswith("/") == b.startswith("/")]
+        escaped = [(json.dumps(old)[1:-1], json.dumps(new)[1:-1]) for old, new in pairs]
+        self._paths = {os.fsencode(old): os.fsencode(new) for old, new in [*escaped, *pairs]}
+        choices = (
+            re.escape(old) + (b"" if old.endswith(b"/") else b"(?!%s)" % NAME_CHARACTER)
+            for old in sorted(self._paths, key=len, reverse=True)
+        )
+        self._pattern = re.compile(b"(?<!%s)(?:%s)" % (NAME_CHARACTER, b"|".join(choices)))
+
+    def apply(self, path: Path) -> None:
+        """Rewrite a file if it is text and has such a path. It keeps its time and permissions."""
+        if not self._paths or path.is_symlink() or not path.is_file():
+            return
+        with path.open("rb") as file:
+            if CONTROL_CHARACTER.search(file.read(OVERLAP_BYTES)):
+                return
+            file.seek(0)
+            if not _has_any(_chunks(file), self._paths):
+                return
+        with atomic_write(path) as partial:
+            if self._rewrite(path, partial):
+                shutil.copystat(path, partial)
+            else:
+                partial.unlink()
+
+    def _rewrite(self, source: Path, target: Path) -> bool:
+        with source.open("rb") as file, target.open("wb") as rewritten:
+            while text := b"".join(file.readlines(CHUNK_BYTES)):
+                if not _is_text(text):
+                    return False
+                rewritten.write(self._pattern.sub(lambda found: self._paths[found[0]], text))
+        return True
+
+
+def _is_text(data: bytes) -> bool:
+    with suppress(UnicodeDecodeError):
+        data.decode()
+        return not CONTROL_CHARACTER.search(data)
+    return False
+
+
+def mentions(path: Path, words: Collection[str]) -> bool:
+    """Return whether a file, or one that is compressed in it, contains one of these words."""
+    if not words or path.is_symlink() or not path.is_file():
+        return False
+    # NumPy stores text as UTF-32, and Windows programs as UTF-16.
+    forms = [word.encode(code) for word in words for code in ("utf-8", "utf-16-le", "utf-32-le")]
+    with path.open("rb") as file:
+        if _has_any(_chunks(file), forms):
+            return True
+    with suppress(*UNREADABLE, lzma.LZMAError):
+        return _has_any(_unpacked(path), forms)
+    return False
+
+
+def _unpacked(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        start = file.read(8)
+    for signature, open_compressed in COMPRESSIONS.items():
+        if start.startswith(signature):
+            with open_compressed(path) as unpacked:
+                yield from _chunks(unpacked)
+    if start.startswith(b"PK"):
+        with zipfile.ZipFile(path) as archive:
+            for member in archive.infolist():
+                if member.compress_type != zipfile.ZIP_STORED:
+                    with archive.open(member) as unpacked:
+                        yield from _chunks(unpacked)
+
+
+def _chunks(file: IO[bytes]) -> Iterator[bytes]:
+    while chunk := file.read(CHUNK_BYTES):
+        yield chunk
+
+
+def _has_any(chunks: Iterable[bytes], words: Collection[bytes]) -> bool:
+    data = b""
+    for chunk in chunks:
+        data = data[-OVERLAP_BYTES:] + chunk
+        if any(word in data for word in words):
+            return True
+    return False
