@@ -22,79 +22,9 @@ from coterie.workspaces.host import WorkspaceHost
 from coterie.workspaces.offer import WorkspaceOffer
 from coterie.workspaces.packages import Packages
 from coterie.workspaces.plan import Plan
+from tests.support.started_job import Started, project, read, submit, write  # noqa: F401
 
-
-@pytest.fixture(autouse=True)
-def _project(tmp_path, monkeypatch):
-    (tmp_path / "project").mkdir()
-    monkeypatch.chdir(tmp_path / "project")
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setattr(freezing, "find_packages", lambda *_: Packages())
-    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
-    write(Path(), {"train.py": "pass"})
-
-
-def write(folder, files):
-    for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
-
-
-def read(folder):
-    files = (p for p in folder.rglob("*") if p.is_file() and p.name != ".coterie-job")
-    found = {p.relative_to(folder).as_posix(): p.read_text() for p in files}
-    return {n: text for n, text in found.items() if not n.startswith(("runs/", "train.py"))}
-
-
-def submit(*words, **consent):
-    job = command_job(["python", "train.py", *words], [])
-    return freezing.freeze([job], Path("runs/train.code"), Consent(**consent), True)
-
-
-class Started:
-    """A job whose machines are called directly, in place of the fetch channel."""
-
-    def __init__(self, frozen):
-        self.plan = Plan.model_validate_json(frozen.plan_for_job())
-        run = Path("runs", self.plan.id).absolute()
-        self.home = HomeWorkspace(self.plan, run, run.with_suffix(".files"))
-        self.home.create()
-        self.folder = self.home.path / self.plan.folder
-        self.services = {}
-        self.traffic = []
-        offer = WorkspaceOffer(self.home, self.plan.variables(), [])
-        self.host = WorkspaceHost(self.home, offer, "token", lambda: True, print)
-        self.host.serve(SimpleNamespace(provide=self.services.__setitem__))
-
-    def request(self, service, body=b""):
-        (response := Future()).set_result(self.services[service]("laptop", body))
-        self.traffic.append((service, response.result()))
-        return response
-
-    def enter(self, variables=os.environ):
-        """Return the working folder on the laptop, or the reason why it is refused."""
-        terms = messages.Terms.decode(self.request(messages.TERMS).result())
-        own = dict(remote.own_copies(Path("../laptop"), terms.folder, terms, terms.withheld))
-        application = messages.Application(
-            visit="v",
-            accepts_code=True,
-            files={key_of(name): messages.content_digest(path) for name, path in own.items()},
-            variables={name: key_of(value) for name, value in variables.items()},
-        )
-        response = self.request(messages.ENTER, application.encode()).result()
-        if (admission := messages.Admission.decode(response)).refusal:
-            return admission.refusal
-        path = Path("../store", self.plan.id).resolve()
-        self.remote = remote.RemoteWorkspace(path, terms.folder, self.request)
-        self.remote.fill(admission, own, True)
-        return path / terms.folder
-
-    def end(self, is_trial=False, is_best=False, is_done=True):
-        if hasattr(self, "remote"):
-            self.remote.send("v", is_last=True)
-        notes = deliver(self.home, is_trial, is_best, is_done)
-        self.home.remove()
-        return " ".join(notes)
+pytestmark = pytest.mark.usefixtures("project")
 
 
 def test_settings_are_those_of_the_submission_and_data_is_that_of_the_start():
@@ -246,9 +176,11 @@ def test_declared_inputs_excuse_only_the_usual_variables_that_the_code_does_not_
     monkeypatch.setenv("AMBIENT", "1")
     record_pool_variables()
     monkeypatch.setenv("FOR_THIS_JOB", "1")
-    assert "AMBIENT" in submit().plan.needed_variables
-    assert "read FOR_THIS_JOB, NAMED." in Started(submit(inputs=["."])).enter({})
-    assert Started(submit(inputs=["."], env=["NAMED", "FOR_THIS_JOB=2"])).enter({}).is_dir()
+    assert "AMBIENT" in submit(program="sh").plan.needed_variables
+    assert "read FOR_THIS_JOB, NAMED." in Started(submit(program="sh", inputs=["."])).enter({})
+    passed = ["NAMED", "FOR_THIS_JOB=2"]
+    assert Started(submit(program="sh", inputs=["."], env=passed)).enter({}).is_dir()
+    assert submit(inputs=["."]).plan.required_variables == ["FOR_THIS_JOB", "NAMED"]
 
 
 def test_consent_is_remembered_for_one_folder_until_it_is_replaced(monkeypatch):

@@ -1,0 +1,270 @@
+"""A job's files arrive as it wrote them, or a note names the difference."""
+
+import gzip
+import io
+import json
+import os
+import pickle
+import stat
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from coterie.machine.files.written_paths import listen_for_writes
+from coterie.runs.folder.find_run import JOB_NAME_VARIABLE, reserve_folder
+from coterie.workspaces import notes
+from coterie.workspaces.delivery import show_new_files
+from coterie.workspaces.messages import Findings
+from coterie.workspaces.observer import Observer
+from tests.support.started_job import Started, project, read, submit, write  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("project")
+needs_posix = pytest.mark.skipif(os.name == "nt", reason="Windows has no such permissions.")
+
+
+def zipped(data):
+    with zipfile.ZipFile(buffer := io.BytesIO(), "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("manifest.txt", data * 10)
+    return buffer.getvalue()
+
+
+@pytest.mark.parametrize("is_away", [True, False])
+def test_paths_in_text_lead_into_the_project_and_then_into_the_next_workspace(is_away):
+    job = Started(submit(inputs=["."]))
+    folder = job.enter() if is_away else job.folder
+    write(folder, {"特征/0": "1", "list.txt": f"{folder}/特征/0\n"})
+    write(folder, {"list.json": json.dumps(f"{folder}/特征/0")})
+    assert not job.end()
+    assert Path("list.txt").read_text() == f"{Path.cwd()}/特征/0\n"
+    later = Started(submit(inputs=["."]))
+    folder = later.enter()
+    assert json.loads((folder / "list.json").read_text()) == f"{folder}/特征/0"
+    assert not later.end()
+    assert json.loads(Path("list.json").read_text()) == f"{Path.cwd()}/特征/0"
+
+
+@pytest.mark.parametrize(
+    "pack", [pickle.dumps, gzip.compress, zipped, lambda data: data.decode().encode("utf-32")]
+)
+def test_a_path_that_cannot_be_rewritten_is_named_and_its_file_is_unchanged(pack):
+    job = Started(submit())
+    folder = job.enter()
+    (folder / "index.bin").write_bytes(data := pack(os.fsencode(folder / "a")))
+    (folder / "other.bin").write_bytes(pack(b"relative/a"))
+    assert "The paths in index.bin lead into its workspace on laptop" in job.end()
+    assert Path("index.bin").read_bytes() == data
+
+
+def test_a_job_fails_when_it_follows_a_path_that_an_earlier_job_has_lost():
+    job = Started(submit())
+    job.host.lost = {"job-1f": "prepare"}
+    job.enter()
+    job.report(absent_outside=["/elsewhere/0.txt"])
+    assert not job.host.failure
+    job.report(absent_outside=["/store/job-1f/features/0.txt"])
+    assert "features/0.txt, which the job prepare has left" in job.host.failure
+
+
+@needs_posix
+def test_links_that_leave_the_workspace_are_named(tmp_path):
+    job = Started(submit())
+    folder = job.enter()
+    (folder / "data").symlink_to(tmp_path)
+    (folder / "gone").symlink_to(tmp_path / "nothing")
+    assert "It has linked data, gone to a path on laptop" in job.end()
+
+
+@needs_posix
+def test_permissions_arrive_also_if_nothing_else_has_changed():
+    write(Path(), {"labels.csv": "1", "tool.sh": "true"})
+    job = Started(submit(inputs=["."]))
+    write(folder := job.enter(), {"own/key.bin": "1", "sealed/a": "1"})
+    job.remote.send("v", is_last=True)
+    show_new_files(job.home)
+    modes = {"own": 0o700, "own/key.bin": 0o600, "sealed": 0o555, "labels.csv": 0o444}
+    modes["tool.sh"] = 0o750
+    for name, mode in modes.items():
+        (folder / name).chmod(mode)
+    assert not job.end()
+    assert {name: stat.S_IMODE(os.stat(name).st_mode) for name in modes} == modes
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_each_job_keeps_its_numbered_folder_whole(order):
+    jobs = {name: Started(submit()) for name in "ab"}
+    for name, job in jobs.items():
+        files = {"logs/v0/settings": name, f"logs/v0/{name}.pt": name, f"logs/{name}/x": name}
+        write(job.folder, files | {f"{name}.txt": str(job.folder / "logs/v0")})
+        show_new_files(job.home)
+    told = {name: jobs[name].end() for name in "ab"[::order]}
+    moved = f"logs/v0-{jobs['b'].plan.id}"
+    assert not told["a"]
+    assert f"this job's logs/v0 is now {moved}." in told["b"]
+    assert read(Path("logs/v0")) == {"settings": "a", "a.pt": "a"}
+    assert read(Path(moved)) == {"settings": "b", "b.pt": "b"}
+    assert (read(Path("logs/b")), Path("b.txt").read_text()) == ({"x": "b"}, os.path.abspath(moved))
+
+
+def test_a_folder_is_not_merged_with_an_earlier_one_that_the_machine_lacked():
+    write(Path(), earlier := {"logs/v0/settings": "earlier"})
+    job = Started(submit(inputs=["train.py"]))
+    write(job.enter(), {"logs/v0/settings": "job", "logs/v0/last.pt": "job"})
+    assert "logs/v0 is now" in job.end()
+    moved = f"logs/v0-{job.plan.id}"
+    assert read(Path()) == earlier | {f"{moved}/settings": "job", f"{moved}/last.pt": "job"}
+
+
+def test_a_job_that_starts_later_does_not_write_into_the_folder_of_a_running_one():
+    first = Started(submit())
+    write(first.folder, {"out/a.pt": "a"})
+    show_new_files(first.home)
+    second = Started(submit())
+    write(second.folder, {"out/b.pt": "b"})
+    assert "out is now" in second.end()
+    assert not first.end()
+    assert read(Path()) == {"out/a.pt": "a", f"out-{second.plan.id}/b.pt": "b"}
+
+
+def test_the_folder_of_an_unfinished_job_is_named_and_stays_apart():
+    job = Started(submit())
+    write(Path(), direct := {"out/a.pt": "direct"})
+    write(job.folder, {"out/b.pt": "job"})
+    assert "has the folder out, so this job's is only in" in job.end(is_done=False)
+    assert (read(Path()), read(job.home.kept)) == (direct, {"out/b.pt": "job"})
+
+
+def test_the_project_has_only_the_best_trial_s_folder():
+    sweep = submit()
+    for name, is_best in (("first", True), ("best", True), ("worst", False)):
+        trial = Started(sweep)
+        write(trial.folder, {f"out/{name}.pt": name})
+        assert not trial.end(True, is_best)
+    assert read(Path()) == {"out/best.pt": "best"}
+
+
+@pytest.mark.parametrize(("start", "note"), [("", ""), ("name\n", "with the same line")])
+def test_lines_that_two_jobs_append_to_a_new_file_are_all_there(start, note):
+    jobs = {name: Started(submit()) for name in "ab"}
+    told = ""
+    for name, job in jobs.items():
+        write(job.enter(), {"results.txt": f"{start}{name}\n"})
+        job.report(appended=[job.name("results.txt")])
+        told += job.end()
+    assert Path("results.txt").read_text() == f"{start}a\n{start}b\n"
+    assert note in told if note else not told
+
+
+@pytest.mark.parametrize("looked", ["", "absent", "listed"])
+def test_an_earlier_job_s_log_keeps_a_job_at_home_only_once_it_looks_for_it(looked):
+    first = Started(submit())
+    write(first.folder, {"train.log": "1"})
+    first.end()
+    job = Started(submit(), can_continue=False)
+    assert read(job.enter()) == {}
+    found = {"absent": [job.name("nowhere")], "listed": []}
+    if looked:
+        found[looked].append(job.name("train.log" if looked == "absent" else "."))
+    job.report(**found)
+    assert job.host.must_restart == bool(looked)
+    assert ("looked for train.log" in job.home.state.obstacle) == bool(looked)
+
+
+def test_what_a_job_with_declared_inputs_has_missed_is_named(tmp_path):
+    write(Path(), {"weights.pt": "1", ".git/HEAD": "1", "../stats.npy": "1"})
+    job = Started(submit(inputs=["train.py"]), can_continue=False)
+    job.enter()
+    outside = [str(tmp_path / "stats.npy"), str(tmp_path / "nowhere")]
+    job.report(absent=[job.name("weights.pt")], absent_outside=outside, has_git_failed=True)
+    told = job.end()
+    assert not job.host.must_restart
+    assert all(each in told for each in ("for weights.pt,", f"{outside[0]} on", "--input .git."))
+
+
+def test_a_python_job_needs_only_the_variables_that_it_reads(monkeypatch):
+    monkeypatch.setenv("UNRELATED", "1")
+    monkeypatch.setenv("RATE", "1")
+    job = Started(submit(), can_continue=False)
+    assert job.enter({}).is_dir()
+    job.report(variables=["RATE"])
+    assert job.host.must_restart
+    assert "read the variable RATE," in job.home.state.obstacle
+
+
+def test_a_run_within_a_command_does_not_take_the_name_of_its_job(monkeypatch):
+    monkeypatch.setenv(JOB_NAME_VARIABLE, "loop-2")
+    names = [reserve_folder(Path("runs"), each).name for each in ("loop", "other")]
+    assert names == ["loop-2-run", "other"]
+
+
+def test_a_note_names_folders_in_place_of_many_files():
+    names = [f"~/study/{number}/a" for number in range(20)]
+    assert "written ~/b, ~/study/ on" in notes.sentence("left_outside", [*names, "~/b"])
+
+
+@pytest.fixture
+def observe(tmp_path, monkeypatch):
+    """Return a function that runs a command as another machine does, and returns its findings."""
+    for name in ("home", "store/visit", "store/job"):
+        (tmp_path / name).mkdir(parents=True)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    start = "from coterie.workspaces.inside import *; import subprocess, sys;"
+    start += "observe_job(False); sys.exit(subprocess.call(sys.argv[1:]))"
+
+    def observe(*words, has_listener=True, required=()):
+        folder, workspace = tmp_path / "store/visit", tmp_path / "store/job"
+        observer = Observer(folder, workspace, is_at_home=False)
+        with listen_for_writes(observer.on_write) as address:
+            if has_listener and not address:
+                pytest.skip("Only Linux reports the writes of other processes.")
+            location = {"path": str(workspace), "roots": {}, "listener": address * has_listener}
+            location["watch_variables"] = observer.variables(True, ["RATE", "OTHER"], required)
+            (folder / "location.json").write_text(json.dumps(location))
+            env = os.environ | {"COTERIE_VISIT": str(folder), "OTHER": "1"}
+            command = [sys.executable, "-c", start, *words]
+            exit_code = subprocess.call(command, cwd=workspace, env=env)
+            return exit_code, observer.summary(())
+
+    return observe
+
+
+@pytest.mark.processes
+def test_the_writes_of_any_program_are_observed(observe):
+    script = """
+        echo 1 > ~/a; cp ~/a ~/b.tmp; mv ~/b.tmp ~/b; echo 1 > ~/scratch; rm ~/scratch
+        mkdir -p ~/.cache/torch; echo 1 > ~/.cache/torch/c; echo 1 > /dev/null
+        ln -s ~ link; (cd link; echo 1 > c); echo 1 >> log; echo 1 > new; echo 2 >> new
+    """
+    assert observe("sh", "-ec", script) == (
+        0,
+        Findings(left_outside=["~/a", "~/b", "~/c"], appended=["log"]),
+    )
+
+
+@pytest.mark.processes
+def test_python_is_observed_on_any_system(observe):
+    code = """if True:
+        import glob, os, pathlib
+        dict(os.environ), os.getenv("RATE"), glob.glob("data/*"), pathlib.Path("w.pt").exists()
+        os.makedirs("out/a"), os.listdir("out"), (pathlib.Path.home() / "a").write_text("1")
+    """
+    exit_code, found = observe(sys.executable, "-c", code, has_listener=False)
+    assert (exit_code, found.variables, found.left_outside) == (0, ["RATE"], ["~/a"])
+    assert (found.absent, found.listed, found.is_incomplete) == (["data", "w.pt"], ["out"], True)
+
+
+@pytest.mark.processes
+def test_a_process_ends_when_it_reads_a_variable_that_it_must_not_lack(observe):
+    code = "import os; os.getenv('RATE'); open('trained', 'w')"
+    exit_code, found = observe(sys.executable, "-c", code, has_listener=False, required=["RATE"])
+    assert (exit_code, found.variables) == (78, ["RATE"])
+
+
+@pytest.mark.processes
+def test_the_user_s_own_sitecustomize_still_runs(observe, tmp_path, monkeypatch):
+    write(tmp_path / "own", {"sitecustomize.py": "MARK = 5"})
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "own"), prepend=os.pathsep)
+    code = "import sitecustomize; raise SystemExit(sitecustomize.MARK)"
+    assert observe(sys.executable, "-c", code, has_listener=False)[0] == 5
