@@ -3,25 +3,17 @@
 import os
 import shutil
 import subprocess
-from concurrent.futures import Future
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from coterie.pool import freezing
 from coterie.pool.consent import Consent, record_pool_variables
-from coterie.pool.submission import command_job
-from coterie.runs.folder.written_files import key_of
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import block_hash
 from coterie.workspaces import messages, remote
-from coterie.workspaces.delivery import deliver, show_new_files
-from coterie.workspaces.home import HomeWorkspace
-from coterie.workspaces.host import WorkspaceHost
-from coterie.workspaces.offer import WorkspaceOffer
+from coterie.workspaces.delivery import show_new_files
 from coterie.workspaces.packages import Packages
-from coterie.workspaces.plan import Plan
 from tests.support.started_job import Started, project, read, submit, write  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("project")

@@ -62,8 +62,7 @@ def _remove(queue: Queue, entry: Entry) -> bool:
             return False
         if submission.workspace:
             hosting.delete_secrets(queue, entry)
-            (home := hosting.home_of(entry)).remove()
-            shutil.rmtree(home.path, ignore_errors=True)
+            hosting.home_of(entry).remove(keeps_links=False)
         queue.remove(entry.id)
     shutil.rmtree(queue.job_folder(entry.id), ignore_errors=True)
     return True

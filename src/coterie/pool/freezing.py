@@ -89,9 +89,10 @@ def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bo
     if not job.script:  # Rewards and tools run on this machine.
         local = {*named} - {name_of(root / name) for each in jobs for name in read_sources(each)}
         plan = plan.model_copy(update={"code": [each for each in plan.code if each not in local]})
-    text = outside.text_of(files if job.script else files & {*plan.code})
+    outputs = earlier_outputs(plan)
+    text = outside.text_of(files - outputs if job.script else files & {*plan.code})
     if job.script and (not is_command or _is_observed(words)):
-        plan = plan.model_copy(update={"is_python": True, "outputs": earlier_outputs(plan)})
+        plan = plan.model_copy(update={"is_python": True, "outputs": outputs})
     plan = _with_variables(plan, text, words, consent, files)
     plan = _with_needs(plan, text, words, consent)
     if job.script:

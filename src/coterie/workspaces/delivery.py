@@ -79,6 +79,7 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
             if item and item.kind == "folder" and is_placed and not home.is_protected(name):
                 path = path_of(moved_name(name, home.state.moved))
                 tree.set_mode(path, home.state.modes.get(name, item.mode))
+    home.note_broken_paths(changes)
     return home.notes()
 
 

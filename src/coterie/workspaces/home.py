@@ -6,7 +6,7 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -22,7 +22,7 @@ from coterie.transport.fetch.files import link_or_copy
 from coterie.workspaces import snapshot, tree
 from coterie.workspaces.notes import Differences, sentences
 from coterie.workspaces.plan import Plan, place_in
-from coterie.workspaces.stored_paths import Relocation, mentions, path_in
+from coterie.workspaces.stored_paths import Relocation, is_binary, mentions, path_in
 from coterie.workspaces.tree import Item, Tree, is_within, name_of, parents_of, path_of, stamp_at
 
 
@@ -258,8 +258,8 @@ class HomeWorkspace:
         for name in self.changes() if self.state.places else ():
             relocation.apply(self.path / name)
 
-    def settle_paths(self, names: Collection[str]) -> None:
-        """Make the paths in the job's files lead into the project, and note those that cannot."""
+    def settle_paths(self, names: Iterable[str]) -> None:
+        """Make the paths in the job's text files lead into the project."""
         state = self.state
         targets = {root: root for root in self.plan.roots} | state.moved
         places = [str(self.path), *state.places]
@@ -267,10 +267,15 @@ class HomeWorkspace:
             path_in(p, name): str(path_of(new)) for p in places for name, new in targets.items()
         }
         relocation = Relocation(paths | {f"{place}/": "/" for place in places})
-        removed = [name.rpartition("/")[2] for name in state.removed_links]
         for name in names:
             with suppress(PermissionError):  # The job has locked this file or its folder.
                 relocation.apply(self.path / name)
+
+    def note_broken_paths(self, names: Iterable[str]) -> None:
+        """Note the files that still refer to something that no longer exists."""
+        state = self.state
+        removed = [name.rpartition("/")[2] for name in state.removed_links]
+        for name in names:
             with suppress(PermissionError):
                 for place, machine in state.places.items():
                     if mentions(self.path / name, [last := re.split(r"[/\\]", place)[-1]]):
@@ -313,11 +318,18 @@ class HomeWorkspace:
             with atomic_write(path) as partial:
                 tree.copy(source, partial)
 
-    def remove(self) -> None:
-        """Delete the workspace. Absolute paths in the job's files then lead to the project."""
+    def remove(self, keeps_links: bool = True) -> None:
+        """Delete the workspace. Absolute paths in the job's files then lead to the project.
+
+        The links that do this always stay if a binary file, which is not rewritten, may need them.
+        """
+        if (mark := self.path.with_suffix(".linked")).exists() and not self.state.initial:
+            return
+        if any(is_binary(self.path / name) for name in self.changes()):
+            mark.touch()
         self._state_path.unlink(missing_ok=True)
         tree.remove_workspace(self.path)
-        if self.state.initial:
+        if self.state.initial and (keeps_links or mark.exists()):
             for root in self.plan.roots:
                 with suppress(OSError):
                     tree.link(path_of(root), self.path / root)

@@ -144,6 +144,8 @@ class WorkspaceHost:
         if (lacks := visitor.lacks) is None:
             return
         home.note_words("left_outside", findings.left_outside, machine)
+        if findings.is_incomplete and plan.kind == "command" and not plan.is_python:
+            home.note_words("unobserved", self.offer.common.words[:1], machine)
         if lacks.has_missed_git(findings):
             home.note("git", [f"{plan.roots[0]}/.git"], machine)
         watched = {*plan.watched_variables}.intersection(findings.variables)

@@ -13,6 +13,7 @@ from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.workspaces.startup import sitecustomize
 
 LOCATION_FILE = "location.json"
+REPORTING_FILE = "reporting"  # appears once the writes of all programs are observed
 EXIT_CANNOT_RUN = sitecustomize.EXIT_CANNOT_RUN
 
 
@@ -48,6 +49,7 @@ def observe_job(is_agent: bool) -> None:
     os.environ.update(location.watch_variables)
     folders = [os.path.dirname(sitecustomize.__file__), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
-    report_writes(location.listener)
+    if report_writes(location.listener):
+        Path(os.environ[WORKSPACE_VARIABLE], REPORTING_FILE).touch()
     if is_agent:
         sitecustomize.watch()

@@ -143,6 +143,7 @@ class Findings(Message, frozen=True):
     replaced: list[Name] = []  # whole, among the files that the machine lacked
     removed_links: list[Name] = []
     left_outside: list[str] = []
+    is_incomplete: bool = False  # whether only the writes of Python code were observed
     has_git_failed: bool = False
     may_read_variables: bool = False  # in a way that cannot be observed
 

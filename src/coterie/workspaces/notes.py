@@ -5,6 +5,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Iterable, Mapping
 
+from coterie.runs.log.event_text import printable
 from coterie.transport.fetch.shared_folder import MAX_NAMES, name_files
 from coterie.workspaces.packages import Packages
 
@@ -36,8 +37,8 @@ NOTES = {
         "If the job did not change it, submit the job again."
     ),
     "moved": (
-        "Another job or run has a folder of the same name, so this job's {names}. Relative paths "
-        "in its files still have the first name. Give each job its own output folder."
+        "Another job or run has a folder of the same name, so this job's {names}. Paths in "
+        "its files may still have the first name. Give each job its own output folder."
     ),
     "taken": (
         "Another job or run has the folder {names}, so this job's is only in {kept}. Give each job "
@@ -53,6 +54,10 @@ NOTES = {
     "left_outside": (
         "It has written {names} on {machine}, outside its workspace, so that has stayed there. "
         f"Write results into the project, or {AT_HOME}."
+    ),
+    "unobserved": (
+        "Coterie cannot see on {machine} whether {names} has written outside its workspace, and "
+        f"such files stay there. If the job writes any, {AT_HOME}."
     ),
     "broken_link": (
         "It has linked {names} to a path on {machine} that the project cannot have, so that is a "
@@ -115,7 +120,7 @@ def sentences(differences: Differences, kept: str) -> list[str]:
 
 
 def sentence(kind: str, names: Iterable[str], machine: str = "", kept: str = "") -> str:
-    return NOTES[kind].format(names=_listed({*names}), machine=machine, kept=kept)
+    return printable(NOTES[kind].format(names=_listed({*names}), machine=machine, kept=kept))
 
 
 def _listed(paths: set[str]) -> str:

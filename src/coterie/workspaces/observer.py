@@ -16,6 +16,7 @@ from pathlib import Path
 from coterie.machine.host.identity import config_folder
 from coterie.runs.folder.written_files import key_of
 from coterie.workspaces import tree
+from coterie.workspaces.inside import REPORTING_FILE
 from coterie.workspaces.messages import Findings, is_valid_name
 from coterie.workspaces.startup import sitecustomize as log
 
@@ -104,6 +105,7 @@ class Observer:
                 "replaced": [n for n in self._names(seen[log.REPLACED]) if key_of(n) in missing],
                 "left_outside": self._left_outside(written, seen[log.CREATED_FOLDER]),
                 "has_git_failed": self._has_git_failed(seen[log.STARTED]),
+                "is_incomplete": not (self._folder / REPORTING_FILE).exists(),
                 "may_read_variables": bool(seen[log.UNOBSERVED]),
             }
         return news.model_copy(update=values)

@@ -48,12 +48,9 @@ class Relocation:
 
     def apply(self, path: Path) -> None:
         """Rewrite a file if it is text and has such a path. It keeps its time and permissions."""
-        if not self._paths or path.is_symlink() or not path.is_file():
+        if not self._paths or path.is_symlink() or not path.is_file() or is_binary(path):
             return
         with path.open("rb") as file:
-            if CONTROL_CHARACTER.search(file.read(OVERLAP_BYTES)):
-                return
-            file.seek(0)
             if not _has_any(_chunks(file), self._paths):
                 return
         with atomic_write(path) as partial:
@@ -69,6 +66,15 @@ class Relocation:
                     return False
                 rewritten.write(self._pattern.sub(lambda found: self._paths[found[0]], text))
         return True
+
+
+def is_binary(path: Path) -> bool:
+    """Return whether a path leads to a file that does not begin as text does."""
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return bool(CONTROL_CHARACTER.search(file.read(OVERLAP_BYTES)))
+    return False
 
 
 def _is_text(data: bytes) -> bool:
