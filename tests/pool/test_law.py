@@ -176,3 +176,75 @@ def test_a_task_that_looks_for_a_file_at_home_runs_there_and_is_served(site):
     site.desk.run("pause", "--end")
     log = site.desk.folder / "runs/serve-small/events.jsonl"
     until(lambda: log.exists() and '"ready"' in log.read_text())
+
+
+PREPARE = """
+import os, pickle, subprocess
+os.mkdir("features")
+open(path := os.path.abspath("features/0.txt"), "w").write("1")
+open("manifest.txt", "w").write(path)
+pickle.dump(path, open("manifest.pkl", "wb"))
+subprocess.run(["git", "rev-parse", "HEAD"])
+"""
+
+
+def ended(site, name):
+    until(lambda: not site.queue.active())
+    return next((each.state, each.reason) for each in site.queue.entries() if each.name == name)
+
+
+@pytest.mark.long
+def test_a_later_job_reads_the_paths_of_an_earlier_one_or_fails(site):
+    reads = {
+        "text": "open('manifest.txt').read()",
+        "data": "pickle.load(open('manifest.pkl', 'rb'))",
+    }
+    for name, path in reads.items():
+        code = f"import os, pickle\nopen('{name}.txt', 'w').write(str(os.path.exists({path})))"
+        site.write({f"{name}.py": code})
+    site.write({"prepare.py": PREPARE, ".git/HEAD": "ref: refs/heads/main"})
+    site.desk.run("submit", "--input", ".", "python", "prepare.py")
+    for name in reads:
+        site.desk.run("submit", "--input", ".", "--after", "prepare", "python", f"{name}.py")
+    site.join()
+    state, reason = ended(site, "prepare")
+    assert (state, "paths in manifest.pkl" in reason, "--input .git" in reason) == ("done", 1, 1)
+    assert ended(site, "text")[0] == "done"
+    assert (site.desk.folder / "text.txt").read_text() == "True"
+    state, reason = ended(site, "data")
+    assert (state, "which the job prepare has left" in reason) == ("failed", True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", ["python", "run"])
+def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, program):
+    site.write({"first.py": "open('first.log', 'w').write('1')"})
+    site.write({"reader.py": "import glob\nopen('n.txt', 'w').write(str(glob.glob('*.log')))"})
+    site.write({"rate.py": "import os\nopen('rate.txt', 'w').write(str(os.getenv('RATE')))"})
+    site.write({"other.py": "open('first.log', 'w').write('2')"})
+    site.desk.run("submit", "python", "first.py")
+    site.join()
+    assert ended(site, "first") == ("done", "")
+    site.desk.env["RATE"] = "3"
+    site.desk.run("submit", "--remember", program, "other.py")
+    assert ended(site, "other") == ("done", "")
+    assert (site.desk.folder / "first.log").read_text() == "2"
+    for name in ("reader.py", "rate.py"):
+        site.desk.run("submit", program, name)
+    until(lambda: all("To send" in site.queue.get(job).reason for job in (3, 4)))
+    site.desk.run("pause", "--end")
+    assert [ended(site, name) for name in ("reader", "rate")] == [("done", "")] * 2
+    written = [(site.desk.folder / name).read_text() for name in ("n.txt", "rate.txt")]
+    assert written == ["['first.log']", "3"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", ["python", "run"])
+def test_the_example_has_no_note_on_another_machine(site, program):
+    site.write({"loop.py": (SOURCES.parent / "examples/04_own_loop.py").read_text(), "a.md": "1"})
+    for host in (site.desk, site.laptop):
+        host.env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    site.desk.run("submit", "--input", "loop.py", program, "loop.py", "--epochs", "1")
+    site.join()
+    assert ended(site, "loop") == ("done", "")
+    assert [*site.desk.folder.glob("runs/*/best.safetensors")]

@@ -149,8 +149,9 @@ class Observer:
         left = set()
         for path in (each for each in written if not OF_SYSTEM.match(each)):
             real = os.path.realpath(path)
-            if os.path.islink(path) and not Path(path).is_relative_to(self._workspace):
-                real = path
+            is_inside = Path(path).is_relative_to(self._workspace)
+            if os.path.islink(path) and (os.path.isdir(path) or not is_inside):
+                real = path  # The job has created this link, rather than written through it.
             if not Path(real).is_relative_to(self._workspace) and not self._is_spare(real):
                 with suppress(OSError):
                     found = os.lstat(real)
