@@ -31,7 +31,7 @@ OF_LIBRARY = re.compile(
     r"|\.nv|\.triton|\.matplotlib|\.keras/keras\.json|torchinductor_[^/]*|__pycache__"
     r"|_remote_module_non_scriptable\.py)(/|$)"
 )
-CACHE_VARIABLE = re.compile(r"(HF|TORCH)_HOME|HF_\w+_CACHE|COTERIE_(DATA|MEASUREMENTS|\w*CACHE)")
+CACHE_VARIABLE = re.compile(r"(HF|TORCH)_HOME|HF_\w+_CACHE|COTERIE_MEASUREMENTS")
 
 
 class Observer:
