@@ -183,7 +183,7 @@ def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: Ledger) ->
     if name in home.state.merged:  # Its delivery is being repeated.
         return ""
     if name in home.state.unseen:  # The job may have meant to extend it.
-        is_log = item and name in home.state.appended
+        is_log = item is not None and name in home.state.appended
         note = _append(home, name, 0, ledger) if is_log else None
         return "unseen" if note is None else note
     if now and now.kind == "folder":
@@ -195,7 +195,7 @@ def _apply(home: HomeWorkspace, name: str, item: Item | None, ledger: Ledger) ->
     elif now and not is_own:
         if item and not is_unchanged and name in ledger:
             start_bytes = before.num_bytes if before else home.state.shown_bytes.get(name, 0)
-            is_log = (before and start_bytes) or name in home.state.appended
+            is_log = bool(before and start_bytes) or name in home.state.appended
             if is_log and (note := _append(home, name, start_bytes, ledger)) is not None:
                 return note
         if item and not is_unchanged and _has_same_content(home.path / name, path):

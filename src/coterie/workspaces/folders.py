@@ -20,6 +20,8 @@ Changes = Mapping[str, Item | None]
 def replaced_folders(home: HomeWorkspace, changes: Changes) -> set[str]:
     """Return the project's folders in which the job has written, and kept no earlier file."""
     initial = home.state.initial
+    if initial.keys().isdisjoint(changes):
+        return set()
     touched = {name.rpartition("/")[0] for name, item in changes.items() if item}
     with_files, with_kept = set[str](), set[str]()
     for name, item in initial.items():

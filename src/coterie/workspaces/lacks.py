@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 
 from coterie.runs.folder.written_files import key_of
@@ -11,6 +12,9 @@ from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.messages import Admission, Findings
 from coterie.workspaces.outside import OF_SYSTEM
 from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
+
+# Libraries look for programs, drivers and containers there.
+OF_MACHINE = re.compile(r"/(\.|(run|snap|var/(run|lib|cache)|opt/(rocm|cuda|intel))\b)|.*/s?bin/")
 
 
 class Lacks:
@@ -50,11 +54,13 @@ class Lacks:
         runs = [name_of(self._home.run), plan.snapshot]
         for path in (*findings.absent_outside, *findings.read_outside):
             here = os.path.expanduser(path) if path.startswith("~/") else path
-            if not os.path.isabs(here) or here.startswith(("//", "\\")) or _is_installed(here):
+            if not os.path.isabs(here) or here.startswith(("//", "\\")) or not os.path.exists(here):
                 continue
             is_ours = is_within(name_of(here), [*plan.roots, name_of(plan.store)])
-            is_spare = is_within(name_of(here), runs) or (OF_SYSTEM.fullmatch(path) and not is_ours)
-            if not is_spare and os.path.exists(here):
+            is_of_machine = OF_SYSTEM.fullmatch(path) or OF_MACHINE.match(path)
+            if is_within(name_of(here), runs) or _is_installed(here):
+                continue
+            if is_ours or not is_of_machine:
                 yield path
 
     def _is_lacking(self, name: str) -> bool:

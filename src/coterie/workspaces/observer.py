@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sys
 import tempfile
 import threading
 import time
@@ -24,7 +25,7 @@ LOG_FILE = "observed"
 GIT_LOG_FILE = "git-trace"
 MAX_PATHS = 1000  # of one kind, in the last report
 CLOCK_ERROR_NS = 2 * 10**9  # Some file systems round the times of files.
-OF_SYSTEM = re.compile(r"/(dev(?!/shm/)|proc|sys|run|var/(run|cache))/")
+OF_SYSTEM = re.compile(r"/(dev(?!/shm/(?!torch_|sem\.))|proc|sys|run|var/(run|cache))/")
 # Libraries fill these again wherever they run, so they hold no results.
 OF_LIBRARY = re.compile(
     r"/(\.cache/(coterie|huggingface|torch\w*|matplotlib|fontconfig|pip|uv)|\.config/matplotlib"
@@ -62,8 +63,9 @@ class Observer:
         return variables
 
     def on_write(self, path: str, flags: int) -> None:
-        with self._lock:
-            self._seen[log.kind_of_open(flags)].add(path)
+        if not OF_SYSTEM.match(path):  # A DataLoader creates shared memory for each batch.
+            with self._lock:
+                self._seen[log.kind_of_open(flags)].add(path)
 
     def news(self) -> Findings:
         """Return what the job has looked for since the last call."""
@@ -78,14 +80,13 @@ class Observer:
                 if record[1:] not in self._seen[record[:1]]:
                     self._seen[record[:1]].add(record[1:])
                     new[record[:1]].add(record[1:])
-            written = self._seen[log.REPLACED] | self._seen[log.CREATED_FOLDER]
         read = [path for path in new[log.READ] | new[log.LISTED] if self._is_users(path)]
         return Findings(
             absent=self._names(new[log.ABSENT]),
             listed=self._names(new[log.LISTED]),
             started=self._names(new[log.STARTED]),
             absent_outside=self._outside(new[log.ABSENT]),
-            read_outside=self._outside(each for each in read if each not in written),
+            read_outside=self._outside(read),
             variables=sorted(new[log.VARIABLE]),
         )
 
@@ -123,9 +124,11 @@ class Observer:
         return sorted(each.replace(os.sep, "/").encode(errors="replace").decode() for each in shown)
 
     def _is_users(self, path: str) -> bool:
-        """Check for a path in the home folder, apart from those of tools and of this machine."""
+        """Check for a path in the home folder that is older than the job, and is not a tool's."""
         home, place = Path(os.path.expanduser("~")), Path(path)
         if self._is_at_home or not place.is_relative_to(home) or self._is_spare(path):
+            return False
+        if any(map(place.is_relative_to, (sys.prefix, sys.base_prefix, Path(__file__).parents[1]))):
             return False
         is_hidden = any(part.startswith(".") for part in place.relative_to(home).parts)
         with suppress(OSError):
@@ -145,7 +148,7 @@ class Observer:
         # Where only Python is observed, this finds what native code has put in the job's folders.
         for folder in folders - shared:
             if not Path(folder).is_relative_to(self._workspace):
-                written |= {str(each) for each in Path(folder).glob("*") if each.is_file()}
+                written |= {str(each) for each in Path(folder).glob("*") if os.path.isfile(each)}
         left = set()
         for path in (each for each in written if not OF_SYSTEM.match(each)):
             real = os.path.realpath(path)

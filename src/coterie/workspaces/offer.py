@@ -89,7 +89,7 @@ class WorkspaceOffer:
         passed = [*plan.passed, SECRETS_VARIABLE] if machine.accepts_code else []
         watched = self._differing(machine).intersection(plan.watched_variables)
         values = {
-            "places": [str(self._home.path), *self._home.state.places],
+            "places": [str(self._home.path), *self._home.state.places] * plan.is_script,
             "is_guarded": plan.kind == "task" or not plan.inputs,
             "has_reads": plan.is_script,
             "watched": sorted(watched),

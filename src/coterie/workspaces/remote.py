@@ -76,7 +76,7 @@ class RemoteWorkspace:
             if key_of(name) in admission.same and not os.path.lexists(self.path / name):
                 is_small = source.is_file() and source.stat().st_size <= MAX_COPIED_BYTES
                 (tree.copy if is_small else tree.link)(source, self.path / name)
-        if accepts_code:
+        if accepts_code and admission.places:
             self._relocate(admission)
         self._sent = tree.scan(self.path)
 

@@ -254,7 +254,7 @@ class Visit:
                 file.seek(max(offset_bytes, file.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
                 output = file.read()
                 offset_bytes = file.tell()
-            values = {
+            values: dict[str, object] = {
                 "number": number,
                 "phase": "left" if has_left else "leaving" if self.is_leaving else "working",
                 "is_writer": self._is_writer,

@@ -32,6 +32,7 @@ VARIABLE = "v"
 STARTED = "p"  # a word in the command line of another program
 REMOVED_LINK = "x"  # which stood for the first output folder of a resumed script
 UNOBSERVED = "u"  # The process may read variables in a way that leaves no record.
+FREQUENT_EVENTS = {"builtins.id", "object.__getattr__", "sys._getframe"}
 _lstat, _open = os.lstat, os.open  # A script that catches up gets other functions in their place.
 
 
@@ -82,6 +83,8 @@ class _Watcher:
             return
 
     def _see(self, kind: str, file: object) -> None:
+        if kind in (READ, ABSENT) and not self._has_reads:
+            return
         if _thread.get_ident() in self._quiet or not isinstance(file, (str, bytes, os.PathLike)):
             return
         try:
@@ -91,8 +94,6 @@ class _Watcher:
         if path == self._log or "__pycache__" in path:
             return
         if kind in (READ, LISTED, ABSENT):
-            if not self._has_reads:
-                return
             if not _exists(path):
                 kind = ABSENT
             elif kind == ABSENT or (kind == READ and not self._is_visible_at_home(path)):
@@ -103,6 +104,8 @@ class _Watcher:
         return path.startswith(self._home) and not path.startswith(f"{self._home}.")
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
+        if event in FREQUENT_EVENTS:
+            return
         if event == "open":
             kind = kind_of_open(args[2])
             # Without a mode, the event is from `os.open`, whose path may be relative to any folder.
@@ -134,9 +137,11 @@ class _Watcher:
             if any(form.format(name) in text for form in ("${}", "${{{}", "%{}%")):
                 self._see_variable(name)
         for word in text.split()[:100] if self._has_reads else ():
-            word = word.strip("\"';()<>").partition("*")[0]
-            if word and not word.startswith("-"):
-                self._see(STARTED, word)
+            start, star, _ = word.strip("\"';()<>").partition("*")
+            if star:
+                self._see(STARTED, os.path.dirname(start) or ".")
+            elif start and not start.startswith("-"):
+                self._see(STARTED, start)
 
     def _see_variable(self, name: str) -> None:
         self._record(VARIABLE, name)
