@@ -8,7 +8,6 @@ import shutil
 import sys
 import tempfile
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -42,11 +41,11 @@ class Observer:
         self._folder = folder
         self._workspace = workspace
         self._is_at_home = is_at_home
-        self._began_ns = time.time_ns() - CLOCK_ERROR_NS
         self._offset_bytes = 0
         self._seen = defaultdict[str, set[str]](set)
         self._lock = threading.Lock()
         (folder / LOG_FILE).touch()
+        self._began_ns = (folder / LOG_FILE).stat().st_mtime_ns - CLOCK_ERROR_NS
 
     def variables(
         self, has_reads: bool, watched: Collection[str], required: Collection[str]

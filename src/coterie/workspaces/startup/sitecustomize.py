@@ -6,7 +6,7 @@ record is a letter for its kind, a path or a name, and a null byte.
 
 from __future__ import annotations
 
-import _thread
+import contextvars
 import functools
 import os
 import sys
@@ -53,7 +53,7 @@ class _Watcher:
         self._required = os.environ.get(REQUIRED_VARIABLE, "").split("=")
         self._home = os.path.join(os.path.expanduser("~"), "")
         self._logged: set[tuple[str, str]] = set()
-        self._quiet: set[int] = set()  # the threads whose calls are not the job's own
+        self._is_quiet = contextvars.ContextVar("is_quiet", default=False)
 
     def install(self) -> None:
         sys.addaudithook(self._audit)
@@ -85,7 +85,7 @@ class _Watcher:
     def _see(self, kind: str, file: object) -> None:
         if kind in (READ, ABSENT) and not self._has_reads:
             return
-        if _thread.get_ident() in self._quiet or not isinstance(file, (str, bytes, os.PathLike)):
+        if self._is_quiet.get() or not isinstance(file, (str, bytes, os.PathLike)):
             return
         try:
             path = os.path.abspath(os.fsdecode(file))
@@ -169,11 +169,11 @@ class _Watcher:
         @functools.wraps(makedirs)
         def make(name: Any, *args: Any, **options: Any) -> None:
             self._see(CREATED_FOLDER, name)
-            self._quiet.add(_thread.get_ident())
+            token = self._is_quiet.set(True)  # It looks for each parent, but needs none.
             try:
                 makedirs(name, *args, **options)
             finally:
-                self._quiet.discard(_thread.get_ident())
+                self._is_quiet.reset(token)
 
         return make
 
