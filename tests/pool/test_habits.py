@@ -93,6 +93,8 @@ class Study:
         actual = self.disk("desk").read()
         own = tuple(str(RUNS / name) for name in names)
         copies = {path: actual.pop(path) for path in [*actual] if str(path).startswith(own)}
+        for machine in ("laptop", "spare"):
+            copies |= {machine / p: each for p, each in self.disk(machine).read_outside().items()}
         for entries in (actual, *direct_runs):
             entries.pop(RUNS, None)
         notes = {

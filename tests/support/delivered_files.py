@@ -36,7 +36,10 @@ class Disk:
     study: str
 
     def read(self):
-        found = self._read_below(self.project, PROJECT, self.project.iterdir())
+        return self._read_below(self.project, PROJECT, self.project.iterdir()) | self.read_outside()
+
+    def read_outside(self):
+        found = {}
         for name in ("home", "tmp"):
             folder = self.root / name
             tops = [*folder.glob(f"{self.study}*"), *folder.glob(f".cache/{self.study}*")]
@@ -78,7 +81,7 @@ def judge(before, direct_runs, actual, copies, notes):
         before: The entries before any run.
         direct_runs: For each job, the entries after it has run directly and alone.
         actual: The entries after the jobs, without their run folders.
-        copies: The entries of their run folders.
+        copies: The entries of their run folders, and those that stay on other machines.
         notes: For each screen, the notes that it shows for the jobs.
     """
     differences = _differences(before, direct_runs, actual)
@@ -156,13 +159,16 @@ def _bare(entry):
 
 
 def _losses(before, direct_runs, everything, differences):
-    kept = [(entry.kind, entry.content) for entry in everything.values()]
+    def is_kept(path, entry):
+        names = (p.name for p, each in everything.items() if each.content == entry.content)
+        return any(path.stem in name for name in names)
+
     return [
         f"One job's version of {path} is lost."
         for run in direct_runs
         for path in sorted({*differences} & {*run})
         if run[path] != before.get(path) and run[path].kind == "file"
-        if (run[path].kind, run[path].content) not in kept
+        if not is_kept(path, run[path])
     ]
 
 

@@ -93,7 +93,7 @@ HABITS = {
     "nohup": shell(
         """
         for seed in 1 2; do
-            nohup sh -c "sleep 2; echo $seed > model-$TAG-$seed.pt" > $TAG-$seed.out 2>&1 &
+            nohup sh -c "sleep 5; echo $seed > model-$TAG-$seed.pt" > $TAG-$seed.out 2>&1 &
         done
         """
     ),
@@ -107,7 +107,7 @@ HABITS = {
             os._exit(0)
         for stream in range(3):
             os.dup2(os.open(os.devnull, os.O_RDWR), stream)
-        time.sleep(2)
+        time.sleep(5)
         Path(f"uploaded-{TAG}.txt").write_text(TAG)
         """
     ),
