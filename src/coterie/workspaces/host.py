@@ -144,8 +144,9 @@ class WorkspaceHost:
         if (lacks := visitor.lacks) is None:
             return
         home.note_words("left_outside", findings.left_outside, machine)
-        if findings.is_incomplete and plan.kind == "command" and not plan.is_python:
-            home.note_words("unobserved", self.offer.common.words[:1], machine)
+        is_unobserved = findings.is_incomplete and plan.kind == "command" and not plan.is_python
+        if is_unobserved or findings.has_hidden_writes:
+            home.note_words("unobserved", [home.run.name], machine)
         if lacks.has_missed_git(findings):
             home.note("git", [f"{plan.roots[0]}/.git"], machine)
         watched = {*plan.watched_variables}.intersection(findings.variables)

@@ -42,6 +42,7 @@ class Observer:
         self._workspace = workspace
         self._is_at_home = is_at_home
         self._offset_bytes = 0
+        self._has_hidden_writes = False
         self._seen = defaultdict[str, set[str]](set)
         self._lock = threading.Lock()
         (folder / LOG_FILE).touch()
@@ -62,7 +63,9 @@ class Observer:
         return variables
 
     def on_write(self, path: str, flags: int) -> None:
-        if not OF_SYSTEM.match(path):  # A DataLoader creates shared memory for each batch.
+        if not path:
+            self._has_hidden_writes = True
+        elif not OF_SYSTEM.match(path):  # A DataLoader creates shared memory for each batch.
             with self._lock:
                 self._seen[log.kind_of_open(flags)].add(path)
 
@@ -101,11 +104,15 @@ class Observer:
         }
         if not self._is_at_home:
             written = seen[log.APPENDED] | seen[log.REPLACED] | seen[log.WRITTEN]
+            is_incomplete = not (self._folder / REPORTING_FILE).exists()
+            if is_incomplete:
+                written |= self._files_in(seen[log.CREATED_FOLDER])
             values |= {
                 "replaced": [n for n in self._names(seen[log.REPLACED]) if key_of(n) in missing],
-                "left_outside": self._left_outside(written, seen[log.CREATED_FOLDER]),
+                "left_outside": self._left_outside(written),
                 "has_git_failed": self._has_git_failed(seen[log.STARTED]),
-                "is_incomplete": not (self._folder / REPORTING_FILE).exists(),
+                "is_incomplete": is_incomplete,
+                "has_hidden_writes": self._has_hidden_writes,
                 "may_read_variables": bool(seen[log.UNOBSERVED]),
             }
         return news.model_copy(update=values)
@@ -141,13 +148,14 @@ class Observer:
         is_own = any(map(Path(path).is_relative_to, own))
         return is_own or bool(OF_SYSTEM.match(path) or OF_LIBRARY.search(Path(path).as_posix()))
 
-    def _left_outside(self, written: set[str], folders: set[str]) -> list[str]:
+    def _files_in(self, folders: set[str]) -> set[str]:
+        """List where native code may have written: the job's folders, and the home folder."""
+        folders = (folders | {os.path.expanduser("~")}) - {tempfile.gettempdir(), "/tmp"}
+        outer = (Path(each) for each in folders if not Path(each).is_relative_to(self._workspace))
+        return {str(p) for folder in outer for p in folder.glob("[!.]*") if os.path.isfile(p)}
+
+    def _left_outside(self, written: set[str]) -> list[str]:
         """Return the files outside the workspace that the job has changed and that still exist."""
-        shared = {os.path.expanduser("~"), tempfile.gettempdir(), "/tmp", "/"}
-        # Where only Python is observed, this finds what native code has put in the job's folders.
-        for folder in folders - shared:
-            if not Path(folder).is_relative_to(self._workspace):
-                written |= {str(each) for each in Path(folder).glob("*") if os.path.isfile(each)}
         left = set()
         for path in (each for each in written if not OF_SYSTEM.match(each)):
             real = os.path.realpath(path)

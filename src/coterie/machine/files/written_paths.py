@@ -62,7 +62,8 @@ _NOTIFICATION = struct.Struct("=QI20x6Q")
 _CALL_OFFSET_BYTES = 16
 _WORKING_FOLDER = -100
 _MAX_PATH_BYTES = 4096
-OnWrite = Callable[[str, int], object]  # gets an absolute path, and flags as those of `os.open`
+# It gets an absolute path, or "" if that is hidden, and flags as those of `os.open`.
+OnWrite = Callable[[str, int], object]
 
 
 def _processor() -> _Processor | None:
@@ -153,8 +154,11 @@ def _serve(listener: int, processor: _Processor, on_write: OnWrite) -> None:
             call = processor.calls[struct.unpack_from("i", data, _CALL_OFFSET_BYTES)[0]]
             flags = os.O_WRONLY | os.O_TRUNC if call.flags is None else arguments[call.flags]
             try:
-                with suppress(OSError, ValueError, OverflowError):
-                    on_write(_path_of(pid, call, arguments), flags)
+                on_write(_path_of(pid, call, arguments), flags)
+            except PermissionError:  # Some systems hide the memory of a daemon.
+                on_write("", flags)
+            except (ValueError, OverflowError):
+                continue  # The call has no valid path, and fails.
             finally:
                 fcntl.ioctl(listener, _RESPOND, struct.pack("QqiI", id, 0, 0, _CONTINUE))
     os.close(listener)
