@@ -206,8 +206,11 @@ def test_a_later_job_reads_the_paths_of_an_earlier_one_or_fails(site):
     site.desk.run("submit", "--input", ".", "python", "prepare.py")
     for name in reads:
         site.desk.run("submit", "--input", ".", "--after", "prepare", "python", f"{name}.py")
+    umask = os.umask(0o077)
     site.join()
+    os.umask(umask)
     state, reason = ended(site, "prepare")
+    assert (site.desk.folder / "manifest.txt").stat().st_mode & 0o777 == 0o666 & ~umask
     assert (state, "paths in manifest.pkl" in reason, "--input .git" in reason) == ("done", 1, 1)
     assert ended(site, "text")[0] == "done"
     assert (site.desk.folder / "text.txt").read_text() == "True"

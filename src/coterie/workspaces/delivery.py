@@ -140,6 +140,8 @@ def take_back(home: HomeWorkspace, is_trial: bool) -> None:
                 continue
             original = place_in(home.kept / REPLACED, home.plan.folder, name)
             is_own = name in ledger and ledger[name].job == home.plan.id
+            if not is_own and _has_same_content(home.path / name, path_of(name)):
+                continue
             if not is_own or stamp_at(original) != before or name in home.state.merged:
                 raise JobError(
                     f"It has written {home.plan.relative(name)}, which something else has changed "

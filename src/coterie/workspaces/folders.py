@@ -10,7 +10,7 @@ import filecmp
 import os
 from collections.abc import Mapping
 
-from coterie.workspaces import tree
+from coterie.workspaces import roles, tree
 from coterie.workspaces.home import Delivered, HomeWorkspace
 from coterie.workspaces.tree import Item, parents_of, path_of
 
@@ -61,7 +61,7 @@ def _entries_of_others(
 ) -> tree.Tree:
     """List what a folder of the project holds that is not the job's to replace."""
     names = (f"{folder}/{path.name}" for path in path_of(folder).glob("*"))
-    found = {name: item for name in names if (item := tree.item_at(path_of(name)))}
+    found = {n: i for n in names if (i := tree.item_at(path_of(n))) and not roles.OF_TOOL.search(n)}
     others = {n: i for n, i in found.items() if n not in ledger or ledger[n].job != home.plan.id}
     if not is_replaced:
         return others

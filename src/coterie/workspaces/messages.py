@@ -45,6 +45,7 @@ def _check_name(name: str) -> str:
 
 
 Name = Annotated[str, AfterValidator(_check_name)]
+Mode = Annotated[int, Field(ge=0, le=0o777)]
 
 
 class Entry(Message, frozen=True):
@@ -54,7 +55,7 @@ class Entry(Message, frozen=True):
     info: FileInfo = FileInfo()
     mtime_ns: Time = 0
     is_executable: bool = False
-    mode: Annotated[int, Field(ge=0, le=0o777)] | None = None
+    mode: Mode | None = None
     target: Name | None = None
     is_outer_link: bool = False  # whether it stands for a link that leads out of the workspace
 
@@ -122,6 +123,7 @@ class Admission(Message, frozen=True):
     python: str = ""  # on the pool's machine
     path: str = ""  # of the workspace there
     name: str = ""  # of the job
+    umask: Mode | None = None  # of the submitter
     places: list[str] = []  # the paths of a script's workspaces, which its files may contain
     watched: list[str] = []  # the variables that differ on the machine
     required: list[str] = []  # those of them without which the job must not go on

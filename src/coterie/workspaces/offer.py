@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 from coterie.config.hidden_secrets import SECRETS_VARIABLE
+from coterie.machine.host.lent_agents import UMASK_VARIABLE
 from coterie.runs.folder.written_files import key_of
 from coterie.transport.fetch.files import BlockServer
 from coterie.transport.fetch.shared_folder import name_files
@@ -87,11 +89,13 @@ class WorkspaceOffer:
             return Admission(refusal=f"The name {odd[0]} cannot be sent. Rename that file.")
         missing = {each for name in {*withheld} - same for each in parents_of(f"{name}//")}
         passed = [*plan.passed, SECRETS_VARIABLE] if machine.accepts_code else []
+        umask = self._variables.get(UMASK_VARIABLE)
         watched = self._differing(machine).intersection(plan.watched_variables)
         values = {
             "places": [str(self._home.path), *self._home.state.places] * plan.is_script,
             "is_guarded": plan.kind == "task" or not plan.inputs,
             "has_reads": plan.is_script,
+            "umask": None if umask is None or os.name == "nt" else int(umask),
             "watched": sorted(watched),
             "required": sorted(watched.intersection(plan.required_variables)),
             "entries": self._entries(names),

@@ -24,6 +24,7 @@ from typing import Any
 
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.files.written_paths import listen_for_writes
+from coterie.machine.host.lent_agents import UMASK_VARIABLE
 from coterie.runs.folder.find_run import JOB_NAME_VARIABLE
 from coterie.runs.folder.written_files import (
     JOB_CACHE_VARIABLE,
@@ -195,6 +196,8 @@ class Visit:
             return Setup(python, variables)
         if terms.kind != "task" or self._remote:
             location = self._observe(location, admission)
+        if admission.umask is not None:
+            variables[UMASK_VARIABLE] = str(admission.umask)
         if admission.words:
             variables[JOB_NAME_VARIABLE] = admission.name
         (self.own_folder / LOCATION_FILE).write_text(location.model_dump_json(), "utf-8")
