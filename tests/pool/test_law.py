@@ -212,7 +212,8 @@ def test_a_later_job_reads_the_paths_of_an_earlier_one_or_fails(site):
     state, reason = ended(site, "prepare")
     assert (site.desk.folder / "manifest.txt").stat().st_mode & 0o777 == 0o666 & ~umask
     assert (state, "paths in manifest.pkl" in reason, "--input .git" in reason) == ("done", 1, 1)
-    assert ended(site, "text")[0] == "done"
+    state, reason = ended(site, "text")
+    assert (state, "after prepare" in reason) == ("done", True)
     assert (site.desk.folder / "text.txt").read_text() == "True"
     state, reason = ended(site, "data")
     assert (state, "which the job prepare has left" in reason) == ("failed", True)

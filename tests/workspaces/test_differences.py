@@ -14,11 +14,15 @@ from pathlib import Path
 import pytest
 
 from coterie.machine.files.written_paths import listen_for_writes
+from coterie.pool import freezing, hosting
+from coterie.pool.overview import fold_sweeps
 from coterie.runs.folder.find_run import JOB_NAME_VARIABLE, reserve_folder
 from coterie.workspaces import notes
 from coterie.workspaces.delivery import show_new_files
-from coterie.workspaces.messages import Findings
+from coterie.workspaces.home import HomeWorkspace
+from coterie.workspaces.messages import STATUS, Findings, Status
 from coterie.workspaces.observer import Observer
+from coterie.workspaces.packages import Packages
 from tests.support.started_job import Started, project, read, submit, write  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("project")
@@ -268,3 +272,31 @@ def test_the_user_s_own_sitecustomize_still_runs(observe, tmp_path, monkeypatch)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "own"), prepend=os.pathsep)
     code = "import sitecustomize; raise SystemExit(sitecustomize.MARK)"
     assert observe(sys.executable, "-c", code, has_listener=False)[0] == 5
+
+
+@pytest.mark.parametrize("data", [b"text", b"\0binary"])
+def test_cleaning_keeps_the_links_that_a_binary_file_may_need(data):
+    job = Started(submit())
+    (job.folder / "index").write_bytes(data)
+    job.end()
+    HomeWorkspace(job.plan, job.home.run, job.home.kept).remove(keeps_links=False)
+    assert (job.folder / "index").exists() == (data != b"text")
+
+
+@pytest.mark.parametrize("release", ["1.0", "2.0"])
+def test_another_version_of_a_package_is_named(monkeypatch, release):
+    monkeypatch.setattr(freezing, "find_packages", lambda *_: Packages(required={"plum": "2.0"}))
+    job = Started(submit())
+    job.home.run.mkdir()
+    job.enter()
+    job.request(STATUS, Status(visit="v", number=1, versions={"plum": release}).encode())
+    hosting._record_machines(job.host)
+    told = job.end()
+    assert "on laptop with plum 1.0 instead of 2.0" in told if release == "1.0" else not told
+
+
+def test_the_row_of_a_sweep_shows_a_trial_s_note():
+    trial = {"state": "done", "sweep": "s", "devices": [], "submitted_s": 0, "ended_s": 1}
+    trial |= {"fraction": 1, "is_in_background": False}
+    trials = [trial | {"id": n, "name": f"s-{n}", "reason": "A note." * n} for n in (0, 1)]
+    assert fold_sweeps(trials)[0]["reason"] == "Trials: 2 done. s-1: A note."

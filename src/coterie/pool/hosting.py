@@ -242,7 +242,8 @@ def deliver_files(queue: Queue, entry: Entry, is_done: bool) -> list[str]:
     is_best = is_trial and is_done and is_best_so_far(queue, entry)
     sentences = deliver(home, is_trial, is_best, is_done)
     incomplete = [notes.incomplete_names(home.state.differences), home.state.lost]
-    (queue.job_folder(entry.id) / INCOMPLETE_FILE).write_text(json.dumps(incomplete), "ascii")
+    (folder := queue.job_folder(entry.id)).mkdir(parents=True, exist_ok=True)
+    (folder / INCOMPLETE_FILE).write_text(json.dumps(incomplete), "ascii")
     home.state.is_delivered = True
     home.save()
     return sentences
