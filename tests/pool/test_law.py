@@ -223,16 +223,17 @@ def test_a_later_job_reads_the_paths_of_an_earlier_one_or_fails(site):
 @pytest.mark.parametrize("program", ["python", "run"])
 def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, program):
     site.write({"first.py": "open('first.log', 'w').write('1')"})
-    site.write({"reader.py": "import glob\nopen('n.txt', 'w').write(str(glob.glob('*.log')))"})
+    site.write({"reader.py": "import glob\nopen('n.txt', 'w').write(str(glob.glob('f*.log')))"})
     site.write({"rate.py": "import os\nopen('rate.txt', 'w').write(str(os.getenv('RATE')))"})
-    site.write({"other.py": "open('first.log', 'w').write('2')"})
+    log = "first.log" if program == "python" else "other.log"  # An agent looks before it replaces.
+    site.write({"other.py": f"open('{log}', 'w').write('2')"})
     site.desk.run("submit", "python", "first.py")
     site.join()
     assert ended(site, "first") == ("done", "")
     site.desk.env["RATE"] = "3"
     site.desk.run("submit", "--remember", program, "other.py")
     assert ended(site, "other") == ("done", "")
-    assert (site.desk.folder / "first.log").read_text() == "2"
+    assert (site.desk.folder / log).read_text() == "2"
     for name in ("reader.py", "rate.py"):
         site.desk.run("submit", program, name)
     until(lambda: all("To send" in site.queue.get(job).reason for job in (3, 4)))
