@@ -134,7 +134,8 @@ class Observer:
         home, place = Path(os.path.expanduser("~")), Path(path)
         if self._is_at_home or not place.is_relative_to(home) or self._is_spare(path):
             return False
-        if any(map(place.is_relative_to, (sys.prefix, sys.base_prefix, Path(__file__).parents[1]))):
+        installed = [Path(sys.prefix), Path(sys.base_prefix), Path(__file__).parents[1]]
+        if any(map(place.is_relative_to, installed)):
             return False
         is_hidden = any(part.startswith(".") for part in place.relative_to(home).parts)
         with suppress(OSError):
