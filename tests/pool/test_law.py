@@ -225,7 +225,7 @@ def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, 
     site.write({"first.py": "open('first.log', 'w').write('1')"})
     site.write({"reader.py": "import glob\nopen('n.txt', 'w').write(str(glob.glob('f*.log')))"})
     site.write({"rate.py": "import os\nopen('rate.txt', 'w').write(str(os.getenv('RATE')))"})
-    log = "first.log" if program == "python" else "other.log"  # An agent looks before it replaces.
+    log = "first.log" if program == "python" else "other.log"
     site.write({"other.py": f"open('{log}', 'w').write('2')"})
     site.desk.run("submit", "python", "first.py")
     site.join()

@@ -250,9 +250,10 @@ def test_the_writes_of_any_program_are_observed(observe):
 @pytest.mark.processes
 def test_python_is_observed_on_any_system(observe):
     code = """if True:
-        import glob, os, pathlib
+        import glob, os, pathlib, sys
         dict(os.environ), os.getenv("RATE"), glob.glob("data/*"), pathlib.Path("w.pt").exists()
         os.makedirs("out/a"), os.listdir("out"), (pathlib.Path.home() / "a").write_text("1")
+        sys.audit("coterie.unwatched", True), os.listdir("."), os.path.exists("records")
     """
     exit_code, found = observe(sys.executable, "-c", code, has_listener=False)
     assert (exit_code, found.variables, found.left_outside) == (0, ["RATE"], ["~/a"])

@@ -56,10 +56,12 @@ _watchers: list[WriteWatcher] = []
 def unwatched(is_ignored: bool = True) -> Iterator[None]:
     """Keep this thread's own changes from counting as the script's. `False` counts them again."""
     was_ignored, _thread.is_ignored = _thread.is_ignored, is_ignored
+    sys.audit("coterie.unwatched", is_ignored)  # A queued job observes the script's reads too.
     try:
         yield
     finally:
         _thread.is_ignored = was_ignored
+        sys.audit("coterie.unwatched", was_ignored)
 
 
 def current_watcher() -> WriteWatcher | None:

@@ -6,12 +6,16 @@ import functools
 import os
 import sys
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 from coterie.runs.folder.written_files import key_of
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.workspaces.inside import EXIT_CANNOT_RUN, Location
+from coterie.workspaces.startup.sitecustomize import UNWATCHED_EVENT
 from coterie.workspaces.tree import parents_of
+
+_is_own_call = ContextVar("is_own_call", default=False)
 
 
 def guard_missing_files(location: Location) -> None:
@@ -31,7 +35,9 @@ def guard_missing_files(location: Location) -> None:
         return call
 
     def audit(event: str, args: tuple[Any, ...]) -> None:
-        if event == "os.scandir":
+        if event == UNWATCHED_EVENT:
+            _is_own_call.set(args[0])
+        elif event == "os.scandir":
             _check(location, args[0] or ".", event)
         elif event == "open" and not args[2] & os.O_TRUNC:
             _check(location, args[0], event)
@@ -44,6 +50,8 @@ def guard_missing_files(location: Location) -> None:
 
 
 def _check(location: Location, file: object, action: str) -> None:
+    if _is_own_call.get():
+        return
     # While a dataset is being read, the agent has no loader. The run then sends the samples.
     if not ((location.is_script or is_remote_agent()) and isinstance(file, str | os.PathLike)):
         return

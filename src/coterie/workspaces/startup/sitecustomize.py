@@ -32,6 +32,7 @@ VARIABLE = "v"
 STARTED = "p"  # a word in the command line of another program
 REMOVED_LINK = "x"  # which stood for the first output folder of a resumed script
 UNOBSERVED = "u"  # The process may read variables in a way that leaves no record.
+UNWATCHED_EVENT = "coterie.unwatched"  # says whether Coterie itself makes the next calls
 FREQUENT_EVENTS = {"builtins.id", "object.__getattr__", "sys._getframe"}
 _lstat, _open = os.lstat, os.open  # A script that catches up gets other functions in their place.
 
@@ -54,6 +55,7 @@ class _Watcher:
         self._home = os.path.join(os.path.expanduser("~"), "")
         self._logged: set[tuple[str, str]] = set()
         self._is_quiet = contextvars.ContextVar("is_quiet", default=False)
+        self._is_own = contextvars.ContextVar("is_own", default=False)
 
     def install(self) -> None:
         sys.addaudithook(self._audit)
@@ -83,7 +85,7 @@ class _Watcher:
             return
 
     def _see(self, kind: str, file: object) -> None:
-        if kind in (READ, ABSENT) and not self._has_reads:
+        if kind in (READ, LISTED, ABSENT) and (self._is_own.get() or not self._has_reads):
             return
         if self._is_quiet.get() or not isinstance(file, (str, bytes, os.PathLike)):
             return
@@ -118,6 +120,8 @@ class _Watcher:
             self._see(ABSENT, args[0])
         elif event == "os.mkdir":
             self._see(CREATED_FOLDER, args[0])
+        elif event == UNWATCHED_EVENT:
+            self._is_own.set(args[0])
         elif event == "coterie.remove_link":
             self._see(REMOVED_LINK, args[0])
         elif event == "sqlite3.connect":
