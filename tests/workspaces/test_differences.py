@@ -301,3 +301,10 @@ def test_the_row_of_a_sweep_shows_a_trial_s_note():
     trial |= {"fraction": 1, "is_in_background": False}
     trials = [trial | {"id": n, "name": f"s-{n}", "reason": "A note." * n} for n in (0, 1)]
     assert fold_sweeps(trials)[0]["reason"] == "Trials: 2 done. s-1: A note."
+
+
+def test_a_file_with_the_second_name_of_a_resumed_script_s_folder_is_named():
+    job = Started(submit())
+    write(job.enter(), {"12-00/best.txt": "12-30/a.pt", "12-00/a.pt": "1"})
+    job.report(removed_links=[job.name("12-30")])
+    assert "so the paths in 12-00/best.txt have" in job.end()
