@@ -11,9 +11,11 @@ import psutil
 import pytest
 
 from coterie.launch.lending import background, visiting_process
+from coterie.launch.lending.background import Background
 from coterie.launch.lending.lent_process import LentProcess
 from coterie.machine.host import lent_agents
 from coterie.machine.host.identity import machine_id
+from coterie.machine.host.lent_agents import Family
 from coterie.machine.host.pause import lending_folder
 from coterie.machine.processes.parent_process import is_alive
 from coterie.pool import time_limit
@@ -232,3 +234,10 @@ def test_a_script_whose_background_is_lost_in_a_reboot_is_not_done(site):
     assert job.state == "failed"
     assert job.reason.startswith(BACKGROUND_STOPPED)
     assert "submit it again" in site.desk.run("resume", "main", exit_code=2)
+
+
+def test_a_process_that_appears_during_a_search_is_awaited(monkeypatch):
+    listings = iter([[1, 2], [1, 3]])  # Process 2 forks and exits, and 1 is the one that waits.
+    monkeypatch.setattr(psutil, "pids", lambda: next(listings))
+    monkeypatch.setattr(Family, "_search", lambda self, pids: [*pids - {2}])
+    assert Background(Family(0, None), [1], "").processes() == [3]

@@ -308,3 +308,10 @@ def test_a_file_with_the_second_name_of_a_resumed_script_s_folder_is_named():
     write(job.enter(), {"12-00/best.txt": "12-30/a.pt", "12-00/a.pt": "1"})
     job.report(removed_links=[job.name("12-30")])
     assert "so the paths in 12-00/best.txt have" in job.end()
+
+
+def test_a_pth_file_from_another_machine_is_set_aside_only_if_python_could_run_it():
+    job = Started(submit())
+    write(job.enter(), {"rng.pth": "7", "hook.pth": "import os", "site-packages/a.pth": "lib"})
+    assert "written hook.pth, site-packages/a.pth on laptop" in job.end()
+    assert read(Path()) == {"rng.pth": "7"}

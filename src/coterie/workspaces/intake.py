@@ -12,6 +12,7 @@ from coterie.transport.fetch.shared_folder import is_code
 from coterie.workspaces import roles, tree
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.messages import Entry, entry_of
+from coterie.workspaces.stored_paths import mentions
 from coterie.workspaces.tree import is_within
 
 
@@ -112,6 +113,8 @@ class Intake:
             return False
         relative = home.plan.relative(name).replace("../", "")
         is_hidden = relative.startswith(".") and "/" not in relative
+        if entry.kind == "file" and _is_harmless_path_file(relative, content):
+            relative = relative.removesuffix(".pth")
         if entry.kind in ("folder", "deleted") or not is_code(relative, content):
             return True
         if entry.kind == "link":
@@ -125,3 +128,10 @@ class Intake:
             for each, item in home.state.project.items()
             if item.num_bytes == entry.info.num_bytes and roles.is_code(each, item)
         )
+
+
+def _is_harmless_path_file(name: str, content: Path) -> bool:
+    """Check for a `.pth` file that has no import for Python to run, and is not among packages."""
+    if not name.endswith(".pth") or "-packages" in name.lower():
+        return False
+    return is_code(name, content) and not mentions(content, ["import"])

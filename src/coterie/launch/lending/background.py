@@ -41,7 +41,7 @@ class Background:
         self._path = path
 
     def processes(self) -> list[psutil.Process]:
-        return [each for each in self._family.members() if each not in self._ignored]
+        return self._family.members(self._ignored)
 
     def interrupt(self, select: Callable[[], list[psutil.Process]] | None = None) -> None:
         """Send one SIGTERM to each process, because a shell would not pass it on."""

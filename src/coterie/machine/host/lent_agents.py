@@ -10,6 +10,7 @@ import os
 import signal
 import time
 import zlib
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 
@@ -65,11 +66,11 @@ class Family:
         with suppress(psutil.Error):
             self._known = {psutil.Process(pid)} if pid else set()
 
-    def members(self) -> list[psutil.Process]:
+    def members(self, ignored: Collection[psutil.Process] = ()) -> list[psutil.Process]:
         """Search all processes for the members that still hold memory."""
         pids = {*psutil.pids()}
         for _ in range(MAX_SEARCHES):  # A member may fork and exit during a search.
-            if members := self._search(pids):
+            if members := [each for each in self._search(pids) if each not in ignored]:
                 return members
             if (newer := {*psutil.pids()}) <= pids:
                 break
