@@ -232,7 +232,10 @@ def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, 
     assert ended(site, "first") == ("done", "")
     site.desk.env["RATE"] = "3"
     site.desk.run("submit", "--remember", program, "other.py")
-    assert ended(site, "other") == ("done", "")
+    state, note = ended(site, "other")
+    # An agent has loaded native code, whose reads are not observed.
+    assert (state, "without the variable RATE" in note) == ("done", program == "run")
+    assert program == "run" or not note
     assert (site.desk.folder / log).read_text() == "2"
     for name in ("reader.py", "rate.py"):
         site.desk.run("submit", program, name)

@@ -84,7 +84,7 @@ NOTES = {
     ),
     "unsent_variable": (
         "It has run on {machine} without the variable {names}, which its libraries may have read. "
-        "Send it with --env, or pass --remember if jobs do not need it."
+        "Send it with --env, or pass --remember once if later jobs do not need it."
     ),
     "git": (
         "It has used Git on {machine}, which lacked the repository, so it could not record its "
