@@ -338,7 +338,8 @@ def _end_once(queue: Queue, entry: Entry, state: State, reason: str, was: State)
         except OSError as error:
             state = "failed"
             notes = [f"Its files stay in {hosting.home_of(entry).path}: {error}"]
-        reason = hide_values(" ".join([reason, *notes]).strip())
+        first, newline, rest = reason.partition("\n")  # Screens show only the first line.
+        reason = hide_values(" ".join([first, *notes]).strip() + newline + rest)
     if has_ended := queue.update(
         entry.id, expected, state=state, reason=reason, ended_s=time.time()
     ):

@@ -123,7 +123,8 @@ def _sweep_row(trials: Sequence[Row]) -> Row:
         reason += f" {STOPPED.format(first['sweep'])}"
     elif first["state"] in ("queued", "failed") and first["reason"]:
         reason += f" {first['name']}: {first['reason']}"
-    for each in (each for each in trials if each["is_in_background"]):
+    noted = [each for each in trials if each["state"] == "done" and each["reason"]]
+    for each in [*(each for each in trials if each["is_in_background"]), *noted[:1]]:
         reason += f" {each['name']}: {each['reason']}"
     return {
         **first,

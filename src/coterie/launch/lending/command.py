@@ -22,6 +22,7 @@ from coterie.machine.console.output_relay import write_all
 from coterie.machine.host.lent_agents import Family, current_loan, follow_lender
 from coterie.machine.processes.child_process import shell_exit_code, start_process
 from coterie.machine.processes.signals import receive_signals
+from coterie.workspaces.inside import observe_job
 
 EXIT_NOT_FOUND = 127
 
@@ -33,6 +34,8 @@ def main(exit_file: str, words: Sequence[str]) -> int:
     awaited_file = os.environ.pop(AWAITED_VARIABLE, "")
     family = Family(os.getpid(), current_loan())
     background = Background(family, family.members(), awaited_file)
+    if exit_file:
+        observe_job(is_agent=False)
     program = shutil.which(words[0]) or words[0]
     try:
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
