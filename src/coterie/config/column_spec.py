@@ -30,6 +30,7 @@ ColumnType = Literal["number", "category", "date", "time", "text", "ignored"]
 DateOrder = Literal["ymd", "dmy", "mdy", "md"]
 DatePart = Literal["month", "day", "weekday", "hour", "minute"]
 DecimalMark = Literal[".", ","]
+Period = Literal["year", "quarter", "month", "week"]
 
 DEFAULT_BUCKETS = 1 << 16
 DEFAULT_WIDTH = 16
@@ -38,7 +39,7 @@ UNTYPED_KEYS = ("bins", "fill", "categories")
 KEYS_BY_TYPE = {
     "number": ("bins", "fill", "unit", "decimal"),
     "category": ("categories", "other", "buckets", "width", "factors"),
-    "date": ("order", "first_year", "utc_offsets_h", "parts", "years"),
+    "date": ("order", "first_year", "period", "utc", "utc_offsets_h", "parts", "years"),
     "time": ("utc_offsets_h", "parts"),
     "text": ("buckets", "width", "max_tokens", "subwords"),
 }
@@ -93,6 +94,10 @@ class ColumnSpec(JobSection):
     any order. With `md`, the dates need no year, and any year is ignored."""
     first_year: Annotated[int, Field(strict=True, ge=1000, le=9900)] | None = None
     """The earliest year that two digits can mean. The default is 1969, so that 68 means 2068."""
+    period: Period | None = None
+    """Accepts periods such as 2024, 2024Q1, 202401 or the ISO week 2024-W05 as their first day."""
+    utc: Flag | None = None
+    """Whether times are converted to UTC. By default, they are read as they are written."""
     utc_offsets_h: list[Number] | None = None
     """The time zones of the training data, as offsets from UTC. Any other causes a warning."""
     parts: list[DatePart] | None = None

@@ -20,7 +20,7 @@ from coterie.runs.log.event_text import (
     texts_of,
 )
 from coterie.runs.log.plan_text import describe_plan
-from coterie.runs.log.shown_metrics import BASELINES, shown_metrics
+from coterie.runs.log.shown_metrics import BASELINES, shown_baselines, shown_metrics
 
 
 def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, str]]:
@@ -50,8 +50,7 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
         "result": [result, texts.get("seconds", "")],
         "baseline": [
             f"{BASELINES[name]} {format_number(value)}"
-            for name, value in metrics_of(summary).items()
-            if name in BASELINES
+            for name, value in shown_baselines(metrics_of(summary)).items()
         ],
         "best": [_best_text(best) for best in summary.get("best") or ()],
         "last": [last],

@@ -13,15 +13,19 @@ from coterie.config.job import Job
 from coterie.config.task_specs import TEST_LOSS, MultiSpec, SeparateSpec
 from coterie.runs.checkpoints.best_weights import BestScore, best_file, logged_scores, read_score
 from coterie.runs.log.event_text import metrics_of
-from coterie.runs.log.shown_metrics import NAIVE_RMSE, shown_name, shown_value
+from coterie.runs.log.shown_metrics import (
+    SIMPLE_FORECASTS,
+    shown_baselines,
+    shown_name,
+    shown_value,
+)
 
 BaselineScores = dict[str, dict[str, list[float]]]  # as in `events.Scores.baseline`
 CONSTANT = "the best constant prediction"
 BASE_MODEL = "the base model"
 UNTRAINED = "the untrained model"
-NAIVE = "the seasonal naive forecast"
+FORECAST_MARGIN = 1.1  # The best of four methods in hindsight often wins by a little.
 REMEDIES = {
-    NAIVE: "Repeat the last season instead, or add earlier rows.",
     CONSTANT: "Check the inputs and labels, train for longer, or try another learning rate.",
     BASE_MODEL: "Keep the base model, or train again with a lower learning rate.",
 }
@@ -54,9 +58,9 @@ def compare_with_baselines(
         best = best if best == job.best else best_metric_of(job.best, spec.scores)
         wanted = {prefix + best.metric.removeprefix(prefix): best.is_lower_better}
         wanted.setdefault(prefix + TEST_LOSS, True)  # The metric may be undefined for a constant.
-        if getattr(spec, "forecast", None) and NAIVE_RMSE in metrics:
-            wanted = {"negative_rmse": False}
-            baselines[model] = {NAIVE: {"negative_rmse": [-metrics[NAIVE_RMSE]]}}
+        if getattr(spec, "forecast", None):
+            yield from _compare_forecast(task, metrics)
+            continue
         for name, values in baselines.get(model, {}).items():
             for metric in [each for each in wanted if each in values and each in metrics][:1]:
                 score = BestScore(metric, metrics[metric], wanted[metric], {}, 0, 0)
@@ -68,6 +72,19 @@ def compare_with_baselines(
                     )
                 entry = {"task": task, "name": name, "metric": metric, "value": value}
                 yield entry | {"warning": _warning(job, task, name, score, value)}
+
+
+def _compare_forecast(task: str, metrics: Mapping[str, float]) -> Iterator[dict[str, Any]]:
+    for key, other in shown_baselines(metrics).items():
+        name = SIMPLE_FORECASTS[key]
+        own = -metrics["negative_rmse"]
+        warning = (
+            f"The forecast{task and f' for {task}'} is worse than {name} in the test period: its "
+            f"`rmse` is {own:.4g}, against {other:.4g}. Check whether the series has changed, "
+            "and train again when you have more rows."
+        )
+        entry = {"task": task, "name": name, "metric": "negative_rmse", "value": -other}
+        yield entry | {"warning": "" if own <= FORECAST_MARGIN * other else warning}
 
 
 def _warning(job: Job, task: str, name: str, score: BestScore, value: float) -> str:

@@ -37,7 +37,7 @@ class ForecastModel(TorchModel):
         )
         model = replace(model, preprocessing=preprocessing, columns=(*model.columns, spec.label))
         types = dict.fromkeys([*spec.forecast.series, spec.forecast.time], "BYTES")
-        types[spec.label] = "FP32"
+        types[spec.label] = model.outputs[0].datatype
         given = {each.name: getattr(model, each.name) for each in fields(model) if each.init}
         given["outputs"] = tuple(TensorSpec(n, t, (-1,), batch_axis=None) for n, t in types.items())
         given["batching"] = Batching("a forecast reads all rows of a series", is_coupled=True)

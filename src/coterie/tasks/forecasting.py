@@ -1,21 +1,38 @@
 """The model, the loss and the metrics of a forecast.
 
-A target holds the label, the seasonal naive forecast, and the weight of the error. Samples of the
-test period have no weight, so they cannot influence the loss that selects the best weights.
+Samples of the test period have no weight, so they influence neither the loss that selects the best
+weights nor the model's share of the forecast.
 """
 
 from __future__ import annotations
+
+from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from coterie.config.forecast_spec import METHODS, ForecastSpec
 from coterie.data.series.history import History
 from coterie.data.series.lags import INITIAL_WEIGHTS, IS_SIGNED, LEVEL, NAIVE, SCALE
-from coterie.runs.log.shown_metrics import NAIVE_RMSE
+from coterie.data.series.samples import (
+    ANCHOR,
+    COMBINED,
+    ERROR_WEIGHT,
+    FIRST_METHOD,
+    FLOOR,
+    LABEL,
+    SIMPLE,
+)
+from coterie.data.series.simple_forecasts import inverse_error_weights
+from coterie.machine.compute.torch_device import has_float64
+from coterie.tasks.supervised import SupervisedOptions
 from coterie.tasks.tabular import negative_rmse
 
+MODEL_WEIGHT = "model_weight"  # Loading a run copies this metric into its model.
+MODEL_POWER = 2
 NETWORK_GAIN = 0.1  # The linear model learns first, because it extrapolates better.
 
 
@@ -31,21 +48,46 @@ class Forecaster(nn.Module):
         self.linear.weight = nn.Parameter(torch.tensor([weights]))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        lags = inputs[:, NAIVE - self.linear.in_features : NAIVE]
-        hidden = torch.cat([self.features(inputs), lags], dim=1)
-        change = self.linear(lags).flatten() + NETWORK_GAIN * self.network(hidden).flatten()
-        values: Tensor = inputs[:, LEVEL] + inputs[:, SCALE] * change
+        values = self._values(inputs, NAIVE)
         if not self.training:
             values = torch.where(inputs[:, IS_SIGNED] > 0, values, values.clamp(min=0))
         return values[:, None]
+
+    def _values(self, inputs: Tensor, end_of_lags: int) -> Tensor:
+        lags = inputs[:, end_of_lags - self.linear.in_features : end_of_lags]
+        hidden = torch.cat([self.features(inputs), lags], dim=1)
+        change = self.linear(lags).flatten() + NETWORK_GAIN * self.network(hidden).flatten()
+        values: Tensor = inputs[:, LEVEL] + inputs[:, SCALE] * change
+        return values
+
+
+class CombinedForecaster(Forecaster):
+    """Combines the model's forecast with the simple one among its inputs, and returns float64."""
+
+    model_weight: Tensor
+
+    def __init__(self, features: nn.Module, network: nn.Module, num_lags: int) -> None:
+        super().__init__(features, network, num_lags)
+        self.register_buffer(MODEL_WEIGHT, torch.tensor(0.5))
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        simple = inputs[:, SIMPLE]
+        values = simple + self.model_weight * (self.alone(inputs)[:, 0] - simple)
+        parts = torch.stack([inputs[:, ANCHOR], torch.maximum(values, inputs[:, FLOOR])], dim=1)
+        return (parts if has_float64(parts.device) else parts.cpu()).double().sum(1, keepdim=True)
+
+    def alone(self, inputs: Tensor) -> Tensor:
+        """Return the model's own forecast, relative to the anchor."""
+        values = self._values(inputs, ANCHOR)
+        return (values if self.training else torch.maximum(values, inputs[:, FLOOR]))[:, None]
 
 
 def forecast_datasets(history: History) -> tuple[TensorDataset, TensorDataset]:
     """Return the training set, and one set with the validation and test periods."""
     validation = history.samples("validation")
     test = history.samples("test")
-    validation[1][:, 2] *= (1 + len(test[1]) / len(validation[1])) ** 0.5
-    test[1][:, 2] = 0
+    validation[1][:, ERROR_WEIGHT] *= (1 + len(test[1]) / len(validation[1])) ** 0.5
+    test[1][:, ERROR_WEIGHT] = 0
     held_out = (torch.from_numpy(np.vstack(pair)) for pair in zip(validation, test, strict=True))
     train = map(torch.from_numpy, history.samples("training"))
     return TensorDataset(*train), TensorDataset(*held_out)
@@ -53,16 +95,43 @@ def forecast_datasets(history: History) -> tuple[TensorDataset, TensorDataset]:
 
 def scaled_mse(predictions: Tensor, targets: Tensor) -> Tensor:
     """Return the mean squared error relative to the scale of each series."""
-    return ((predictions[:, 0] - targets[:, 0]) * targets[:, 2]).square().mean()
+    return ((predictions[:, 0] - targets[:, LABEL]) * targets[:, ERROR_WEIGHT]).square().mean()
+
+
+def forecast_options(spec: ForecastSpec) -> SupervisedOptions:
+    """Return the metrics of a forecast, and what its loss is computed on."""
+    baselines = {
+        f"{name}_rmse": partial(_simple_rmse, column)
+        for column, name in enumerate(METHODS, FIRST_METHOD)
+    }
+    if spec.weights is None:
+        return {"metrics": {"negative_rmse": _negative_rmse, **baselines}}
+    metrics = {"negative_rmse": _combined_negative_rmse, MODEL_WEIGHT: _model_weight}
+    return {"metrics": {**metrics, **baselines}, "predict": _predict_alone}
+
+
+def _predict_alone(model: Any, data: Any) -> tuple[Tensor, Tensor]:
+    inputs, targets = data
+    return model.alone(inputs), targets
+
+
+def _model_weight(predictions: Tensor, targets: Tensor) -> float:
+    """Return the model's share of the forecast, by the errors in the validation period."""
+    both = predictions, targets[:, COMBINED, None]
+    errors = np.array([scaled_mse(each.double(), targets.double()).item() for each in both])
+    return round(float(inverse_error_weights(errors, MODEL_POWER)[0]), 2)
+
+
+def _combined_negative_rmse(predictions: Tensor, targets: Tensor) -> float:
+    simple = targets[:, COMBINED, None]
+    weight = _model_weight(predictions, targets)
+    return _negative_rmse(simple + weight * (predictions - simple), targets)
 
 
 def _negative_rmse(predictions: Tensor, targets: Tensor) -> float:
-    is_test = targets[:, 2] == 0
-    return negative_rmse(predictions[is_test], targets[is_test, :1])
+    is_test = targets[:, ERROR_WEIGHT] == 0
+    return negative_rmse(predictions[is_test], targets[is_test, LABEL])
 
 
-def _naive_rmse(predictions: Tensor, targets: Tensor) -> float:
-    return -_negative_rmse(targets[:, 1:2], targets)
-
-
-FORECAST_METRICS = {"negative_rmse": _negative_rmse, NAIVE_RMSE: _naive_rmse}
+def _simple_rmse(column: int, predictions: Tensor, targets: Tensor) -> float:
+    return -_negative_rmse(targets[:, column], targets)

@@ -9,7 +9,7 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.config.column_spec import ColumnSpec
+from coterie.config.column_spec import ColumnSpec, Period
 from coterie.data.features.column_cells import MAX_WRONG_SHARE, is_blank, locate, sample_cells
 from coterie.data.features.dates import (
     FIRST_SHORT_YEAR,
@@ -21,12 +21,14 @@ from coterie.data.features.dates import (
     utc_offset_h,
 )
 from coterie.data.features.local_dates import western_form
+from coterie.data.features.periods import parse_period, period_name
 from coterie.data.tables.arrow_cells import iso_seconds
 from coterie.data.tables.column import Column
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 
 EXAMPLES = {"dmy": "31/01/2024", "mdy": "01/31/2024", "ymd": "24/01/31"}
+EXAMPLE_S = 1_706_659_200  # 2024-01-31
 ORDER_NAMES = {
     "dmy": "day first",
     "mdy": "month first",
@@ -47,14 +49,19 @@ def read_dates(
     order: str | None = None,
     is_utc: bool = False,
     first_year: int | None = None,
+    period: Period | None = None,
 ) -> NDArray[np.float64]:
     """Return seconds since 1970 with NaN for missing values, or raise JobError for a wrong cell."""
     if order != YEARLESS and (seconds := iso_seconds(table.cells(name))) is not None:
         return seconds
     wanted = f"a date such as {f'{EXAMPLES[order]} or ' if order in EXAMPLES else ''}2024-01-31"
     remedy = REMEDY if order else f"{REMEDY} {ORDER_REMEDY}"
+    if period:
+        wanted, remedy = f"a {period} such as {period_name(EXAMPLE_S, period)}", REMEDY
 
     def parse(cell: str) -> float | None:
+        if period and (seconds := parse_period(cell, period)) is not None:
+            return seconds
         seconds = parse_date(cell, order, is_utc, first_year)
         return parse_serial(cell) if seconds is None and order != YEARLESS else seconds
 
@@ -108,7 +115,14 @@ def note_other_times(table: CsvTable, column: ColumnSpec) -> Iterator[str]:
     """Warn about a time zone that the training data lacked, and about dates that lack a time."""
     name = column.name
     cells = table.cells(column.name)
-    if iso_seconds(cells) is None:
+    if column.utc:
+        rows = np.flatnonzero(cells.map(lambda cell: utc_offset_h(cell) is None, bool))
+        if len(rows) and column.utc_offsets_h != [0]:
+            yield (
+                f"The column {name} has {locate(table, name, rows[0])}, which is read as UTC. If "
+                "it is a local time, add its offset, such as +01:00."
+            )
+    elif iso_seconds(cells) is None:
         known = {None, *(column.utc_offsets_h or ())}
         if len(rows := np.flatnonzero(cells.map(lambda c: utc_offset_h(c) not in known, bool))):
             yield (

@@ -70,7 +70,7 @@ def infer_types(
         cells = table.cells(name)
         is_label = name == label
         if not is_label and (keys := fit_date_format(table, name, date_order)):
-            found[name] = _of_dates(table, name, keys)
+            found[name] = of_dates(table, name, keys)
             notes += note_serials(table, name, is_date=True)
             continue
         is_code = is_classification if is_label else _has_codes(cells)
@@ -88,7 +88,8 @@ def infer_types(
     return {name: found[name] for name in table.names}, [*notes, *doubts]
 
 
-def _of_dates(table: CsvTable, name: str, keys: dict[str, str]) -> TypedColumn:
+def of_dates(table: CsvTable, name: str, keys: dict[str, str]) -> TypedColumn:
+    """Read a column that has the `type` and `order` in `keys`."""
     if keys["type"] == "time":
         seconds = read_times(table, name)
         first_year = None

@@ -30,7 +30,7 @@ _MONTH_NAMES = (
     *("september", "october", "november", "december"),
 )
 _MONTHS = {name[:end]: n for n, name in enumerate(_MONTH_NAMES, 1) for end in (3, 4, None)}
-# Ambiguous names have their most common meaning. Offsets never change what the model reads.
+# Ambiguous names have their most common meaning.
 _ZONES_H = {
     **{"z": 0, "utc": 0, "gmt": 0, "bst": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "msk": 3},
     **{"est": -5, "edt": -4, "cst": -6, "cdt": -5, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7},

@@ -87,7 +87,9 @@ def read_values(
 
 def _read_cells(table: CsvTable, column: ColumnSpec) -> Any:
     if column.kind == "date":
-        return read_dates(table, column.name, column.order, first_year=column.first_year)
+        return read_dates(
+            table, column.name, column.order, bool(column.utc), column.first_year, column.period
+        )
     return read_times(table, column.name) if column.kind == "time" else table.cells(column.name)
 
 

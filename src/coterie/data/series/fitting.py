@@ -9,24 +9,35 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.config.forecast_spec import ForecastSpec
+from coterie.config.forecast_spec import METHODS, ForecastSpec
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import without_marks
-from coterie.data.features.column_dates import fit_date_format
+from coterie.data.features.column_dates import note_serials
 from coterie.data.features.column_types import TypedColumn, ignored, infer_types
-from coterie.data.features.dates import YEAR_S, YEARLESS
+from coterie.data.features.dates import YEAR_S
 from coterie.data.features.missing_marks import fit_marks, note_marks
 from coterie.data.features.table_encoding import read_values
 from coterie.data.features.table_fitting import fit_columns, fit_label
 from coterie.data.series.history import History
 from coterie.data.series.lags import NUM_CYCLES
-from coterie.data.series.time_steps import describe_step, fit_calendar, iso_dates, time_steps
-from coterie.data.tables.csv_table import CsvTable, find_columns, list_columns
+from coterie.data.series.samples import ERROR_WEIGHT, FIRST_METHOD, LABEL
+from coterie.data.series.simple_forecasts import inverse_error_weights
+from coterie.data.series.time_column import fit_time_column
+from coterie.data.series.time_steps import (
+    describe_step,
+    fit_calendar,
+    iso_dates,
+    on_calendar,
+    time_steps,
+)
+from coterie.data.tables.csv_table import CsvTable, find_columns
 from coterie.errors import JobError
 
 MIN_HORIZONS, MIN_EXTRA_STEPS = 4, 8  # Two horizons are held out.
 TEST_SHARE, VALIDATION_SHARE = 0.05, 0.08
 MAX_STEPS_PER_DATE = 2
+MIN_CONTEXT = 64
+METHOD_POWER = 6
 MIN_YEARS = {"month": 2, "day": 4}  # In less time, these parts would only identify the rows.
 UNDECLARED = "--known does not declare that it is known in advance"
 
@@ -51,22 +62,25 @@ def fit_forecast(
         for names in ([options.time] * bool(options.time), options.series, options.known)
     )
     others = [name for name in table.names[:-1] if name not in (*series, *known)]
-    time = _find_time(table, times or others, date_order)
+    table = without_marks(table, dict.fromkeys(table.names, missing))
+    time, dates = fit_time_column(table, times or others, date_order)
     if len({time, label, *series, *known}) < 2 + len(series) + len(known):
         raise JobError("The dates, --label, --series and --known must be different columns.")
-    table = without_marks(table, dict.fromkeys(table.names, missing))
     table = without_marks(table, marks := fit_marks(table, [*known, label], label))
-    inputs, notes = infer_types(table.select([time, *known, label]), label, False, date_order)
+    inputs, notes = infer_types(table.select([*known, label]), label, False, date_order)
+    inputs = {time: dates, **inputs}
+    notes += note_serials(table, time, is_date=True) if "period" not in dates.keys else ()
     for name in marks:
         inputs[name].keys["missing"] = marks[name]
     target = inputs.pop(label)
     inputs |= {name: TypedColumn({"type": "category"}, table.cells(name)) for name in series}
     inputs |= {name: ignored(UNDECLARED) for name in others if name != time}
-    times_s = np.where(np.isnan(target.values), np.nan, inputs[time].values)
+    times_s = on_calendar(np.where(np.isnan(target.values), np.nan, dates.values))
     roles = {"horizon": options.horizon, "time": time, "series": series}
     forecast, train_end_s = _fit_periods(np.unique(times_s[~np.isnan(times_s)]), roles)
     train = np.flatnonzero(times_s < train_end_s)
-    columns, reasons = fit_columns(inputs, train, notes)
+    columns, reasons = fit_columns(inputs, train, [])
+    fit_columns({name: inputs[name] for name in (time, *known)}, train, notes)  # See `merge_names`.
     columns[0].pop("years", None)  # The lags follow a trend, which bins cannot continue.
     num_years = np.ptp(times_s[train]) / YEAR_S
     parts = [p for p in columns[0].get("parts", ()) if num_years >= MIN_YEARS.get(p, 0)]
@@ -82,29 +96,25 @@ def fit_forecast(
     history = History(table, read_values(table, spec.history_columns)[0], spec)
     history.samples("validation")  # An empty period must stop the job from being written.
     history.samples("test")
+    keys["forecast"]["weights"] = weights = _fit_weights(history)
     lines = [
         f"Forecasting {label} for {len(history.series):,} series, {forecast.horizon:,} steps of "
         f"{describe_step(forecast)} ahead.",
         f"The rmse is that of whole forecasts from {forecast.test_from} on. The "
-        f"{forecast.validation:,} steps before that give the test_loss, which selects the weights.",
-        f"The seasonal naive baseline has a season of length {forecast.seasons[0]:,}.",
+        f"{forecast.validation:,} steps before that give the test_loss, which selects the weights, "
+        "and the model_weight, which is the model's share of the forecast.",
+        f"The rest comes from simple methods, with a season of length {forecast.seasons[0]:,}: "
+        f"{', '.join(f'{weight:.0%} {name}' for name, weight in weights.items() if weight)}.",
     ]
     return keys, history, reasons, [*lines, *notes, *note_marks(marks)]
 
 
-def _find_time(table: CsvTable, names: Sequence[str], date_order: str | None) -> str:
-    formats = {name: fit_date_format(table, name, date_order) or {} for name in names}
-    found = [
-        n for n, k in formats.items() if k.get("type") == "date" and k.get("order") != YEARLESS
-    ]
-    if len(found) > 1:
-        raise JobError(f"{list_columns(found)} all hold dates. Choose one with --split-by-time.")
-    if not found:
-        raise JobError(
-            f"A forecast needs a year and a month in each date, but finds no such dates in "
-            f"{list_columns(names) or 'the other columns'}. Write them like 2024-01-31 or 2024-01."
-        )
-    return found[0]
+def _fit_weights(history: History) -> dict[str, float]:
+    """Weight the simple methods by their errors before the test period."""
+    targets = history.samples("backtest")[1].astype(np.float64)
+    errors_SM = (targets[:, FIRST_METHOD:] - targets[:, [LABEL]]) * targets[:, [ERROR_WEIGHT]]
+    weights_M = inverse_error_weights(np.square(errors_SM).mean(axis=0), METHOD_POWER)
+    return dict(zip(METHODS, weights_M.round(2).tolist(), strict=True))
 
 
 def _fit_periods(times_s: NDArray[Any], roles: Mapping[str, Any]) -> tuple[ForecastSpec, float]:
@@ -132,6 +142,7 @@ def _fit_periods(times_s: NDArray[Any], roles: Mapping[str, Any]) -> tuple[Forec
     num_train = len(steps_s) - num_test - keys["validation"]
     limit = 2 * num_train // 3  # The model can use only lags that it has seen in training.
     keys["seasons"] = seasons = [n for n in dict.fromkeys(cycles) if 1 < n <= limit] or [1]
-    keys["context"] = min(limit, max(16, 4 * horizon, NUM_CYCLES * seasons[0], 4 * max(seasons)))
+    wanted = max(MIN_CONTEXT, 4 * horizon, NUM_CYCLES * seasons[0], 4 * max(seasons))
+    keys["context"] = min(limit, wanted)
     [keys["test_from"]] = iso_dates(steps_s[[-num_test]], draft.unit)
-    return ForecastSpec(**keys), steps_s[num_train]
+    return ForecastSpec(**keys, weights=dict.fromkeys(METHODS, 1.0)), steps_s[num_train]

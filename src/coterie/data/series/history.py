@@ -2,12 +2,13 @@
 
 A sample is one step of one series, seen from an origin that lies `lead` steps before it.
 
-Shape suffixes: R is the number of rows, T of time steps, S of samples, and W of inputs.
+Shape suffixes: R is the number of rows, T of time steps, S of samples, W of inputs, and M of simple
+methods.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -16,14 +17,26 @@ from numpy.typing import NDArray
 from coterie.config.table_spec import TableSpec
 from coterie.data.features.column_cells import locate
 from coterie.data.features.table_encoding import Columns, encode
-from coterie.data.series.lags import LEVEL, NAIVE, SCALE, lag_features
-from coterie.data.series.time_steps import describe_step, iso_dates, start_of_test_s, time_steps
+from coterie.data.series.lags import LEVEL, SCALE
+from coterie.data.series.outliers import find_outliers
+from coterie.data.series.samples import anchored, describe_samples
+from coterie.data.series.series_names import merge_names, series_codes
+from coterie.data.series.time_column import write_times
+from coterie.data.series.time_steps import (
+    CLOCK_CHANGE_S,
+    describe_step,
+    nearest_steps,
+    start_of_test_s,
+    time_steps,
+)
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 
-Period = Literal["training", "validation", "test"]
+# The backtest compares the simple methods, which need no training, on more dates than validation.
+Period = Literal["training", "validation", "test", "backtest"]
 # A row of a small table is used with several leads, to reach about this many samples.
-NUM_SAMPLES = {"training": 20_000, "validation": 5000, "test": 0}
+NUM_SAMPLES = {"training": 20_000, "validation": 5000, "test": 0, "backtest": 20_000}
+BACKTEST_SHARE = 0.4
 MAX_CELLS = 200_000_000  # of all series with their gaps, which limits the work for a request
 ADD_HISTORY = "Include the earlier rows, for example by naming the training file too."
 
@@ -39,31 +52,39 @@ class History:
         assert spec.forecast is not None
         self.spec = spec
         self.forecast = spec.forecast
-        self.values = values
+        self.values = values = dict(values)
         self.notes = list[str]()
         time = self.forecast.time
+        self._time_cells = table.cells(time)
+        self._known = [n for n in spec.column_names if n not in (time, *self.forecast.series)]
+        # A known column may explain a spike, as a promotion does.
+        self._skips_outliers = self.forecast.weights is not None and not self._known
         self._has_label_R = ~np.isnan(values[spec.label])
         if not self._has_label_R.any():
             raise JobError(f"A forecast needs past values of {spec.label}. {ADD_HISTORY}")
         test_s = start_of_test_s(self.forecast)
         self.steps_s = time_steps(self.forecast, np.nan_to_num(values[time], nan=test_s))
-        self.steps_R = np.asarray(self.steps_s[:-1].searchsorted(values[time]))
+        self.steps_R = nearest_steps(self.forecast, self.steps_s, values[time])
         self._test_step = int(self.steps_s.searchsorted(test_s))
-        if len(wrong := np.flatnonzero(self.steps_s[self.steps_R] != values[time])):
+        if len(wrong := np.flatnonzero(self.steps_R < 0)):
             raise JobError(
                 f"The column {time} has {locate(table, time, wrong[0])}, which does not fit steps "
                 f"of {describe_step(self.forecast)} from {self.forecast.test_from}. A forecast "
                 "needs regular dates. Correct the date, or aggregate the rows. Write months like "
                 "2024-01."
             )
-        keys = [values[name].replaced(str.strip).distinct[1] for name in self.forecast.series]
+        names, notes = merge_names({n: values[n] for n in self.forecast.series}, self.steps_R)
+        values |= names
+        self.notes += notes
+        keys = [*map(series_codes, names.values())]
         order_R = np.lexsort([self.steps_R, *keys[::-1]])
         is_new = np.diff([0 * order_R, *(each[order_R] for each in keys)]).any(axis=0)
         if len(repeats := order_R[1:][~is_new & (np.diff(self.steps_R[order_R]) == 0)]):
             raise JobError(
                 f"The date {locate(table, time, repeats.min())} occurs twice in one series. If "
                 "a column tells several series apart, train with --series COLUMN. Otherwise, "
-                "combine the rows of each date, or use UTC if the clocks were changed."
+                "combine the rows of each date. If the clocks were changed, train on times with "
+                "their offsets from UTC."
             )
         self.series = np.split(order_R, np.flatnonzero(is_new) + 1)
         known = [self.steps_R[rows[self._has_label_R[rows]]] for rows in self.series]
@@ -84,67 +105,109 @@ class History:
             values_T[steps - steps[0]] = self.values[self.spec.label][rows]
             yield rows, steps, values_T
 
-    def samples(self, period: Period) -> tuple[NDArray[Any], NDArray[Any]]:
-        """Return the inputs, and for each sample its label, naive forecast and weight.
+    def _bounds(self, period: Period) -> tuple[float, float]:
+        """Return the first step of a period, and the one after its last."""
+        end = self._test_step
+        start = end - self.forecast.validation
+        num_steps = min(
+            BACKTEST_SHARE * (end - self.steps_R.min()), NUM_SAMPLES["backtest"] / len(self.series)
+        )
+        return {
+            "training": (-np.inf, start),
+            "validation": (start, end),
+            "test": (end, np.inf),
+            "backtest": (min(start, end - num_steps), end),
+        }[period]
 
-        The test period is forecast one whole horizon after the other.
+    def samples(self, period: Period) -> tuple[NDArray[Any], NDArray[Any]]:
+        """Return the inputs and the targets, whose columns the module `samples` names.
+
+        The test period is forecast one whole horizon after the other. Only it scores outliers.
         """
         horizon = self.forecast.horizon
-        starts = [self._test_step - self.forecast.validation, self._test_step]
-        is_wanted_R = np.digitize(self.steps_R, starts) == [*NUM_SAMPLES].index(period)
+        start, end = self._bounds(period)
+        is_wanted_R = (self.steps_R >= start) & (self.steps_R < end)
         num_rows = int((is_wanted_R & self._has_label_R).sum())
         num_leads = np.clip(NUM_SAMPLES[period] // max(1, num_rows), 1, horizon)
         random = np.random.RandomState(0)  # Its stream never changes.
+        # Random leads would need the simple forecasts of every origin.
+        is_random = period == "training" or (period == "validation" and not self.forecast.weights)
         parts = []
+        outliers = []
         for rows, steps, values_T in self._labelled():
             wanted = rows[is_wanted_R[rows]]
             offsets = self.steps_R[wanted] - self._test_step
-            offsets = offsets if period == "test" else random.randint(horizon, size=len(wanted))
+            offsets = random.randint(horizon, size=len(wanted)) if is_random else offsets
             spread = np.arange(num_leads) * horizon // num_leads
             leads_S = (offsets[:, None] + spread).ravel() % horizon + 1
             rows_S = wanted.repeat(num_leads)
             origins_S = self.steps_R[rows_S] - leads_S - steps[0]
-            lags_SW = lag_features(values_T, origins_S.clip(0), leads_S, self.forecast)
+            num_before = max(1, self._test_step - steps[0])
+            seen_T = values_T if period == "test" else values_T[:num_before]
+            found = [*find_outliers(seen_T, np.arange(len(seen_T)), self.forecast)]
+            outliers += [rows[steps.searchsorted(steps[0] + each.step)] for each in found]
+            found = found if self._skips_outliers else []
+            gaps = [(each.step, each.is_isolated_O[origins_S.clip(0)]) for each in found]
+            lags_SW, simple_SM = describe_samples(
+                values_T, origins_S, leads_S, self.forecast, gaps, period != "training"
+            )
+            isolated = [each.step for each in found if each.is_isolated_O[:num_before].any()]
             # Without a lower limit, a jump after a flat stretch would dominate the loss.
-            std = np.nanstd(values_T[: max(1, self._test_step - steps[0])]) or self.spec.label_std
+            std = np.nanstd(np.delete(values_T[:num_before], isolated)) or self.spec.label_std
             weights_S = 1 / lags_SW[:, SCALE].clip(std / 4)
-            has_past_S = (origins_S >= 0) & ~np.isnan(lags_SW[:, LEVEL])
-            parts.append((rows_S[has_past_S], lags_SW[has_past_S], weights_S[has_past_S]))
-        rows_S, lags_SW, weights_S = map(np.concatenate, zip(*parts, strict=True))
+            is_kept_S = ~np.isnan(lags_SW[:, LEVEL])
+            if period != "test":
+                is_kept_S &= ~np.isin([origins_S, origins_S + leads_S], isolated).any(axis=0)
+            parts.append([each[is_kept_S] for each in (rows_S, lags_SW, simple_SM, weights_S)])
+        rows_S, lags_SW, simple_SM, weights_S = map(np.concatenate, zip(*parts, strict=True))
         if not len(rows_S):
             raise JobError(
                 f"The {period} period has no values with a past to forecast them from. The test "
                 f"period starts on {self.forecast.test_from}. Include rows before and after that."
             )
-        if period == "test" and self._test_step - self.steps_R.min() < self.forecast.context:
-            self._note_short("the first forecasts have")
-        if period == "test" and len(rows_S) < num_rows:
-            self.notes.append(f"{num_rows - len(rows_S):,} rows without a past are not scored.")
-        targets = self.values[self.spec.label][rows_S], lags_SW[:, NAIVE], weights_S
-        inputs_SW = self._encode(rows_S, self.steps_R[rows_S], lags_SW)
-        return inputs_SW, np.stack(targets, axis=1, dtype=np.float32)
+        if period == "test":
+            self._note_outliers(outliers, "The score includes those in the test period. ")
+            if self._test_step - self.steps_R.min() < self.forecast.context:
+                self._note_short("the first forecasts have")
+            if len(rows_S) < num_rows:
+                self.notes.append(f"{num_rows - len(rows_S):,} rows without a past are not scored.")
+        lags_SW, anchors_S, combined_S = anchored(lags_SW, simple_SM, self.forecast)
+        labels_S = self.values[self.spec.label][rows_S] - anchors_S
+        targets = np.column_stack([labels_S, combined_S, weights_S, simple_SM - anchors_S[:, None]])
+        return self._encode(rows_S, self.steps_R[rows_S], lags_SW), targets.astype(np.float32)
 
     def future(self) -> tuple[NDArray[Any], dict[str, list[str]]]:
         """Return the model's input for each future time step, with that step's series and date."""
         forecast = self.forecast
-        known = [n for n in self.spec.column_names if n not in (forecast.time, *forecast.series)]
         leads_S = np.arange(forecast.horizon) + 1
         for rows in (rows for rows in self.series if not self._has_label_R[rows].any()):
-            raise JobError(f"There are no past values{self._of(rows)}. {ADD_HISTORY}")
+            raise JobError(f"There are no past values of {self._name(rows[0])}. {ADD_HISTORY}")
         parts = []
+        dates = []
+        skipped, kept = list[int](), list[int]()
         num_short = 0
-        for rows, (_, steps, values_T) in zip(self.series, self._labelled(), strict=True):
+        for rows, (past, steps, values_T) in zip(self.series, self._labelled(), strict=True):
             steps_S = steps[-1] + leads_S
             rows_S = rows[self.steps_R[rows[:-1]].searchsorted(steps_S)]
-            if known and len(absent := steps_S[self.steps_R[rows_S] != steps_S]):
+            if self._known and len(absent := steps_S[self.steps_R[rows_S] != steps_S]):
                 raise JobError(
-                    f"The forecast{self._of(rows)} needs {', '.join(known)} for "
-                    f"{iso_dates(self.steps_s[absent], forecast.unit)[0]}. Add a row with an empty "
+                    f"The forecast of {self._name(rows[0])} needs {', '.join(self._known)} for "
+                    f"{self._dates(absent, past[-1])[0]}. Add a row with an empty "
                     f"{self.spec.label} for each of the next {forecast.horizon} steps."
                 )
             origins_S = np.full(len(leads_S), len(values_T) - 1)
-            parts.append((rows_S, steps_S, lag_features(values_T, origins_S, leads_S, forecast)))
+            gaps = []
+            for outlier in find_outliers(values_T, origins_S[:1], forecast):
+                is_skipped = self._skips_outliers and outlier.is_isolated_O[0]
+                gaps.append((outlier.step, np.full(len(leads_S), is_skipped)))
+                row = past[steps.searchsorted(steps[0] + outlier.step)]
+                (skipped if is_skipped else kept).append(row)
+            found = describe_samples(values_T, origins_S, leads_S, forecast, gaps)
+            parts.append((rows_S, steps_S, anchored(*found, forecast)[0]))
+            dates += self._dates(steps_S, past[-1])
             num_short += len(values_T) < forecast.context
+        self._note_outliers(skipped, "The forecast treats such values as unknown. ")
+        self._note_outliers(kept, "The forecast relies on such values, and may be far off. ")
         if num_short:
             self._note_short(f"{num_short:,} of {len(parts):,} series have")
         if len({steps_S[0] for _, steps_S, _ in parts}) > 1:
@@ -156,12 +219,30 @@ class History:
             if num_missing := np.isnan(self.values[name][rows_S]).sum():
                 self.notes.append(f"{name} is missing in {num_missing:,} future rows. Fill it in.")
         keys = {name: self.values[name].take(rows_S).tolist() for name in forecast.series}
-        keys[forecast.time] = iso_dates(self.steps_s[steps_S], forecast.unit)
-        return self._encode(rows_S, steps_S, lags_SW), keys
+        return self._encode(rows_S, steps_S, lags_SW), keys | {forecast.time: dates}
 
-    def _of(self, rows: NDArray[Any]) -> str:
-        names = (f"{name} {self.values[name][int(rows[0])]!r:.40}" for name in self.forecast.series)
-        return f" of {', '.join(names) or self.spec.label}"
+    def _dates(self, steps_S: NDArray[Any], row: int) -> list[str]:
+        """Write the dates of these steps with the clock of a row."""
+        time = self.forecast.time
+        [column] = (each for each in self.spec.columns if each.name == time)
+        shift_s = self.values[time][row] - self.steps_s[self.steps_R[row]]
+        times_S = self.steps_s[steps_S] + shift_s * (abs(shift_s) <= CLOCK_CHANGE_S)
+        return write_times(times_S, column, self.forecast.unit, self._time_cells[int(row)])
+
+    def _note_outliers(self, rows: Sequence[int], effect: str) -> None:
+        if rows:
+            count = f"{len(rows):,} outliers, such as" if rows[1:] else "an outlier,"
+            series = f" for {self._name(rows[0])}" if self.forecast.series else ""
+            self.notes.append(
+                f"The column {self.spec.label} has {count} "
+                f"{self.values[self.spec.label][rows[0]]:.12g} on "
+                f"{self._time_cells[int(rows[0])].strip():.64}{series}. "
+                f"{effect}If it is a mistake, correct it or leave the cell empty."
+            )
+
+    def _name(self, row: int) -> str:
+        names = (f"{name} {self.values[name][int(row)]!r:.40}" for name in self.forecast.series)
+        return ", ".join(names) or self.spec.label
 
     def _note_short(self, subject: str) -> None:
         self.notes.append(

@@ -27,10 +27,10 @@ def num_lag_features(spec: ForecastSpec) -> int:
 
 def lag_features(
     values_T: NDArray[Any], origins_S: NDArray[Any], leads_S: NDArray[Any], spec: ForecastSpec
-) -> NDArray[np.float32]:
+) -> NDArray[np.float64]:
     """Describe each origin's past relative to its recent level and scale. NaN marks a gap.
 
-    The `LEVEL` of a sample is NaN if its context has no value.
+    The first value must be known, and so must one in the context of each origin.
     """
     first_S = (origins_S - spec.context + 1).clip(0)
     is_known_T = ~np.isnan(values_T)
@@ -42,7 +42,7 @@ def lag_features(
     def mean(ends_S: NDArray[Any], width: int = 1, totals: NDArray[Any] = sums) -> Any:
         # Every value is read here, so these bounds keep the future out.
         low, high = (np.clip(ends_S + 1 - n, first_S, origins_S + 1) for n in (width, 0))
-        return _ratio(totals[high] - totals[low], counts[high] - counts[low])
+        return ratio(totals[high] - totals[low], counts[high] - counts[low])
 
     def std(width: int) -> Any:
         return (mean(last_S, width, squares) - mean(last_S, width) ** 2).clip(0) ** 0.5
@@ -60,23 +60,26 @@ def lag_features(
         same_KS = np.stack([mean(origins_S + leads_S - back) for back in backs])
         levels_KS = np.stack([mean(last_S - back, width) for back in backs])
         around_KS = np.stack([mean(origins_S + leads_S - n + width // 2, width) for n in backs])
-        usual_S = _mean(same_KS - around_KS)
-        surprise_S = found[0] - _mean(np.stack([mean(last_S - n) for n in backs]) - levels_KS)
+        usual_S = known_mean(same_KS - around_KS)
+        before_KS = np.stack([mean(last_S - back) for back in backs])
+        surprise_S = found[0] - known_mean(before_KS - levels_KS)
         found += [np.where(np.isnan(n), usual_S, n - level_S) for n in same_KS[:NUM_SINGLE_CYCLES]]
-        found += [usual_S, _mean(same_KS - levels_KS), levels_KS[0] - level_S]
+        found += [usual_S, known_mean(same_KS - levels_KS), levels_KS[0] - level_S]
         found += [surprise_S, surprise_S / leads_S**0.5]
         plain.append(np.isnan(same_KS[0]))
         for same_S in same_KS[::-1] if season == spec.seasons[0] else ():
             naive_S = np.where(np.isnan(same_S), naive_S, same_S)
-    scaled_FS = np.nan_to_num(_ratio(np.stack(found), scale_S)).clip(-MAX_DEVIATION, MAX_DEVIATION)
+    scaled_FS = np.nan_to_num(ratio(np.stack(found), scale_S)).clip(-MAX_DEVIATION, MAX_DEVIATION)
     is_signed_S = mean(origins_S, spec.context, negatives) > 0
     units = naive_S + values_T[0], level_S + values_T[0], scale_S, is_signed_S
-    return np.stack([*scaled_FS, *plain, *units], axis=1, dtype=np.float32)
+    return np.stack([*scaled_FS, *plain, *units], axis=1, dtype=np.float64)
 
 
-def _ratio(totals: NDArray[Any], divisors: NDArray[Any]) -> Any:
+def ratio(totals: NDArray[Any], divisors: NDArray[Any]) -> Any:
+    """Divide, with NaN where the divisor is not positive."""
     return totals / np.where(divisors > 0, divisors, np.nan)
 
 
-def _mean(values_KS: NDArray[Any]) -> Any:
-    return _ratio(np.nansum(values_KS, axis=0), (~np.isnan(values_KS)).sum(axis=0))
+def known_mean(values_KS: NDArray[Any]) -> Any:
+    """Average over the first axis, without the gaps."""
+    return ratio(np.nansum(values_KS, axis=0), (~np.isnan(values_KS)).sum(axis=0))

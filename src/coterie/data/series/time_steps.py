@@ -16,6 +16,41 @@ WEEK_S = 7 * DAY_S
 MIN_CYCLES = 3  # A weekday or an hour that is absent this often is closed, and is not a gap.
 MIN_MONTHLY_SHARE = 0.9  # The error for a stray date must name that date, and not a regular one.
 MAX_STEPS = 10_000_000
+CLOCK_CHANGE_S = 3600
+MAX_CLOSED_S = 4 * DAY_S  # A weekend with holidays moves a month's business day by up to this.
+
+
+def on_calendar(times_s: NDArray[Any]) -> NDArray[Any]:
+    """Undo the shifts that clock changes and closed days cause in daily and longer steps."""
+    distinct_s = np.unique(times_s[~np.isnan(times_s)])
+    if len(distinct_s) < 2 or np.median(np.diff(distinct_s)) < DAY_S - CLOCK_CHANGE_S:
+        return times_s
+    shifts_s = (times_s - _mode(distinct_s % DAY_S) + DAY_S / 2) % DAY_S - DAY_S / 2
+    times_s = np.where(abs(shifts_s) <= CLOCK_CHANGE_S, times_s - shifts_s, times_s)
+    if np.median(np.diff(distinct_s)) < 28 * DAY_S:
+        return times_s
+    distinct_s, places = np.unique(np.nan_to_num(times_s, nan=distinct_s[0]), return_inverse=True)
+    months = _months(distinct_s)
+    starts_s = _seconds(months)
+    ends_s = _seconds(months + 1) - DAY_S + _mode(distinct_s % DAY_S)
+    usual_s = _mode(distinct_s - starts_s)
+    is_fixed_day = usual_s < 28 * DAY_S and (distinct_s - starts_s == usual_s).all()
+    for steps_s in () if is_fixed_day else (ends_s, starts_s + usual_s):
+        fits = abs(distinct_s - steps_s) <= MAX_CLOSED_S
+        if fits.mean() >= MIN_MONTHLY_SHARE:
+            return np.where(np.isnan(times_s), np.nan, np.where(fits, steps_s, distinct_s)[places])
+    return times_s
+
+
+def nearest_steps(spec: ForecastSpec, steps_s: NDArray[Any], times_s: NDArray[Any]) -> Any:
+    """Return the index of each time's step, or -1 if it has none."""
+    places = ((steps_s[1:] + steps_s[:-1]) / 2).searchsorted(times_s)
+    shifts_s = abs(times_s - steps_s[places])
+    fits = shifts_s <= CLOCK_CHANGE_S * (spec.unit in ("day", "month", "month_end"))
+    if spec.unit not in UNITS_S:
+        is_same_month = _months(np.nan_to_num(times_s)) == _months(steps_s[places])
+        fits |= is_same_month & (shifts_s <= MAX_CLOSED_S)
+    return np.where(fits, places, -1)
 
 
 def fit_calendar(times_s: NDArray[Any]) -> dict[str, Any]:
@@ -52,8 +87,17 @@ def fit_calendar(times_s: NDArray[Any]) -> dict[str, Any]:
 
 
 def _usual_step(times: NDArray[Any]) -> int:
-    steps, counts = np.unique(np.diff(times), return_counts=True)
-    return max(1, int(steps[counts.argmax()]))
+    return max(1, int(_mode(np.diff(times))))
+
+
+def num_usual_steps(times_s: NDArray[Any]) -> int:
+    """Count the distinct, sorted times that follow their predecessor by the most frequent step."""
+    return int((np.diff(times_s) == _usual_step(times_s)).sum())
+
+
+def _mode(values: NDArray[Any]) -> Any:
+    distinct, counts = np.unique(values, return_counts=True)
+    return distinct[counts.argmax()]
 
 
 def _months(times_s: NDArray[Any]) -> NDArray[Any]:

@@ -7,12 +7,29 @@ from collections.abc import Mapping
 # The scores of the best constant prediction, which built-in tasks report among their metrics.
 TRIVIAL_ACCURACY = "trivial_accuracy"
 TRIVIAL_RMSE = "trivial_rmse"
-NAIVE_RMSE = "seasonal_naive_rmse"  # A forecast reports this instead.
+# A forecast reports the scores of these methods instead.
+SIMPLE_FORECASTS = {
+    "last_value_rmse": "the last value",
+    "drift_rmse": "the drift method",
+    "seasonal_naive_rmse": "the seasonal naive forecast",
+    "smoothing_rmse": "exponential smoothing",
+}
 BASELINES = {
-    NAIVE_RMSE: "the seasonal naive forecast has an rmse of",
+    **{key: f"{name} has an rmse of" for key, name in SIMPLE_FORECASTS.items()},
     TRIVIAL_ACCURACY: "always predicting the most frequent class has an accuracy of",
     TRIVIAL_RMSE: "always predicting the mean has an rmse of",
 }
+
+
+def shown_baselines(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return the baselines among some metrics, with only the best of the simple forecasts.
+
+    >>> shown_baselines({"negative_rmse": -1.0, "drift_rmse": 3.0, "smoothing_rmse": 2.0})
+    {'smoothing_rmse': 2.0}
+    """
+    found = [name for name in BASELINES if name in metrics]
+    simple = sorted((name for name in found if name in SIMPLE_FORECASTS), key=metrics.__getitem__)
+    return {name: metrics[name] for name in found if name not in simple[1:]}
 
 
 def shown_name(name: str) -> str:

@@ -51,6 +51,7 @@ from coterie.tasks.building.references import instantiate
 from coterie.tasks.building.table_task import build_model
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.samples import built
+from coterie.tasks.forecasting import MODEL_WEIGHT, CombinedForecaster
 from coterie.tasks.hub.model import build_hub_model
 from coterie.tasks.image_models import build_image_model
 from coterie.tasks.lightning.task import set_up_module
@@ -291,6 +292,9 @@ def load_trained(
         module = build_from_job(source, weights, signature)
     if isinstance(module, ActorCritic):
         module.is_sampled = _was_sampled(source, stored, module.is_sampled)
+    if isinstance(module, CombinedForecaster):
+        weight = _latest_metrics(source, stored).get(MODEL_WEIGHT, module.model_weight)
+        module.model_weight.fill_(weight)
     module = move_to_device(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
 
@@ -301,13 +305,20 @@ def _was_sampled(source: Source, stored: StoredWeights, default: bool) -> bool:
         with safe_open(stored.path, framework="pt") as file:
             score = read_score(stored.path)
             return default or SAMPLED in (score.metrics if score else file.metadata() or ())
+    metrics = _latest_metrics(source, stored)
+    return SAMPLED in metrics if metrics else default
+
+
+def _latest_metrics(source: Source, stored: StoredWeights) -> Mapping[str, float]:
+    """Return the metrics of the latest evaluation up to the step of these weights."""
+    if not source.is_run:
+        return score.metrics if (score := read_score(stored.path)) else {}
     metrics = stored.metrics
     if not metrics and not source.task:
         for event in logged_scores(source.path):
             if event.get("steps", 0) <= int(stored.version):
                 metrics = event["metrics"]
-    metrics = metrics or source.weights(BEST).metrics
-    return SAMPLED in metrics if metrics else default
+    return metrics or source.weights(BEST).metrics
 
 
 def _load_in_bits(source: Source, step: str | int, bits: int, device: str) -> TrainedModel:

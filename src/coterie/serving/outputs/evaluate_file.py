@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.config.chat_options import ChatOptions
+from coterie.config.forecast_spec import METHODS
 from coterie.config.hub_specs import DetectionSpec
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
@@ -29,6 +30,7 @@ from coterie.data.samples.arrays import as_objects
 from coterie.data.samples.datasets import class_number
 from coterie.data.samples.image_folder import class_numbers, list_labelled
 from coterie.data.samples.sample_files import reading, warn
+from coterie.data.series.samples import ANCHOR, FIRST_METHOD, LABEL
 from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
 from coterie.llm.training.loss import mean_loss
@@ -37,7 +39,6 @@ from coterie.llm.training_data.chat_examples import image_files, tokenize_file
 from coterie.machine.compute.precision import FLOAT16_REMEDY
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.runs.log.event_text import join_some
-from coterie.runs.log.shown_metrics import NAIVE_RMSE
 from coterie.serving.batch.messages import ENCODED, EXAMPLE
 from coterie.serving.forecast_model import ForecastModel
 from coterie.serving.inputs.extra_column import read_with_column
@@ -220,10 +221,13 @@ def _evaluate_forecast(model: ForecastModel, path: Path | DataSource, label: str
         raise JobError(f"This model forecasts the column {model.spec.label}. Remove --label.")
     with reading_history(path, model.spec) as history:
         inputs, targets = history.samples("test")
-    labels_S, naive_S, _ = targets.T
-    scores = regression_scores(model.compute(inputs), labels_S)
+    labels_S = targets[:, LABEL]
+    anchors_S = inputs[:, ANCHOR] if history.forecast.weights else 0
+    scores = regression_scores(model.compute(inputs) - anchors_S, labels_S)
     metrics = {name: scores.metrics[name] for name in ("rmse", "mae")}
-    return replace(scores, metrics=metrics | {NAIVE_RMSE: rmse(naive_S, labels_S)})
+    for column, name in enumerate(METHODS, FIRST_METHOD):
+        metrics[f"{name}_rmse"] = rmse(targets[:, column], labels_S)
+    return replace(scores, metrics=metrics)
 
 
 def _loss_name(trained: TrainedModel, head: str = "") -> str:

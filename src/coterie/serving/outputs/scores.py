@@ -25,7 +25,13 @@ from coterie.data.metrics import (
     trivial_rmse,
 )
 from coterie.runs.log.event_text import aligned, padded
-from coterie.runs.log.shown_metrics import BASELINES, TRIVIAL_ACCURACY, TRIVIAL_RMSE, shown_metrics
+from coterie.runs.log.shown_metrics import (
+    BASELINES,
+    TRIVIAL_ACCURACY,
+    TRIVIAL_RMSE,
+    shown_baselines,
+    shown_metrics,
+)
 
 MAX_SHOWN_CLASSES = 30
 
@@ -50,8 +56,8 @@ class Scores:
     def describe(self) -> list[str]:
         """Return the lines of a report. Of many classes, it lists those with the lowest recall."""
         values = {name: f"{value:.5g}" for name, value in shown_metrics(self.metrics).items()}
-        for name in BASELINES.keys() & self.metrics.keys():
-            values["baseline"] = f"{BASELINES[name]} {self.metrics[name]:.5g}"
+        for name, value in shown_baselines(self.metrics).items():
+            values["baseline"] = f"{BASELINES[name]} {value:.5g}"
         values |= {name: f"{count:,}" for name, count in self.counts.items()}
         lines = ["  ".join(row) for row in zip(aligned([*values]), values.values(), strict=True)]
         shown = [*self.classes.items()]

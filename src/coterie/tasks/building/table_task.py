@@ -37,7 +37,13 @@ from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
 from coterie.tasks.base import MAX_COSTS
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
-from coterie.tasks.forecasting import FORECAST_METRICS, Forecaster, forecast_datasets, scaled_mse
+from coterie.tasks.forecasting import (
+    CombinedForecaster,
+    Forecaster,
+    forecast_datasets,
+    forecast_options,
+    scaled_mse,
+)
 from coterie.tasks.host_inputs import takes_host_inputs
 from coterie.tasks.hub.classifier import TextClassifier
 from coterie.tasks.optimizers import IS_HEAD
@@ -145,7 +151,9 @@ def build_model(spec: TableSpec, root: str, is_pretrained: bool = True) -> nn.Mo
     if features.factor_spans:
         network = Factorised(network, features.factor_spans, sizes[1])
     if spec.forecast:
-        return Forecaster(features, network, num_lags)
+        return (CombinedForecaster if spec.forecast.weights else Forecaster)(
+            features, network, num_lags
+        )
     for parameter in (*features.bags.parameters(), *network.parameters()) if encoder else ():
         vars(parameter)[IS_HEAD] = True
     if is_compact(spec.inputs):
@@ -166,7 +174,7 @@ def table_task(
     kind = FactorisedTableTask if any(each.factors for each in spec.inputs) else EncodedTableTask
     model = functools.partial(build_model, spec, root)
     if spec.forecast:
-        task = kind(name, model, train, test, scaled_mse, metrics=FORECAST_METRICS)
+        task = kind(name, model, train, test, scaled_mse, **forecast_options(spec.forecast))
         vars(task)["constant_scores"] = ()  # The baseline is among the metrics.
         return task
     return kind(

@@ -1,0 +1,111 @@
+"""Finds the values that lie far outside the others in the context of a forecast.
+
+The verdict on a value depends on the origin, because only the steps up to it may be read.
+
+Shape suffixes: T is the number of time steps, and O of origins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.config.forecast_spec import ForecastSpec
+
+MIN_RANK, STEPS_PER_RANK = 3, 200  # The usual range ends at the third highest and lowest value.
+VALUES_PER_RANK = 4  # Fewer values do not show a usual range.
+MAX_RANGES = 4  # An outlier lies this many usual ranges beyond the usual range.
+MAX_SHIFT, STEPS_PER_SHIFT = 8, 40  # A holiday is not exactly 52 weeks after the last one.
+
+
+@dataclass(frozen=True)
+class Outlier:
+    """A step whose value is extreme for some origins."""
+
+    step: int
+    # For these origins, the series has returned from it, and its season has no such value.
+    is_isolated_O: NDArray[np.bool_]
+
+
+def find_outliers(
+    values_T: NDArray[Any], origins_O: NDArray[Any], spec: ForecastSpec
+) -> Iterator[Outlier]:
+    """Yield the outliers in the contexts of these sorted origins. A seasonal peak is none.
+
+    >>> spec = ForecastSpec(horizon=1, time="t", test_from="2024-01", validation=1, context=16)
+    >>> values_T = np.array([*range(15), 900.0, 15])
+    >>> [(o.step, o.is_isolated_O) for o in find_outliers(values_T, np.array([15, 16]), spec)]
+    [(15, array([False,  True]))]
+    """
+    start = max(0, origins_O[0] - spec.context + 1)
+    values_T = values_T[start : origins_O[-1] + 1]
+    origins_O = origins_O - start
+    low_O, high_O = _usual_range(values_T, origins_O, spec.context)
+    reach_O = MAX_RANGES * np.where(high_O == low_O, abs(high_O) / 10, high_O - low_O)
+    reach_O[reach_O == 0] = np.nan  # A series that is mostly zero has no outliers.
+    low_O, high_O = low_O - reach_O, high_O + reach_O
+    steps_T = np.arange(len(values_T))
+    last_O = values_T[np.maximum.accumulate(np.where(np.isnan(values_T), 0, steps_T))[origins_O]]
+    has_returned_O = (last_O >= low_O) & (last_O <= high_O)
+    middle_O = (low_O + high_O) / 2
+
+    def sees(step: int) -> Any:
+        return (origins_O >= step) & (origins_O < step + spec.context) & (step >= 0)
+
+    for step in _suspects(values_T, origins_O, low_O, high_O, spec.context):
+        value = values_T[step]
+        is_far_O = sees(step) & ((value < low_O) | (value > high_O))
+        for other in _same_season(step, spec):
+            if 0 <= other < len(values_T):
+                is_alike_O = abs(values_T[other] - value) < 0.75 * abs(value - middle_O)
+                is_far_O &= ~(sees(other) & is_alike_O)
+        if is_far_O.any():
+            season = spec.seasons[0]
+            has_other_cycle_O = sees(step - season) | sees(step + season)
+            yield Outlier(int(start + step), is_far_O & has_returned_O & has_other_cycle_O)
+
+
+def _usual_range(values_T: NDArray[Any], origins_O: NDArray[Any], width: int) -> tuple[Any, Any]:
+    from scipy.ndimage import rank_filter  # It is slow to import.
+
+    rank = MIN_RANK + width // STEPS_PER_RANK
+    if width < VALUES_PER_RANK * rank:
+        return np.full(len(origins_O), np.nan), np.full(len(origins_O), np.nan)
+    counts_T = np.append(0, (~np.isnan(values_T)).cumsum())
+    counts_O = counts_T[origins_O + 1] - counts_T[(origins_O + 1 - width).clip(0)]
+
+    def lowest(signed_T: NDArray[Any]) -> Any:
+        padded = np.append(np.full(width - 1, np.inf), np.nan_to_num(signed_T, nan=np.inf))
+        found_O = rank_filter(padded, rank - 1, width)[origins_O + width // 2]
+        return np.where(counts_O >= VALUES_PER_RANK * rank, found_O, np.nan)
+
+    return lowest(values_T), -lowest(-values_T)
+
+
+def _suspects(
+    values_T: NDArray[Any],
+    origins_O: NDArray[Any],
+    low_O: NDArray[Any],
+    high_O: NDArray[Any],
+    width: int,
+) -> list[int]:
+    """Return the steps whose values exceed the limits of an origin that reads them."""
+    from scipy.ndimage import minimum_filter1d
+
+    is_far_T = np.zeros(len(values_T), bool)
+    for signed_T, limits_O in ((values_T, high_O), (-values_T, -low_O)):
+        limits = np.full(len(values_T) + width, np.inf)
+        limits[origins_O] = np.nan_to_num(limits_O, nan=np.inf)
+        is_far_T |= signed_T > minimum_filter1d(limits, width)[width // 2 :][: len(values_T)]
+    return [*map(int, np.flatnonzero(is_far_T))]
+
+
+def _same_season(step: int, spec: ForecastSpec) -> Iterator[int]:
+    for season in (each for each in spec.seasons if each > 1):
+        shift = min(MAX_SHIFT, season // STEPS_PER_SHIFT)
+        for distance in range(season - shift, season + shift + 1):
+            yield from (step - distance, step + distance)
