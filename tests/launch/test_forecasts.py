@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from coterie.config.job import parse_job
 from coterie.data.files.sources import DataSource
 from coterie.data.series.fitting import ForecastOptions
 from coterie.data.series.lags import lag_features
+from coterie.data.series.samples import ANCHOR, SIMPLE
 from coterie.errors import JobError
 from coterie.launch.jobs.table_job import forecast_job
 from coterie.runs.checkpoints.best_weights import read_score
@@ -27,6 +29,7 @@ N = np.arange(100)
 DAYS = np.datetime64("2024-01-01") + N
 MONTHS = np.datetime64("2000-01") + N
 HOURS = np.datetime64("2024-01-01T09:00") + 60 * N
+WEEKS = ["{}-W{:02}".format(*day.isocalendar()) for day in (DAYS + 6 * N - 1400).tolist()]
 SALES = 50 + N + 9 * (N % 7) + np.random.default_rng(0).normal(size=100)
 SHOPS = {"店": ["北"] * 100 + ["007"] * 100, "t": [*map(str, DAYS)] * 2, "y": [*SALES, *SALES * 9]}
 
@@ -73,6 +76,104 @@ def test_unsorted_dates_with_gaps_are_continued(dates, season):
     assert np.isfinite(inputs).all()
 
 
+def in_berlin(hours):
+    """Return the time that is this many hours after 2024-10-24, three days before a clock change."""
+    time = datetime(2024, 10, 24, tzinfo=UTC) + timedelta(hours=int(hours))
+    return time.astimezone(timezone(timedelta(hours=2 if hours < 73 else 1)))
+
+
+def midnights_in_utc(days, winter_h):
+    is_summer = (days > np.datetime64("2024-03-31")) & (days <= np.datetime64("2024-10-27"))
+    times = days.astype("M8[h]") - winter_h - is_summer
+    return [f"{time}:00:00+00:00".replace("T", " ") for time in times]
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [
+        ([*map(str, 1871 + N)], None),
+        ([f"{2000 + n // 4}Q{n % 4 + 1}" for n in N], None),
+        (WEEKS, None),
+        ([f"Q{n % 4 + 1} {2000 + n // 4}" for n in N], ["2023Q4", "2024Q1"]),
+        ([str(month).replace("-", "") for month in MONTHS], ["2007-12", "2008-01"]),
+        ([str(in_berlin(n)) for n in N], None),
+        (midnights_in_utc(DAYS, 1), None),
+        (midnights_in_utc(DAYS, 0), None),
+        (midnights_in_utc((MONTHS + 197).astype("M8[D]"), 1), None),
+        (np.busday_offset(MONTHS.astype("M8[D]") - 1, 0, "backward"), ["2007-11-30", "2007-12-31"]),
+        (np.busday_offset(MONTHS.astype("M8[D]"), 0, "forward"), ["2007-12-01", "2008-01-01"]),
+    ],
+)
+def test_periods_and_shifted_dates_are_continued(cells, expected, capsys):
+    write(t=cells[:95], y=SALES[:95])
+    assert future(fit())[1]["t"][:2] == (expected or cells[95:97])
+    assert not capsys.readouterr().err
+
+
+def test_instants_are_read_in_any_time_zone(capsys):
+    write(t=map(in_berlin, N[:60]), y=SALES[:60])
+    inputs, keys = future(spec := fit())
+    write(t=[in_berlin(n).astimezone(UTC) for n in N[:60]], y=SALES[:60])
+    assert (future(spec)[0] == inputs).all()
+    assert [keys["t"][0], future(spec)[1]["t"][0]] == [
+        str(in_berlin(60)),
+        "2024-10-26 12:00:00+00:00",
+    ]
+    assert not capsys.readouterr().err
+    write(t=[in_berlin(n).replace(tzinfo=None) for n in N[:60]], y=SALES[:60])
+    future(spec)
+    assert "is read as UTC" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("other", ["New\u00a0York", "new york", "New York\u200b"])
+def test_spellings_of_a_name_are_one_series(other, capsys):
+    columns = {"t": [*DAYS] * 2, "y": [*SALES] * 2}
+    write(s=["New York"] * 100 + ["Rome"] * 100, **columns)
+    inputs, keys = future(spec := fit(series=["s"]))
+    write(s=["New York"] * 97 + [other] * 3 + ["Rome"] * 100, **columns)
+    assert future(spec)[1] == keys
+    assert (future(spec)[0] == inputs).all()
+    assert "count as one series" in capsys.readouterr().err
+
+
+def test_similar_names_with_the_same_dates_are_two_series(capsys):
+    write(s=["1.1"] * 100 + ["1.10"] * 100, t=[*DAYS] * 2, y=[*SALES, *2 * SALES])
+    assert future(fit(series=["s"]))[1]["s"][::5] == ["1.1", "1.10"]
+    assert "are separate series" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("factor", [100, 1e12, -50])
+@pytest.mark.parametrize("row", [64, 90])
+def test_an_outlier_counts_as_a_gap(factor, row, capsys):
+    found = []
+    for cell in ("", factor * SALES[row]):
+        write(t=DAYS, y=[*SALES[:row], cell, *SALES[row + 1 :]])
+        spec = fit() if cell == "" else found[0][0]
+        found.append((spec, future(spec)[0], read_datasets(spec, ".")[1].tensors[0][-5:]))
+    for without, with_outlier in zip(found[0][1:], found[1][1:], strict=True):
+        np.testing.assert_allclose(with_outlier, without, atol=1e-4)
+    assert f"on {DAYS[row]}. The forecast treats such values as unknown" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("row", "roles", "changes"),
+    [(99, {}, {}), (64, {"known": ["k"]}, {}), (64, {}, {"weights": None})],
+)
+def test_an_outlier_that_is_read_causes_a_warning(row, roles, changes, capsys):
+    columns = {"t": [*DAYS, *DAYS[:5] + 100], "k": [*N % 2, *N[:5] % 2]}
+    write(**columns, y=[*np.where(N == row, 9999, SALES), *[""] * 5])
+    spec = fit(**roles)
+    future(spec.model_copy(update={"forecast": spec.forecast.model_copy(update=changes)}))
+    assert f"9999 on {DAYS[row]}. The forecast relies on" in capsys.readouterr().err
+
+
+def test_simple_forecasts_keep_small_changes_of_large_values():
+    write(t=DAYS, y=5_000_000_000 + 7 * N)
+    inputs = future(fit())[0].astype(float)
+    found = inputs[:, ANCHOR] + inputs[:, SIMPLE] - 5_000_000_000
+    assert found == pytest.approx(7 * (100 + N[:5]), abs=0.01)
+
+
 def test_no_feature_reads_past_its_origin():
     write(t=DAYS, y=SALES)
     spec = fit().forecast
@@ -115,6 +216,9 @@ def test_short_constant_and_ended_series_get_forecasts():
     [
         (SHOPS, {}, "line 102 occurs twice.*--series"),
         ({"t": N}, {}, "no such dates"),
+        ({"t": 202001 + N}, {}, "no such dates"),
+        ({"t": [*WEEKS[:99], "2021-W53"]}, {}, "line 101, where a week such as 2024-W05"),
+        ({"t": 1900 + N, "u": 1800 + N}, {}, "--split-by-time"),
         ({"u": DAYS}, {}, "--split-by-time"),
         ({"t": DAYS[:20], "y": SALES[:20]}, {}, "28 dates"),
         ({"t": ["", *DAYS[1:]]}, {}, "'' in line 2"),
@@ -142,7 +246,9 @@ def trained(tmp_path_factory):
     with contextlib.chdir(folder := tmp_path_factory.mktemp("forecast")):
         write(**SHOPS)
         coterie("train t.csv --label y --forecast 5 --series 店 --epochs 1")
-        assert "seasonal naive forecast has" in coterie("train t.yaml --epochs 2 --resume").output
+        output = coterie("train t.yaml --epochs 2 --resume").output
+        assert output.count("has an rmse of") == 1
+        assert "exponential smoothing has an rmse of" in output
     return folder
 
 
@@ -157,6 +263,9 @@ def test_a_forecast_without_the_test_period_has_the_printed_score(trained, monke
     assert [-printed["negative_rmse"], scores["rmse"]] == pytest.approx([rmse] * 2, 1e-4)
     assert [s["seasonal_naive_rmse"] for s in (printed, scores)] == pytest.approx([naive] * 2, 1e-4)
     assert rmse < naive / 2
+    last = np.mean((actual[:, 95:] - actual[:, 94:95]) ** 2) ** 0.5
+    assert [s["last_value_rmse"] for s in (printed, scores)] == pytest.approx([last] * 2, 1e-4)
+    assert printed["model_weight"] != 0.5  # The model has this weight until it is loaded.
     assert "test period has no values" in coterie("evaluate t past.csv", 2).output
 
 
@@ -182,6 +291,21 @@ def test_predict_load_and_serve_agree(trained, monkeypatch):
     assert post("/v2/models/t/infer", inputs=inputs)["outputs"][2]["data"] == pytest.approx(values)
     assert "one process" in coterie("predict t --agents 2", 2).output
     coterie("predict t --out t.csv", 2)
+
+
+def test_a_counter_is_forecast_precisely():
+    write(t=DAYS, y=5_000_000_000 + 7 * N)
+    coterie("train t.csv --label y --forecast 5 --epochs 1")
+    expected = pytest.approx(5_000_000_000 + 7 * (100 + N[:5]), abs=0.01, rel=0)
+    assert [row["y"] for row in predict("t", "t.csv")] == expected
+    assert load("t", "latest")(preprocess("t", "t.csv")).flatten().tolist() == expected
+
+
+def test_losing_to_a_simple_method_causes_a_warning():
+    write(t=DAYS, y=N.clip(0, 94))
+    output = " ".join(coterie("train t.csv --label y --forecast 5 --epochs 1").output.split())
+    assert "the last value has an rmse of 0" in output
+    assert "The forecast is worse than the last value" in output
 
 
 def test_an_export_gives_the_forecast(trained, monkeypatch):
