@@ -5,6 +5,7 @@ import pytest
 
 from coterie.config.forecast_spec import METHODS, ForecastSpec
 from coterie.data.series.outliers import find_outliers
+from coterie.data.series.samples import describe_samples
 from coterie.data.series.simple_forecasts import simple_forecasts
 
 N = np.arange(130)
@@ -51,8 +52,26 @@ def test_a_forecast_reads_only_its_context(context, season, origin):
 
 @pytest.mark.parametrize("context", [40, 41])
 def test_an_outlier_is_isolated_while_the_context_has_it(context):
-    [outlier] = find_outliers(np.where(N == 50, 500, NOISE), N, spec(context))
-    assert (outlier.step, N[outlier.is_isolated_O].tolist()) == (50, [*range(51, 50 + context)])
+    [outlier] = find_outliers(np.where(N == 50, 500, NOISE), 0, spec(context))
+    assert (outlier.step, outlier.isolated_at.tolist()) == (50, [*range(51, 50 + context)])
+
+
+def test_each_origin_gets_the_inputs_that_it_would_get_as_the_last_one():
+    values = np.where(np.isin(N, [14, 45, 46]), 1e12, NOISE)
+    values[[47, 70]] = np.nan
+
+    def describe(values, origins):
+        outliers = [*find_outliers(values, origins.min(), spec(30))]
+        return np.hstack(describe_samples(values, origins, origins % 12 + 1, spec(30), outliers))
+
+    origins = np.array([100, 13, 21, 46, 48, 50, 74, 75, 76])
+    alone = [describe(values[: origin + 1], np.array([origin]))[0] for origin in origins]
+    np.testing.assert_allclose(describe(values, origins), alone, rtol=1e-6, atol=1e-6)
+
+
+def test_a_long_gap_leaves_the_last_value():
+    values = np.array([*NOISE, *[np.nan] * 600])
+    assert (forecasts(values, 729, context=700)["smoothing"] == NOISE[-1]).all()
 
 
 @pytest.mark.parametrize(
@@ -65,4 +84,4 @@ def test_an_outlier_is_isolated_while_the_context_has_it(context):
     ],
 )
 def test_real_extremes_are_kept(values):
-    assert not any(each.is_isolated_O[0] for each in find_outliers(values, N[-1:], spec(30)))
+    assert not any(len(each.isolated_at) for each in find_outliers(values, 129, spec(30)))

@@ -77,7 +77,7 @@ def test_unsorted_dates_with_gaps_are_continued(dates, season):
 
 
 def in_berlin(hours):
-    """Return the time that is this many hours after 2024-10-24, three days before a clock change."""
+    """Return the time this many hours after 2024-10-24, three days before a clock change."""
     time = datetime(2024, 10, 24, tzinfo=UTC) + timedelta(hours=int(hours))
     return time.astimezone(timezone(timedelta(hours=2 if hours < 73 else 1)))
 
@@ -161,7 +161,7 @@ def test_an_outlier_counts_as_a_gap(factor, row, capsys):
 )
 def test_an_outlier_that_is_read_causes_a_warning(row, roles, changes, capsys):
     columns = {"t": [*DAYS, *DAYS[:5] + 100], "k": [*N % 2, *N[:5] % 2]}
-    write(**columns, y=[*np.where(N == row, 9999, SALES), *[""] * 5])
+    write(**columns, y=[*np.where(row == N, 9999, SALES), *[""] * 5])
     spec = fit(**roles)
     future(spec.model_copy(update={"forecast": spec.forecast.model_copy(update=changes)}))
     assert f"9999 on {DAYS[row]}. The forecast relies on" in capsys.readouterr().err

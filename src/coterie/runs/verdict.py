@@ -78,13 +78,14 @@ def _compare_forecast(task: str, metrics: Mapping[str, float]) -> Iterator[dict[
     for key, other in shown_baselines(metrics).items():
         name = SIMPLE_FORECASTS[key]
         own = -metrics["negative_rmse"]
+        rounding = 1e-5 * max(metrics.get(each, 0) for each in SIMPLE_FORECASTS)
         warning = (
             f"The forecast{task and f' for {task}'} is worse than {name} in the test period: its "
             f"`rmse` is {own:.4g}, against {other:.4g}. Check whether the series has changed, "
             "and train again when you have more rows."
         )
         entry = {"task": task, "name": name, "metric": "negative_rmse", "value": -other}
-        yield entry | {"warning": "" if own <= FORECAST_MARGIN * other else warning}
+        yield entry | {"warning": "" if own <= FORECAST_MARGIN * other + rounding else warning}
 
 
 def _warning(job: Job, task: str, name: str, score: BestScore, value: float) -> str:

@@ -33,6 +33,9 @@ from coterie.tasks.tabular import negative_rmse
 
 MODEL_WEIGHT = "model_weight"  # Loading a run copies this metric into its model.
 MODEL_POWER = 2
+# The best of many epochs looks too good on few dates. A validation period of this many horizons
+# halves the model's weight relative to that of the simple forecast, and a shorter one cuts it more.
+DOUBT_HORIZONS = 8
 NETWORK_GAIN = 0.1  # The linear model learns first, because it extrapolates better.
 
 
@@ -106,7 +109,11 @@ def forecast_options(spec: ForecastSpec) -> SupervisedOptions:
     }
     if spec.weights is None:
         return {"metrics": {"negative_rmse": _negative_rmse, **baselines}}
-    metrics = {"negative_rmse": _combined_negative_rmse, MODEL_WEIGHT: _model_weight}
+    trust = spec.validation / (spec.validation + DOUBT_HORIZONS * spec.horizon)
+    metrics = {
+        "negative_rmse": partial(_combined_negative_rmse, trust),
+        MODEL_WEIGHT: partial(_model_weight, trust),
+    }
     return {"metrics": {**metrics, **baselines}, "predict": _predict_alone}
 
 
@@ -115,16 +122,17 @@ def _predict_alone(model: Any, data: Any) -> tuple[Tensor, Tensor]:
     return model.alone(inputs), targets
 
 
-def _model_weight(predictions: Tensor, targets: Tensor) -> float:
+def _model_weight(trust: float, predictions: Tensor, targets: Tensor) -> float:
     """Return the model's share of the forecast, by the errors in the validation period."""
     both = predictions, targets[:, COMBINED, None]
     errors = np.array([scaled_mse(each.double(), targets.double()).item() for each in both])
-    return round(float(inverse_error_weights(errors, MODEL_POWER)[0]), 2)
+    own, other = inverse_error_weights(errors, MODEL_POWER)
+    return round(float(trust * own / (trust * own + other)), 2)
 
 
-def _combined_negative_rmse(predictions: Tensor, targets: Tensor) -> float:
+def _combined_negative_rmse(trust: float, predictions: Tensor, targets: Tensor) -> float:
     simple = targets[:, COMBINED, None]
-    weight = _model_weight(predictions, targets)
+    weight = _model_weight(trust, predictions, targets)
     return _negative_rmse(simple + weight * (predictions - simple), targets)
 
 

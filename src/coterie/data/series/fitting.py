@@ -37,7 +37,7 @@ MIN_HORIZONS, MIN_EXTRA_STEPS = 4, 8  # Two horizons are held out.
 TEST_SHARE, VALIDATION_SHARE = 0.05, 0.08
 MAX_STEPS_PER_DATE = 2
 MIN_CONTEXT = 64
-METHOD_POWER = 6
+METHOD_POWER = 10  # An rmse that is 10% higher gets about a seventh of the weight.
 MIN_YEARS = {"month": 2, "day": 4}  # In less time, these parts would only identify the rows.
 UNDECLARED = "--known does not declare that it is known in advance"
 
@@ -79,8 +79,9 @@ def fit_forecast(
     roles = {"horizon": options.horizon, "time": time, "series": series}
     forecast, train_end_s = _fit_periods(np.unique(times_s[~np.isnan(times_s)]), roles)
     train = np.flatnonzero(times_s < train_end_s)
+    # The history reports how it reads the spellings of a series' name.
     columns, reasons = fit_columns(inputs, train, [])
-    fit_columns({name: inputs[name] for name in (time, *known)}, train, notes)  # See `merge_names`.
+    fit_columns({name: inputs[name] for name in (time, *known)}, train, notes)
     columns[0].pop("years", None)  # The lags follow a trend, which bins cannot continue.
     num_years = np.ptp(times_s[train]) / YEAR_S
     parts = [p for p in columns[0].get("parts", ()) if num_years >= MIN_YEARS.get(p, 0)]

@@ -144,14 +144,13 @@ class History:
             origins_S = self.steps_R[rows_S] - leads_S - steps[0]
             num_before = max(1, self._test_step - steps[0])
             seen_T = values_T if period == "test" else values_T[:num_before]
-            found = [*find_outliers(seen_T, np.arange(len(seen_T)), self.forecast)]
+            found = [*find_outliers(seen_T, 0, self.forecast)]
             outliers += [rows[steps.searchsorted(steps[0] + each.step)] for each in found]
             found = found if self._skips_outliers else []
-            gaps = [(each.step, each.is_isolated_O[origins_S.clip(0)]) for each in found]
             lags_SW, simple_SM = describe_samples(
-                values_T, origins_S, leads_S, self.forecast, gaps, period != "training"
+                values_T, origins_S, leads_S, self.forecast, found, period != "training"
             )
-            isolated = [each.step for each in found if each.is_isolated_O[:num_before].any()]
+            isolated = [each.step for each in found if (each.isolated_at < num_before).any()]
             # Without a lower limit, a jump after a flat stretch would dominate the loss.
             std = np.nanstd(np.delete(values_T[:num_before], isolated)) or self.spec.label_std
             weights_S = 1 / lags_SW[:, SCALE].clip(std / 4)
@@ -196,13 +195,13 @@ class History:
                     f"{self.spec.label} for each of the next {forecast.horizon} steps."
                 )
             origins_S = np.full(len(leads_S), len(values_T) - 1)
-            gaps = []
-            for outlier in find_outliers(values_T, origins_S[:1], forecast):
-                is_skipped = self._skips_outliers and outlier.is_isolated_O[0]
-                gaps.append((outlier.step, np.full(len(leads_S), is_skipped)))
+            outliers = [*find_outliers(values_T, len(values_T) - 1, forecast)]
+            for outlier in outliers:
+                is_skipped = self._skips_outliers and len(outlier.isolated_at)
                 row = past[steps.searchsorted(steps[0] + outlier.step)]
                 (skipped if is_skipped else kept).append(row)
-            found = describe_samples(values_T, origins_S, leads_S, forecast, gaps)
+            outliers = outliers if self._skips_outliers else []
+            found = describe_samples(values_T, origins_S, leads_S, forecast, outliers)
             parts.append((rows_S, steps_S, anchored(*found, forecast)[0]))
             dates += self._dates(steps_S, past[-1])
             num_short += len(values_T) < forecast.context

@@ -16,9 +16,11 @@ from numpy.typing import NDArray
 
 from coterie.config.forecast_spec import ForecastSpec
 
-MIN_RANK, STEPS_PER_RANK = 3, 200  # The usual range ends at the third highest and lowest value.
+# The usual range ends at the third highest and lowest value, or further in for a long context.
+MIN_RANK, MAX_RANK, STEPS_PER_RANK = 3, 8, 200
 VALUES_PER_RANK = 4  # Fewer values do not show a usual range.
 MAX_RANGES = 4  # An outlier lies this many usual ranges beyond the usual range.
+MAX_DIFFERENCE = 0.75  # between the peaks of two cycles, as a fraction of the height
 MAX_SHIFT, STEPS_PER_SHIFT = 8, 40  # A holiday is not exactly 52 weeks after the last one.
 
 
@@ -27,23 +29,22 @@ class Outlier:
     """A step whose value is extreme for some origins."""
 
     step: int
-    # For these origins, the series has returned from it, and its season has no such value.
-    is_isolated_O: NDArray[np.bool_]
+    # At these origins, the series has returned from it, and another cycle shows no such value.
+    isolated_at: NDArray[np.int64]
 
 
 def find_outliers(
-    values_T: NDArray[Any], origins_O: NDArray[Any], spec: ForecastSpec
+    values_T: NDArray[Any], first_origin: int, spec: ForecastSpec
 ) -> Iterator[Outlier]:
-    """Yield the outliers in the contexts of these sorted origins. A seasonal peak is none.
+    """Yield the outliers in the contexts of all origins from one on. A seasonal peak is none.
 
     >>> spec = ForecastSpec(horizon=1, time="t", test_from="2024-01", validation=1, context=16)
-    >>> values_T = np.array([*range(15), 900.0, 15])
-    >>> [(o.step, o.is_isolated_O) for o in find_outliers(values_T, np.array([15, 16]), spec)]
-    [(15, array([False,  True]))]
+    >>> [*find_outliers(np.array([*range(15), 900.0, 15]), 15, spec)]
+    [Outlier(step=15, isolated_at=array([16]))]
     """
-    start = max(0, origins_O[0] - spec.context + 1)
-    values_T = values_T[start : origins_O[-1] + 1]
-    origins_O = origins_O - start
+    start = max(0, first_origin - spec.context + 1)
+    values_T = values_T[start:]
+    origins_O = np.arange(first_origin - start, len(values_T))
     low_O, high_O = _usual_range(values_T, origins_O, spec.context)
     reach_O = MAX_RANGES * np.where(high_O == low_O, abs(high_O) / 10, high_O - low_O)
     reach_O[reach_O == 0] = np.nan  # A series that is mostly zero has no outliers.
@@ -53,26 +54,29 @@ def find_outliers(
     has_returned_O = (last_O >= low_O) & (last_O <= high_O)
     middle_O = (low_O + high_O) / 2
 
-    def sees(step: int) -> Any:
-        return (origins_O >= step) & (origins_O < step + spec.context) & (step >= 0)
+    def reads(places: NDArray[Any], step: int) -> Any:
+        return (origins_O[places] >= step) & (origins_O[places] < step + spec.context) & (step >= 0)
 
     for step in _suspects(values_T, origins_O, low_O, high_O, spec.context):
         value = values_T[step]
-        is_far_O = sees(step) & ((value < low_O) | (value > high_O))
+        places = np.arange(*origins_O.searchsorted([step, step + spec.context]))
+        places = places[(value < low_O[places]) | (value > high_O[places])]
+        widest = MAX_DIFFERENCE * abs(value - middle_O[places]).max()
         for other in _same_season(step, spec):
-            if 0 <= other < len(values_T):
-                is_alike_O = abs(values_T[other] - value) < 0.75 * abs(value - middle_O)
-                is_far_O &= ~(sees(other) & is_alike_O)
-        if is_far_O.any():
+            if 0 <= other < len(values_T) and (difference := abs(values_T[other] - value)) < widest:
+                is_alike = difference < MAX_DIFFERENCE * abs(value - middle_O[places])
+                places = places[~(reads(places, other) & is_alike)]
+        if len(places):
             season = spec.seasons[0]
-            has_other_cycle_O = sees(step - season) | sees(step + season)
-            yield Outlier(int(start + step), is_far_O & has_returned_O & has_other_cycle_O)
+            has_other_cycle = reads(places, step - season) | reads(places, step + season)
+            isolated = places[has_returned_O[places] & has_other_cycle]
+            yield Outlier(int(start + step), start + origins_O[isolated])
 
 
 def _usual_range(values_T: NDArray[Any], origins_O: NDArray[Any], width: int) -> tuple[Any, Any]:
     from scipy.ndimage import rank_filter  # It is slow to import.
 
-    rank = MIN_RANK + width // STEPS_PER_RANK
+    rank = min(MAX_RANK, MIN_RANK + width // STEPS_PER_RANK)
     if width < VALUES_PER_RANK * rank:
         return np.full(len(origins_O), np.nan), np.full(len(origins_O), np.nan)
     counts_T = np.append(0, (~np.isnan(values_T)).cumsum())

@@ -5,6 +5,7 @@ Shape suffixes: T is the number of time steps, S of samples, F of features, and 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -13,6 +14,7 @@ from numpy.typing import NDArray
 
 from coterie.config.forecast_spec import METHODS, ForecastSpec
 from coterie.data.series.lags import IS_SIGNED, LEVEL, NAIVE, SCALE, lag_features, num_lag_features
+from coterie.data.series.outliers import Outlier
 from coterie.data.series.simple_forecasts import simple_forecasts
 
 # With `forecast.weights`, these columns follow the features. SIMPLE, LEVEL and FLOOR are relative
@@ -28,17 +30,17 @@ def describe_samples(
     origins_S: NDArray[Any],
     leads_S: NDArray[Any],
     spec: ForecastSpec,
-    gaps: Sequence[tuple[int, NDArray[Any]]] = (),
+    outliers: Sequence[Outlier] = (),
     has_simple: bool = True,
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return the `lag_features` and the `simple_forecasts`, which are NaN without a past.
 
-    `gaps` lists steps, each with the samples for which it counts as unknown. Without `has_simple`,
-    the level stands in for the simple forecasts, which training does not need.
+    An outlier counts as unknown at the origins where it is isolated. Without `has_simple`, the
+    level stands in for the simple forecasts, which training does not need.
     """
     lags_SF = np.full((len(origins_S), num_lag_features(spec) - NAIVE), np.nan)
     simple_SM = np.full((len(origins_S), len(METHODS)), np.nan)
-    for places, unknown in _groups(len(origins_S), gaps):
+    for places, unknown in _groups(origins_S, outliers):
         start = max(0, origins_S[places].min() - spec.context + 1)
         own_T = values_T[start : max(start, origins_S[places].max() + 1)].copy()
         own_T[[step - start for step in unknown]] = np.nan
@@ -56,15 +58,21 @@ def describe_samples(
 
 
 def _groups(
-    num_samples: int, gaps: Sequence[tuple[int, NDArray[Any]]]
+    origins_S: NDArray[Any], outliers: Sequence[Outlier]
 ) -> Iterator[tuple[NDArray[Any], list[int]]]:
-    """Yield the samples that have the same unknown steps, with those steps."""
-    groups_S = np.zeros(num_samples, int)
-    for _, is_unknown_S in gaps:
-        groups_S = np.unique(2 * groups_S + is_unknown_S, return_inverse=True)[1]
-    for group in np.unique(groups_S):
-        places = np.flatnonzero(groups_S == group)
-        yield places, [step for step, is_unknown_S in gaps if is_unknown_S[places[0]]]
+    """Yield the samples of consecutive origins that have the same unknown steps, with those."""
+    changes = defaultdict[int, set[int]](set)
+    for outlier in outliers:
+        for origin in np.setxor1d(outlier.isolated_at, outlier.isolated_at + 1).tolist():
+            changes[origin].add(outlier.step)
+    starts = sorted(changes)
+    order_S = np.argsort(origins_S, kind="stable")
+    groups = np.split(order_S, origins_S[order_S].searchsorted(starts))
+    unknown = set[int]()
+    for places, steps in zip(groups, [set(), *(changes[each] for each in starts)], strict=True):
+        unknown ^= steps
+        if len(places):
+            yield places, [*unknown]
 
 
 def anchored(

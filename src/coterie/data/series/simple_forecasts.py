@@ -19,6 +19,7 @@ from coterie.config.forecast_spec import METHODS, ForecastSpec
 from coterie.data.series.lags import NUM_CYCLES, known_mean, ratio
 
 NUM_SMOOTHED = 96  # Older steps have hardly any weight in the level and the trend.
+MIN_WINDOW, MAX_SMOOTHED_SEASON = 512, 400
 MAX_VALUES = 1 << 21  # in an array of intermediate results
 CYCLE_DECAY = 0.7
 MIN_RELATIVE_VALUE = 0.1  # A season is additive if the values come closer to zero than this.
@@ -37,14 +38,29 @@ def simple_forecasts(
     >>> simple_forecasts(np.arange(9.0), np.array([5]), np.array([2]), spec).round(3).tolist()
     [[5.0, 7.0, 5.0, 7.0]]
     """
+    # These limits keep the work for each origin small, since a table may have millions.
+    season = next((each for each in spec.seasons if each <= MAX_SMOOTHED_SEASON), 1)
+    width = min(spec.context, max(MIN_WINDOW, (NUM_CYCLES + 1) * season))
+    windows = sliding_window_view(np.append(np.full(width - 1, np.nan), values_T), width)
     origins_O, places_S = np.unique(origins_S, return_inverse=True)
-    padded_T = np.append(np.full(spec.context - 1, np.nan), values_T)
-    windows = sliding_window_view(padded_T, spec.context)
-    size = max(spec.context, NUM_SMOOTHED * len(TRENDS) * len(ALPHAS))
+    size = max(width, NUM_SMOOTHED * len(TRENDS) * len(ALPHAS))
     parts = np.array_split(origins_O, min(len(origins_O), 1 + len(origins_O) * size // MAX_VALUES))
-    found_OHM = np.concatenate([_forecast_windows(windows[part], spec) for part in parts])
-    found_SM: NDArray[np.float64] = found_OHM[places_S, leads_S - 1]
-    return found_SM
+    leads_H = np.arange(spec.horizon) + 1
+    smoothed_OH = np.vstack([_seasonal_smoothing(windows[each], season, leads_H) for each in parts])
+    slopes_O = np.concatenate([_slopes(windows[each]) for each in parts])
+    known = np.flatnonzero(~np.isnan(values_T))
+    last_S = known[known.searchsorted(origins_S, "right") - 1]
+    found = {
+        "last_value": values_T[last_S],
+        "drift": values_T[last_S] + slopes_O[places_S] * (origins_S + leads_S - last_S),
+        "seasonal_naive": _seasonal_naive(values_T, origins_S, leads_S, spec),
+        "smoothing": smoothed_OH[places_S, leads_S - 1],
+    }
+    found_SM = np.stack([found[name] for name in METHODS], axis=1)
+    found_SM = np.where(np.isnan(found_SM), values_T[last_S, None], found_SM)
+    negatives = np.append(0, (values_T < 0).cumsum())
+    is_signed_S = negatives[origins_S + 1] > negatives[(origins_S + 1 - spec.context).clip(0)]
+    return np.where(is_signed_S[:, None], found_SM, found_SM.clip(0))
 
 
 def inverse_error_weights(errors: NDArray[Any], power: float) -> NDArray[Any]:
@@ -59,33 +75,26 @@ def inverse_error_weights(errors: NDArray[Any], power: float) -> NDArray[Any]:
     return shares
 
 
-def _forecast_windows(windows_OW: NDArray[Any], spec: ForecastSpec) -> NDArray[Any]:
-    leads_H = np.arange(spec.horizon) + 1
+def _seasonal_naive(
+    values_T: NDArray[Any], origins_S: NDArray[Any], leads_S: NDArray[Any], spec: ForecastSpec
+) -> NDArray[Any]:
+    """Repeat the latest value at the same place in the season."""
     season = spec.seasons[0]
-    last_O, slopes_O, ages_O = _line(windows_OW)
-    naive_OH = last_OH = last_O[:, None] + 0 * leads_H
-    for cycle_OP in _cycles(windows_OW, season).swapaxes(0, 1):
-        same_OH = cycle_OP[:, (leads_H - 1) % season]
-        naive_OH = np.where(np.isnan(same_OH), naive_OH, same_OH)
-    found = {
-        "last_value": last_OH,
-        "drift": last_OH + slopes_O[:, None] * (ages_O[:, None] + leads_H),
-        "seasonal_naive": naive_OH,
-        "smoothing": _seasonal_smoothing(windows_OW, season, leads_H),
-    }
-    found_OHM = np.stack([np.where(np.isnan(found[n]), last_OH, found[n]) for n in METHODS], axis=2)
-    return np.where((windows_OW < 0).any(axis=1)[:, None, None], found_OHM, found_OHM.clip(0))
+    found_S = np.full(len(origins_S), np.nan)
+    for cycle in range(NUM_CYCLES):
+        steps_S = origins_S + (leads_S - 1) % season + 1 - (cycle + 1) * season
+        is_wanted_S = np.isnan(found_S) & (steps_S >= 0) & (steps_S > origins_S - spec.context)
+        found_S[is_wanted_S] = values_T[steps_S[is_wanted_S]]
+    return found_S
 
 
-def _line(windows_OW: NDArray[Any]) -> tuple[Any, Any, Any]:
-    """Return the last value, the slope since the first one, and the steps since the last one."""
+def _slopes(windows_OW: NDArray[Any]) -> Any:
+    """Return the slope from the first to the last value of each window."""
     is_known_OW = ~np.isnan(windows_OW)
     rows_O = np.arange(len(windows_OW))
     first_O = is_known_OW.argmax(axis=1)
-    ages_O = is_known_OW[:, ::-1].argmax(axis=1)
-    last_O = windows_OW.shape[1] - 1 - ages_O
-    change_O = windows_OW[rows_O, last_O] - windows_OW[rows_O, first_O]
-    return windows_OW[rows_O, last_O], change_O / (last_O - first_O).clip(1), ages_O
+    last_O = windows_OW.shape[1] - 1 - is_known_OW[:, ::-1].argmax(axis=1)
+    return (windows_OW[rows_O, last_O] - windows_OW[rows_O, first_O]) / (last_O - first_O).clip(1)
 
 
 def _cycles(windows_OW: NDArray[Any], season: int) -> NDArray[Any]:
@@ -99,9 +108,8 @@ def _seasonal_smoothing(windows_OW: NDArray[Any], season: int, leads_H: NDArray[
     """Remove the season, smooth the rest, and restore the season."""
     if season == 1 or windows_OW.shape[1] <= season + 1:
         return _damped_holt(windows_OW[:, -NUM_SMOOTHED:], leads_H)
-    is_additive_O1 = (
-        windows_OW <= MIN_RELATIVE_VALUE * known_mean(abs(windows_OW).T)[:, None]
-    ).any(axis=1, keepdims=True)
+    least_O1 = MIN_RELATIVE_VALUE * known_mean(abs(windows_OW).T)[:, None]
+    is_additive_O1 = (windows_OW <= least_O1).any(axis=1, keepdims=True)
     logs_OW = np.where(is_additive_O1, windows_OW, np.log(np.where(is_additive_O1, 1, windows_OW)))
     effects_OP = _seasonal_effects(logs_OW, season)
     factors_OP = np.exp(np.where(is_additive_O1, 0, effects_OP))
@@ -153,7 +161,7 @@ def _damped_holt(windows_OW: NDArray[Any], leads_H: NDArray[Any]) -> Any:
     values_WO1 = np.nan_to_num(windows_OW - offsets_O1).T[:, :, None]
     has_begun_WO1 = np.arange(width)[:, None, None] > first_O[:, None]
     levels_WOG, trends_WOG = np.zeros((2, width, num_origins, len(grid)))
-    trends_WOG[0] = _line(windows_OW)[1][:, None] * starts_G
+    trends_WOG[0] = _slopes(windows_OW)[:, None] * starts_G
     for step in range(1, width):
         damped_OG = np.where(has_begun_WO1[step], dampings_G, 1) * trends_WOG[step - 1]
         expected_OG = levels_WOG[step - 1] + damped_OG * has_begun_WO1[step]
