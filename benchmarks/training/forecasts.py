@@ -81,7 +81,7 @@ def read_series(name: str) -> Iterator[tuple[str, np.ndarray, list[str]]]:
         if dataset.step:
             yield key, np.datetime64(dataset.first) + dataset.step * counts, cells
         else:
-            yield key, np.busday_offset(dataset.first, counts), cells
+            yield key, np.busday_offset(np.datetime64(dataset.first), counts), cells
 
 
 def coterie(words: str) -> Any:
