@@ -272,6 +272,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("words", "--priority", "--min-devices", "--min-replicas", "--max-devices"),
             *("--max-replicas", "--on", "--sweep", "--trials", "--best", "--score-file", "--input"),
             *("--env", "--secret", "--remember", "--name", "--after", "--resumable", "--json"),
+            "--time-limit",
         ],
         "privacy": ["data", "--runs", "--json"],
         "queue": ["--all", "--json"],
