@@ -271,8 +271,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         "submit": [
             *("words", "--priority", "--min-devices", "--min-replicas", "--max-devices"),
             *("--max-replicas", "--on", "--sweep", "--trials", "--best", "--score-file", "--input"),
-            *("--env", "--secret", "--remember", "--name", "--after", "--resumable", "--json"),
-            "--time-limit",
+            *("--env", "--secret", "--remember", "--name", "--after", "--resumable"),
+            *("--time-limit", "--json"),
         ],
         "privacy": ["data", "--runs", "--json"],
         "queue": ["--all", "--json"],

@@ -234,6 +234,19 @@ def observe(tmp_path, monkeypatch):
     return observe
 
 
+def test_a_machine_can_turn_the_filter_off(monkeypatch):
+    monkeypatch.setenv("COTERIE_OBSERVE_WRITES", "off")
+    with listen_for_writes(print) as address:
+        assert address == ""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("code", "is_hidden"), [("os.system('true')", True), ("pass", False)])
+def test_without_the_filter_a_subprocess_counts_as_unobserved(observe, code, is_hidden):
+    _, found = observe(sys.executable, "-c", f"import os; {code}", has_listener=False)
+    assert found.has_hidden_writes == is_hidden
+
+
 @pytest.mark.processes
 def test_the_writes_of_any_program_are_observed(observe):
     script = """

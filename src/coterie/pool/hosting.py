@@ -42,7 +42,9 @@ from coterie.workspaces.visit import REPEAT_S, job_variables, repeat_until
 
 INCOMPLETE_FILE = "incomplete.json"  # in a job's folder, for the jobs after it
 CANCEL_S = 20.0  # in which a cancelled script must have begun to save
-LACKS_SOMETHING = re.compile(r"NotFoundError|ImportError|No module named|No such file|code 12[67]")
+LACKS_SOMETHING = re.compile(
+    r"NotFoundError|ImportError|No module named|No such file|code 12[67]|no new privileges"
+)
 BACKGROUND_STOPPED = (
     "Its script has ended, but the processes that it had left running were stopped. If they had "
     "work to finish, submit it again."

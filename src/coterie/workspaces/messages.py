@@ -146,7 +146,7 @@ class Findings(Message, frozen=True):
     removed_links: list[Name] = []
     left_outside: list[str] = []
     is_incomplete: bool = False  # whether only the writes of Python code were observed
-    has_hidden_writes: bool = False  # whether the system has hidden the paths of some
+    has_hidden_writes: bool = False  # whether some programs may have written unobserved
     has_git_failed: bool = False
     may_read_variables: bool = False  # in a way that cannot be observed
 

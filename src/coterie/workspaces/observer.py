@@ -107,6 +107,7 @@ class Observer:
             is_incomplete = not (self._folder / REPORTING_FILE).exists()
             if is_incomplete:
                 written |= self._files_in(seen[log.CREATED_FOLDER])
+                self._has_hidden_writes |= bool(seen[log.SUBPROCESS])
             values |= {
                 "replaced": [n for n in self._names(seen[log.REPLACED]) if key_of(n) in missing],
                 "left_outside": self._left_outside(written),

@@ -1,7 +1,8 @@
 """Tells one process which paths another one and all its descendants write, in any language.
 
 Linux holds each such system call until the listener has seen it, through a seccomp filter that
-needs no privileges. The filter forbids nothing, and calls that only read do not wait.
+needs no privileges. Calls that only read do not wait. Linux allows such a filter only if the
+processes give up gaining privileges, so a machine whose jobs need `sudo` can turn it off.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ class _Processor(NamedTuple):
     calls: dict[int, _Call]
 
 
+OBSERVE_VARIABLE = "COTERIE_OBSERVE_WRITES"
 _OPEN_AT = _Call(1, 0, 2)
 _RENAME_AT = _LINK_AT = _Call(3, 2)
 _SYMLINK_AT = _Call(2, 1)
@@ -76,7 +78,7 @@ def _processor() -> _Processor | None:
 @contextmanager
 def listen_for_writes(on_write: OnWrite) -> Iterator[str]:
     """Yield the address for `report_writes`, or "" if this system cannot report them."""
-    if (processor := _processor()) is None:
+    if (processor := _processor()) is None or os.environ.get(OBSERVE_VARIABLE) == "off":
         yield ""
         return
     address = f"coterie-{secrets.token_hex(8)}"

@@ -30,6 +30,7 @@ READ = "o"
 LISTED = "l"
 VARIABLE = "v"
 STARTED = "p"  # a word in the command line of another program
+SUBPROCESS = "s"
 REMOVED_LINK = "x"  # which stood for the first output folder of a resumed script
 UNOBSERVED = "u"  # The process may read variables in a way that leaves no record.
 UNWATCHED_EVENT = "coterie.unwatched"  # says whether Coterie itself makes the next calls
@@ -137,6 +138,7 @@ class _Watcher:
         arguments = [command] if isinstance(command, (str, bytes, os.PathLike)) else command
         text = " ".join(map(os.fsdecode, arguments))
         self._record(UNOBSERVED, "")
+        self._record(SUBPROCESS, "")
         for name in self._names:
             if any(form.format(name) in text for form in ("${}", "${{{}", "%{}%")):
                 self._see_variable(name)
