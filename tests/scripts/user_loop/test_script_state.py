@@ -95,7 +95,20 @@ def counted_by_range(me, num_epochs=4):
     return model.state_dict()
 
 
-REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled]
+def with_teacher(me, num_epochs=4, updates_first=False):
+    model, optimizer, loader = prepared(me)
+    teacher = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.5)).requires_grad_(False)
+    for _ in range(num_epochs):
+        for x, y in loader:
+            if updates_first:
+                teacher.update_parameters(model)
+            take_step(model, optimizer, (x, y + teacher(x)))
+            if not updates_first:
+                teacher.update_parameters(model)
+    return model.state_dict(), teacher.state_dict()
+
+
+REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled, with_teacher]
 SCRIPTS = [*REWINDABLE, enumerated, counted_by_range]
 
 
@@ -115,6 +128,11 @@ def test_a_late_agent_continues_with_the_state_of_the_group(train, when):
 @pytest.mark.parametrize("at", [0, 1, 8, 15])
 def test_an_interrupted_step_counts_once(train, at):
     assert_as_alone(train, failure(train, at))
+
+
+def test_a_teacher_that_a_repeated_step_updates_twice_is_named():
+    for agent in failure(partial(with_teacher, updates_first=True), 9):
+        assert ["saw `teacher` one update ahead" in text for text in agent.warnings] == [True]
 
 
 def resume(train, at):

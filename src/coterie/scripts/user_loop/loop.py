@@ -108,6 +108,7 @@ class ScriptLoop(StepSupply):
         self.summed_losses = SummedLosses()
         self.loss_check: LossCheck | None = None
         self.report_inexact = warn
+        self.before_first_batch: Callable[[], None] = lambda: None  # of each step
         self.batch_ratio = 1.0
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
 
@@ -529,6 +530,7 @@ class ScriptLoop(StepSupply):
 
     def _give_batch(self, request: StepRequest) -> Sequence[int]:
         if self.open_step is None:
+            self.before_first_batch()
             number = self._step_number(request)
             self.open_step = self._new_step(request.data_epoch, request.positions, number)
             self.rewind_buffers((request.data_epoch, number))

@@ -20,11 +20,12 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from coterie.machine.dependencies.torch_internals import tree_leaves
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.state.changed_numbers import ChangedNumbers, unrestored_warning
 from coterie.scripts.user_loop.state.observed_state import ObservedState, StepCounter
-from coterie.scripts.user_loop.state.registered_state import RegisteredState
+from coterie.scripts.user_loop.state.registered_state import RegisteredState, state_of
 from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables
 from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
 from coterie.scripts.user_loop.steps.open_step import restore_buffers
@@ -52,6 +53,11 @@ UNREGISTERED_WARNING = (
     "was not restored. Pass it to me.register_state as `{name}=`, before the first epoch."
 )
 LOST_WARNING = "After a failure or a resume, these may differ from an uninterrupted run: {names}."
+UPDATED_TWICE_WARNING = (
+    "After a failure, the forward pass of a repeated step saw `{name}` one update ahead. If the "
+    "loss depends on it, the result differs from that of an uninterrupted run. To avoid this, "
+    "update it after `optimizer.step()`, and fetch the next batch after that."
+)
 RESTART_RATIO = 5  # how much closer a rate must be to the unrestored one to count as restarted
 State = dict[str, Any]
 
@@ -253,6 +259,21 @@ class LoopState(ScriptState):
         if RESTART_RATIO * abs(now - unrestored) < abs(now - before):
             self._warn(RESTARTED_RATE_WARNING.format(now=now, before=before))
 
+    def rewind_for_repeated_step(self) -> None:
+        """Undo the updates that followed an interrupted step, before its next forward pass."""
+        state = self._pending
+        if state is None or state["position"] != IN_REPEATED_STEP or not self._has_reached_step:
+            return
+        variables = ScriptVariables(_script_frame())
+        # The counters were set back already, and may be a part of the registered state.
+        keys = [key for key, counter in self._observed.counters.items() if counter.stride]
+        counts = [(key, each.value) for key in keys if (each := variables.get(key))]
+        self._registered.load_state_dict(state["registered"])
+        self._observed.load_results(variables, state["results"])
+        for key, count in counts:
+            if type(count) is int and (variable := variables.get(key)):
+                variable.assign(count)
+
     def begin_epoch(self) -> None:
         if self._pending and self._has_reached_step and self._pending["position"] == ENDED:
             self._load_pending(ScriptVariables(_script_frame()))
@@ -381,6 +402,7 @@ class LoopState(ScriptState):
         if self.files is not None and state["position"] == IN_STEP:
             self._loaded_epoch = -1  # The interrupted script has not saved this epoch's weights.
         if state["position"] == IN_REPEATED_STEP:
+            self._check_updates(state, variables)
             self._observed.rewind_first_step(variables)
             self._check_indices(state, variables)
             self._numbers.load_state_dict(state.get("numbers", {}))
@@ -404,6 +426,17 @@ class LoopState(ScriptState):
 
     def _warn_of(self, key: Key) -> None:
         self._warn(NOT_RESTORED_WARNING.format(name=".".join(key[1:])))
+
+    def _check_updates(self, state: State, variables: ScriptVariables) -> None:
+        """Name the tensors that a repeated step has left with other values than its first try."""
+        objects = self._registered.objects
+        compared = [(name, objects.get(name), saved) for name, saved in state["registered"].items()]
+        for key, _, saved in state["results"]:
+            if variable := variables.get(key):
+                compared.append((".".join(key[1:]), variable.value, saved))
+        for name, own, saved in compared:
+            if _have_other_tensors(state_of(own), saved):
+                self._warn(UPDATED_TWICE_WARNING.format(name=name))
 
     def _check_indices(self, state: State, variables: ScriptVariables) -> None:
         """Report the loop indices that are higher in a repeated step than in the first attempt."""
@@ -437,6 +470,17 @@ def _counters_of(state: State) -> dict[Key, StepCounter]:
     for counter in counters.values() if state["position"] == IN_REPEATED_STEP else ():
         counter.value -= counter.stride
     return counters
+
+
+def _have_other_tensors(own: object, saved: object) -> bool:
+    """Compare two states, except for their single numbers, which are usually counts and totals."""
+    return any(
+        isinstance(one, Tensor)
+        and isinstance(other, Tensor)
+        and one.ndim > 0
+        and not one.cpu().to_dense().equal(other.cpu().to_dense())
+        for one, other in zip(tree_leaves(own), tree_leaves(saved), strict=False)
+    )
 
 
 def _script_frame() -> FrameType | None:
