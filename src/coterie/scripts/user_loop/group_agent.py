@@ -121,6 +121,11 @@ LINKED_FOLDER_WARNING = (
     "The restarted script has named its folder {name}, which is a link to its first folder until "
     "the script ends. If it writes that name into a file, replace it there with the first one."
 )
+LATE_EPOCH_WARNING = (
+    "The script began further epochs after the run had ended. They did not train, so whatever it "
+    "logged or saved for them belongs to an earlier epoch. Loop over `me.epochs(n)`, or leave the "
+    "loop when `me.should_stop` is true."
+)
 LOCAL_NORM_WARNING = (
     "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
     "--exact to normalise the whole batch."
@@ -330,6 +335,10 @@ class GroupAgent(ScriptAgent):
         if self._file_status() is ScriptStatus.BEHIND:
             self.warn(OVERWRITTEN_WARNING.format(agent=self.name, name=name))
 
+    def _warn_of_late_epoch(self) -> None:
+        if self._may_print():  # Another agent may only have been too late for a finished run.
+            self.warn(LATE_EPOCH_WARNING)
+
     def _may_save(self) -> bool:
         return self.is_first and not self._state.has_later_weights
 
@@ -533,6 +542,7 @@ class GroupAgent(ScriptAgent):
             prepared.uncompiled_model, prepared.optimizer, batch_size, accumulate, order, self.warn
         )
         loop.report_inexact = self.report_inexact
+        loop.on_step_in_late_epoch = self._warn_of_late_epoch
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
         settings = self.check_settings(prepared.reduction)

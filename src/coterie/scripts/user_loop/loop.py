@@ -109,6 +109,7 @@ class ScriptLoop(StepSupply):
         self.loss_check: LossCheck | None = None
         self.report_inexact = warn
         self.before_first_batch: Callable[[], None] = lambda: None  # of each step
+        self.on_step_in_late_epoch: Callable[[], None] = lambda: None
         self.batch_ratio = 1.0
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
 
@@ -455,6 +456,8 @@ class ScriptLoop(StepSupply):
             return None
         self.is_peeking = False
         self.is_idle = self._is_discarding
+        if self._num_late_epochs:
+            self.on_step_in_late_epoch()
         if self.is_over or self._is_discarding:
             return None
         if self.open_step is None:
