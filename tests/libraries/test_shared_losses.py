@@ -12,9 +12,11 @@ from tests.support.losses import LOSSES, make_model, make_samples, with_labels
 from tests.support.shared_losses import (
     NUM_SAMPLES,
     STEP_SIZE,
+    RunningPeak,
     assert_exact,
     hardest,
     may_cut,
+    run_shared,
     weights_of,
 )
 
@@ -90,6 +92,14 @@ def test_every_agent_has_the_plain_losses_and_buffers(script, accumulate, monkey
         return script(loss, samples, accumulate, me), losses[-8 if script is with_trainer else 0 :]
 
     assert_exact(train, may_cut=False)
+
+
+@pytest.mark.parametrize("script", [with_trainer, with_accelerate])
+def test_buffers_that_are_averaged_instead_of_mirrored_are_reported(script, monkeypatch):
+    plain_model, samples = make_model, TensorDataset(*make_samples(NUM_SAMPLES))
+    monkeypatch.setitem(globals(), "make_model", lambda: plain_model().append(RunningPeak()))
+    (first, _), _ = run_shared(partial(script, lambda a, b, _: hardest(a, b), samples, 3))
+    assert ("changes buffers" in str(first.warnings)) == (script is with_trainer)
 
 
 @pytest.mark.parametrize("loss", [hardest, torch.nn.functional.mse_loss])

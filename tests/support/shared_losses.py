@@ -29,6 +29,18 @@ def hardest(outputs, targets):
     return (outputs - targets).square().mean(1).topk(3).values.mean()
 
 
+class RunningPeak(torch.nn.Module):
+    """Keeps a statistic that is not the mean of those of a batch's parts."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("peak", torch.zeros(()))
+
+    def forward(self, inputs):
+        self.peak.lerp_(inputs.detach().max().to(self.peak), 0.5)
+        return inputs
+
+
 def run_shared(train, **settings):
     """Run one epoch of `train(me)`. Return the agents, and the block of the last step."""
     run, blocks = Run(make_job(**SCRIPT_JOB), 2, None), {}

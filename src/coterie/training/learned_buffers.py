@@ -33,6 +33,8 @@ class LearnedBuffers:
         # A buffer is compared with its last mean, which is cheaper, or else with its checksum.
         self._means: dict[int, Tensor] = {}
         self._checksums: dict[int, bytes] = {}
+        self.have_differed = False  # whether agents have changed a buffer in different ways
+        self._sent: dict[int, Tensor] = {}  # this agent's values, until they have differed
 
     def __len__(self) -> int:
         return len(self._places)
@@ -78,6 +80,7 @@ class LearnedBuffers:
         checksums = checksums_by_key({k: v for k, v in buffers.items() if k not in self._means})
         weights = []
         parts = []
+        self._sent = {}
         for (index, buffer), size in zip(buffers.items(), self._sizes, strict=True):
             if index in checksums:
                 has_changed = checksums[index] != self._checksums[index]
@@ -87,6 +90,8 @@ class LearnedBuffers:
             counts = has_changed and len(values) == size and math.isfinite(values.sum())
             weights.append(weight if counts else 0.0)
             parts.append(values if counts else values.new_zeros(size))
+            if counts and weight and not self.have_differed:
+                self._sent[index] = values
         return torch.cat([torch.tensor(weights, dtype=torch.float64), weight * torch.cat(parts)])
 
     def load_means(self, total: Tensor) -> None:
@@ -95,6 +100,8 @@ class LearnedBuffers:
         buffers = self._tensors(self.learned).items()
         for (index, buffer), weight, sum_N in zip(buffers, weights_L.tolist(), parts, strict=True):
             if weight > 0 and buffer.numel() == len(sum_N):
+                if (own_N := self._sent.pop(index, None)) is not None:
+                    self.have_differed |= not own_N.allclose(sum_N / weight, 1e-4, 1e-6)
                 self._means[index] = (sum_N / weight).view(buffer.shape).to(buffer.dtype)
                 copy_from_host(buffer, self._means[index])
 

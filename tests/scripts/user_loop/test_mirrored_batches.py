@@ -10,7 +10,14 @@ from torch.utils.data import DataLoader, TensorDataset
 from coterie.scripts.user_loop.api import SingleAgent
 from tests.support.losses import make_model, make_samples
 from tests.support.script_threads import STOP, group, offer, run_agents, steps
-from tests.support.shared_losses import NUM_SAMPLES, STEP_SIZE, assert_exact, hardest, run_shared
+from tests.support.shared_losses import (
+    NUM_SAMPLES,
+    STEP_SIZE,
+    RunningPeak,
+    assert_exact,
+    hardest,
+    run_shared,
+)
 
 
 def train(me, accumulate=3, num_samples=NUM_SAMPLES, on_backward=lambda gradient: None):
@@ -51,3 +58,18 @@ def test_a_repeated_step_updates_the_buffers_once_although_an_agent_joins():
     orders = {"a": [*both, group(2, "a", at_once=True), *rest], "b": both[:-1], "c": rest}
     for agent in run_agents(script, orders, loss_reduction="auto")[::2]:
         torch.testing.assert_close(agent.result[0], script(None)[0])
+
+
+@pytest.mark.parametrize("reduction", ["mean", "other"])
+def test_buffers_that_depend_on_the_cut_of_a_batch_are_reported(reduction):
+    def script(me):
+        model = make_model().append(RunningPeak())
+        loader = DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE)
+        _, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters()), loader)
+        for x, y in loader:
+            nn.functional.mse_loss(model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    agents, _ = run_shared(script, loss_reduction=reduction)
+    assert any("changes buffers" in str(each.warnings) for each in agents) == (reduction == "mean")

@@ -179,6 +179,8 @@ class SharedSteps:
                 Part(batch, own, self.batches.fetch([*batch]), is_mirrored=not own)
                 for batch, own in zip(batches, owned, strict=True)
             ]
+        if self.share is not None and 0 < self.share.fraction < 1:
+            self._me.check_buffers(self.share.keeps_whole)
         self.batches.expected = [own for own in (*owned, *upcoming) if own]
         return [self.part(batch, own) for batch, own in zip(batches, owned, strict=True)]
 

@@ -126,6 +126,11 @@ LATE_EPOCH_WARNING = (
     "logged or saved for them belongs to an earlier epoch. Loop over `me.epochs(n)`, or leave the "
     "loop when `me.should_stop` is true."
 )
+AVERAGED_BUFFERS_WARNING = (
+    "Training changes buffers of the model. Each agent updates them with its own samples, and they "
+    "are then averaged, so they differ from those of one machine despite --exact. If that matters, "
+    "run with --agents 1."
+)
 LOCAL_NORM_WARNING = (
     "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
     "--exact to normalise the whole batch."
@@ -543,6 +548,7 @@ class GroupAgent(ScriptAgent):
         )
         loop.report_inexact = self.report_inexact
         loop.on_step_in_late_epoch = self._warn_of_late_epoch
+        loop.on_cut_step = self.check_buffers
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
         settings = self.check_settings(prepared.reduction)
@@ -614,6 +620,16 @@ class GroupAgent(ScriptAgent):
         if self._context.job.exact:
             raise JobError(f"{problem} To accept the difference, run without --exact.")
         self.warn(problem)
+
+    def check_buffers(self, keeps_whole: bool = False) -> None:
+        """Warn if an exact run averages buffers. Call this in a step that agents divide.
+
+        With whole micro-batches, even equal buffers lack the updates of the other agents' batches.
+        """
+        if self._worker is not None and self._context.job.exact:
+            buffers = self._worker.buffers
+            if buffers.have_differed or (keeps_whole and buffers.learned):
+                self.warn(AVERAGED_BUFFERS_WARNING)
 
     def _batch_order(self, prepared: PreparedObjects, accumulate: int) -> BatchOrder | None:
         """Return the loader's own order, or None if this run shuffles all samples."""

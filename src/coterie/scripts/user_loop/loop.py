@@ -110,6 +110,7 @@ class ScriptLoop(StepSupply):
         self.report_inexact = warn
         self.before_first_batch: Callable[[], None] = lambda: None  # of each step
         self.on_step_in_late_epoch: Callable[[], None] = lambda: None
+        self.on_cut_step: Callable[[], None] = lambda: None
         self.batch_ratio = 1.0
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
 
@@ -356,6 +357,8 @@ class ScriptLoop(StepSupply):
         # Where a loss may be cut, that is better than whole micro-batches, which are mirrored.
         num_parts = self.accumulate if check.problem and not is_linked else 1
         check.end_step(num_parts, self._cuts(step))
+        if self._cuts(step):
+            self.on_cut_step()
 
     def _merge(self, step: OpenStep) -> None:
         """Accept a gradient that cannot be attributed to the single batches of its step."""
