@@ -361,6 +361,33 @@ def test_an_unused_parameter_is_stepped_if_the_script_keeps_its_gradient(options
     assert_as_plain(train, failure_and_newcomer())
 
 
+@pytest.mark.parametrize(
+    ("options", "num_steps_used", "is_warned"),
+    [
+        ({"momentum": 0.9}, 1, True),
+        ({"weight_decay": 0.5}, 1, True),
+        ({}, 1, False),
+        ({"momentum": 0.9}, 4, False),
+    ],
+)
+def test_zeroing_by_hand_is_reported_if_it_changes_the_result(options, num_steps_used, is_warned):
+    def train(me):
+        model = nn.ParameterList(torch.ones(X.shape[1:]) for _ in range(3))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, **options)
+        model, optimizer, loader = me.prepare(model, optimizer, DataLoader(X, 8))
+        for _ in range(2):
+            for at, x in enumerate(loader):
+                weight = model[0] + model[1] if at < num_steps_used else model[0]
+                (x * weight).square().mean().backward()
+                optimizer.step()
+                for parameter in model:
+                    if parameter.grad is not None:
+                        parameter.grad.zero_()
+
+    first, _ = run_agents(train, changing_shares())
+    assert ["left a parameter unused" in text for text in first.warnings] == [True] * is_warned
+
+
 @pytest.mark.parametrize("owner", ["model", "optimizers", "turns", "first optimizer"])
 def test_gradients_can_be_kept_by_the_model_or_by_each_optimizer(owner):
     def train(me):

@@ -33,7 +33,7 @@ from coterie.scripts.user_loop.batches.step_supply import Prefetch, StepSupply
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
 from coterie.scripts.user_loop.losses.loss_check import LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import Reduction, SummedLosses
-from coterie.scripts.user_loop.proxies import OptimizerProxy
+from coterie.scripts.user_loop.proxies import OptimizerProxy, SteppedByScript
 from coterie.scripts.user_loop.steps.open_step import OpenStep, restore_buffers
 from coterie.scripts.user_loop.steps.script_calls import Clip, SeenLoss, clip_norm
 from coterie.scripts.user_loop.thread_handoff import (
@@ -61,6 +61,11 @@ SKIPPED_SHARE_WARNING = (
     "An agent has skipped its share of a step, as GradScaler does after an overflow. Each agent "
     "decides this for itself, so the weights may differ from those of one machine. To avoid "
     "overflows, lower the scaler's init_scale and raise its growth_interval, or use bfloat16."
+)
+UNUSED_PARAMETER_WARNING = (
+    "A step has left a parameter unused, and the script does not call `zero_grad`. Momentum and "
+    "weight decay skip that parameter, unlike in plain PyTorch after `grad.zero_()`. Call "
+    "`optimizer.zero_grad(set_to_none=False)` to keep it moving, or else `optimizer.zero_grad()`."
 )
 NO_STEP_ERROR = (
     "The script takes batches from the prepared loader without calling optimizer.step(). If it "
@@ -101,6 +106,7 @@ class ScriptLoop(StepSupply):
         self.has_stepped = False  # in this epoch
         self.turns: EarlySteps | None = None
         self._kept_ids: set[int] = set()  # of the parameters whose `zero_grad` leaves zeros
+        self._calls_zero_grad = False
         self._used_ids: set[int] = set()  # of the parameters that had a gradient in any step
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
@@ -168,12 +174,25 @@ class ScriptLoop(StepSupply):
     def finish_gradient(self) -> None:
         """Apply the clipping that the script requested to the combined gradient."""
         self.edits.forget()
+        if not self._calls_zero_grad and self._skips_moving_parameter():
+            self._warn(UNUSED_PARAMETER_WARNING)
         for clip in self._clips:
             clip()
         if self.open_step is not None:  # a turn, after which the script clips anew
             self._clips = []
         if math.isfinite(self.max_norm):
             clip_norm(self.model.parameters(), self.max_norm)
+
+    def _skips_moving_parameter(self) -> bool:
+        """Return whether the combined gradient lacks a parameter that zeros would move."""
+        if self.turns is not None or isinstance(self.optimizer, SteppedByScript):
+            return False
+        return any(
+            self.optimizer.state.get(p) or (group.get("weight_decay") and id(p) in self._used_ids)
+            for group in self.optimizer.param_groups
+            for p in group["params"]
+            if p.grad is None and p.requires_grad
+        )
 
     # -- called by the user's script --------------------------------------------------------------
 
@@ -508,6 +527,7 @@ class ScriptLoop(StepSupply):
 
     def note_zero_grad(self, parameters: Iterable[Tensor], set_to_none: bool) -> None:
         """Record whether the script drops the gradients of these parameters, or leaves zeros."""
+        self._calls_zero_grad = True
         if not set_to_none:
             self._kept_ids.update(map(id, parameters))
         elif self._kept_ids:
