@@ -436,3 +436,22 @@ def test_a_second_loop_over_epochs_counts_from_zero(num_first, orders):
         return training(two_stages)(me)
 
     assert_as_plain(train, orders())
+
+
+@pytest.mark.parametrize(
+    ("orders", "stable_shares", "is_warned"),
+    [
+        (failure_and_newcomer, True, True),
+        (failure_and_newcomer, False, False),
+        (changing_shares, True, False),
+    ],
+)
+def test_stable_rows_that_move_to_another_agent_are_reported(orders, stable_shares, is_warned):
+    def loop(losses, step, loader, num):
+        for _ in range(2):
+            for x in loader:
+                losses(x).mean().backward()
+                step()
+
+    first, *_ = run_agents(training(loop, stable_shares=stable_shares), orders())
+    assert ("have moved between agents" in str(first.warnings)) == is_warned

@@ -57,6 +57,11 @@ CARRIED_STATE_WARNING = (
     "state from batch to batch, pass stable_shares=True to me.prepare, and reset that state when "
     "its size differs from the batch's, as it does after an agent joins or leaves."
 )
+MOVED_ROWS_WARNING = (
+    "An agent has joined or left within an epoch, so rows of the batch have moved between agents. "
+    "If the script carries a hidden state from batch to batch, that state did not move with them. "
+    "Reset it when the size of the batch changes, or run with --agents 1 for an exact result."
+)
 SKIPPED_SHARE_WARNING = (
     "An agent has skipped its share of a step, as GradScaler does after an overflow. Each agent "
     "decides this for itself, so the weights may differ from those of one machine. To avoid "
@@ -108,6 +113,7 @@ class ScriptLoop(StepSupply):
         self._kept_ids: set[int] = set()  # of the parameters whose `zero_grad` leaves zeros
         self._calls_zero_grad = False
         self._used_ids: set[int] = set()  # of the parameters that had a gradient in any step
+        self._row_holders: tuple[int, set[str]] = -1, set()  # the latest step's epoch and agents
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
         self._init_reading()
@@ -502,6 +508,7 @@ class ScriptLoop(StepSupply):
         if self.order is not None and self._request.positions:
             self.order.confirm(step.data_epoch)
         self._report_division(step)
+        self._check_rows(step)
         self.weight = step.finish(len(self._request.positions))
         self.restore_kept_gradients()
         loss = self._loss_factor * self.seen_loss.total() if math.isnan(self.loss) else self.loss
@@ -510,6 +517,15 @@ class ScriptLoop(StepSupply):
         self.has_stepped = True
         self._end_step(loss)
         self._end_script_if_stopped()
+
+    def _check_rows(self, step: OpenStep) -> None:
+        """Warn if a loop with stable shares has other agents than in its previous step."""
+        if self.order is None or not self.order.keeps_rows or self.round_plan is None:
+            return
+        epoch, agents = self._row_holders
+        self._row_holders = step.data_epoch, set(self.round_plan.leases)
+        if epoch == step.data_epoch and agents != self._row_holders[1]:
+            self._warn(MOVED_ROWS_WARNING)
 
     def restore_kept_gradients(self) -> None:
         """Give unused parameters the zeros that plain PyTorch would have kept from earlier steps.
