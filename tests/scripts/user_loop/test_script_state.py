@@ -325,3 +325,19 @@ def test_state_that_cannot_be_restored_is_refused(value, text):
 def test_epochs_that_follow_the_end_of_the_run_are_reported(train, is_warned):
     (agent,) = run_agents(train, {"a": [group(1, "a"), *steps(1, 0, 6, {"a": 8}), STOP]})
     assert ["They did not train" in text for text in agent.warnings] == [True] * is_warned
+
+
+@pytest.mark.parametrize(("at", "names"), [(10, ["`losses`, `total`"]), (8, [])])
+def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named(at, names):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        for _ in me.epochs(4):
+            total, losses = 0.0, []
+            for batch in loader:
+                take_step(model, optimizer, batch)
+                total += model.bias.item()
+                losses.append(model.bias.item())
+
+    first, late = late_start(train, at, *[offer(1, 2)] * (at == 8))
+    assert not first.warnings
+    assert [text.partition("a resume: ")[2].partition(". If")[0] for text in late.warnings] == names

@@ -2,7 +2,7 @@
 
 Whether a number is training state cannot be seen from outside: it may as well be a time, or a sum
 over one agent's samples. Such numbers are therefore not assigned to, but only compared with the
-values that they had at the same step before.
+values that they had at the same step before. A list of numbers is compared by its length.
 """
 
 from __future__ import annotations
@@ -42,13 +42,14 @@ class ChangedNumbers:
         self._latest = {}
         for prefix, names in self._names.items():
             if (variable := variables.get((*prefix, ""))) is not None:
-                values = ((name, variable.owner.get(name)) for name in names)
+                values = ((name, _as_number(variable.owner.get(name))) for name in names)
                 self._latest |= {
                     (*prefix, n): _detached(v) for n, v in values if _is_plain_number(v)
                 }
 
     def _search(self, variables: ScriptVariables) -> None:
-        for key, value in variables.search():
+        for key, found in variables.search():
+            value = _as_number(found)
             variable = variables.get(key) if value is None or _is_plain_number(value) else None
             if variable and not variable.is_loop_index:
                 self._names.setdefault(key[:-1], set()).add(key[-1])
@@ -94,7 +95,7 @@ class ChangedNumbers:
             if variable is None or variable.name not in variable.owner:
                 is_lost = is_from_start if is_restored else variables.is_carried(key)
             else:
-                is_kept = is_restored or _are_equal(variable.value, value)
+                is_kept = is_restored or _are_equal(_as_number(variable.value), value)
                 is_lost = not is_kept and variables.is_carried(key)
             if is_lost and key[0] in variables.scopes:
                 found.append(key)
@@ -105,6 +106,12 @@ def unrestored_warning(keys: Iterable[Key], remedy: str) -> str:
     """Return the warning that names these variables."""
     names = sorted({f"`{'.'.join(key[1:])}`" for key in keys})
     return UNRESTORED_WARNING.format(names=", ".join(names), remedy=remedy)
+
+
+def _as_number(value: Any) -> Any:
+    """Return the length of a list of numbers, such as an epoch's losses, or else the value."""
+    is_history = type(value) is list and (not value or _is_plain_number(value[-1]))
+    return len(value) if is_history else value
 
 
 def _is_plain_number(value: Any) -> bool:

@@ -90,7 +90,7 @@ class ScriptVariables:
         owner, frame = self.scopes.get(key[0], ({}, None))
         if frame is None:
             return True
-        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), Tensor)
+        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), Tensor | list)
         return is_carried(frame.f_code, frame.f_lasti, key[1], is_mutable)
 
 
