@@ -47,6 +47,12 @@ def test_a_gradient_hook_is_exact():
     assert_exact(script(hook=lambda gradient: gradient.clamp(-0.02, 0.02)), may_cut=False)
 
 
+@pytest.mark.parametrize("hook", [lambda gradient: gradient.clamp(-0.02, 0.02), None])
+def test_a_hook_that_sees_only_a_part_of_the_gradient_is_reported(hook):
+    (first, _), _ = run_shared(script(hook=hook, accumulate=3), loss_reduction="mean")
+    assert ["gradient hook" in text for text in first.warnings] == [True] * bool(hook)
+
+
 @pytest.mark.parametrize("options", [{"is_scaled": True}, {"accumulate": 3}])
 def test_clipping_and_scaling_keep_their_parallelism(options):
     assert_exact(script(clip, **options), may_cut=True)

@@ -62,6 +62,11 @@ APPROXIMATE_WARNING = (
     "The result may only approximate that of one machine, because agents cut micro-batches and "
     "{problem}. Use --exact to keep them whole{remedy}."
 )
+HOOK_WARNING = (
+    "A gradient hook on a parameter sees only each agent's part of the gradient, because the "
+    "loss's reduction is declared. Unless the hook is linear, as a mask is, the result differs "
+    "from that of one machine. Remove the declaration to let one agent compute each step."
+)
 CHANGED_ERROR = (
     "Agents have already divided this step, but now {problem}, so the step would not be exact. "
     "To avoid this, run with {remedy}."
@@ -141,6 +146,8 @@ class LossCheck:
 
     def watching(self, edits: GradientWatch, is_filler: bool) -> AbstractContextManager[None]:
         """Return the context of a backward pass, after which an exact run looks for edits."""
+        if self.settings.is_exact and self._is_declared and not is_filler:
+            edits.note_hooks()
         counts_hooks = not (is_filler or self._is_declared)
         return edits.backward(counts_hooks) if self.settings.is_exact else nullcontext()
 
@@ -148,6 +155,8 @@ class LossCheck:
         """Check a step's gradient. Raise JobError if it was edited and is only a part."""
         edits.compare()
         edits.forget()
+        if is_shared and self._is_declared and edits.has_hooks:
+            self.settings.warn(HOOK_WARNING)
         if edits.has_edits and self.settings.is_exact:
             self.problem = EDITED
             if is_shared:

@@ -65,6 +65,11 @@ class GradientWatch:
         self._marks: _Reading | None = None
         self._clipped: set[int] = set()  # the parameters whose clipping was deferred
         self.has_edits = False
+        self.has_hooks = False
+
+    def note_hooks(self) -> None:
+        """Look for gradient hooks without counting them as edits."""
+        self.has_hooks |= any(map(has_tensor_hooks, self._get_parameters()))
 
     @contextmanager
     def backward(self, counts_hooks: bool) -> Iterator[None]:
