@@ -341,3 +341,21 @@ def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named(at, names
     first, late = late_start(train, at, *[offer(1, 2)] * (at == 8))
     assert not first.warnings
     assert [text.partition("a resume: ")[2].partition(". If")[0] for text in late.warnings] == names
+
+
+def test_resumed_rollouts_say_what_starts_again():
+    def train(me):
+        model = nn.Linear(1, 1)
+        for _ in me.rollouts(model, torch.optim.SGD(model.parameters()), 2, 8):
+            pass
+
+    def rollout(number):
+        offered, block = steps(1, number, number + 1, {"a": 8}, per_epoch=1)
+        return [offered, block.model_copy(update={"strategy": "chain(Every(1), Reduce())"})]
+
+    save = SendState(group_version=1, ticket=1, includes_model=True)
+    (first,) = run_agents(train, {"a": [group(1, "a"), *rollout(0), save]})
+    orders = [group(1, "a"), *rollout(1), offer(1, 2), STOP]
+    (resumed,) = run_agents(train, {"a": orders}, first.checkpoint)
+    assert not first.warnings
+    assert ["environments and unregistered" in text for text in resumed.warnings] == [True]

@@ -722,7 +722,7 @@ class GroupAgent(ScriptAgent):
         if self._state.files and (self.restores_loop or self._count_round):
             sources = self._state.variables, self.loop_variables
             self._state.replayed = ReplayedVariables(self.loop.model, *sources)
-        elif self._state.files and self.is_resumed:
+        elif self.is_resumed and not (self.restores_loop or self._count_round):
             self.warn(LOST_WARNING.format(names="environments and unregistered variables"))
         worker.script_state = self._state
         if self._context.files:
