@@ -209,6 +209,24 @@ def test_a_value_in_an_unfinished_expression_prevents_skipping(tmp_path):
     assert "within an expression" in run.reports("error")[0]
 
 
+@long
+@pytest.mark.parametrize("noise", [0.1, 0.0])
+def test_other_augmentation_after_skipped_epochs_is_reported(tmp_path, noise):
+    loop = f"""
+from coterie.scripts.ranks.restore import catch_up
+catch_up.MAX_RELOADED_S = 0
+import random
+def collate(rows): return torch.stack(rows) + {noise} * random.random()
+loader = DataLoader(data[:24], 2, True, collate_fn=collate, num_workers=1, persistent_workers=True)
+for epoch in range(4):
+    for batch in loader:
+        train(batch)
+"""
+    first = Attempt(tmp_path / "first", write_script(tmp_path, loop), until={"steps": 36}).succeed()
+    run = first.resumed(tmp_path / "run", skips=True).succeed()
+    assert ("augmented differently" in str(run.reports("warning"))) == bool(noise)
+
+
 def test_state_that_cannot_be_stored_is_named(tmp_path):
     first = Attempt(tmp_path / "first", until={"steps": 8}).succeed(hidden=True)
     run = first.resumed(tmp_path / "run", skips=True).succeed(hidden=True)

@@ -117,6 +117,9 @@ class CatchUp:
         self._quiet = quiet
         self._position = Position(**record.position)
         self._target = LoaderPass(**record.source)
+        # A snapshot between two epochs has no batch of its own pass to compare.
+        is_between = not self._target.num_fetched and self._target.keeps_workers
+        self._previous = LoaderPass(**record.previous) if is_between and record.previous else None
         self._saved = State(record.nodes, part["tensors"])
         self._end = part["end"]
         # The steps that follow the snapshot of a finished run are repeated without any output.
@@ -190,10 +193,13 @@ class CatchUp:
         self._quiet.begin(self.beginning.unix_time_s, self.is_skipping, restored)
 
     def before_pass(self, source: LoaderPass, loader: DataLoader[Any]) -> None:
-        """Give the pass of the saved position the order that it had."""
+        """Give the passes that are compared with the snapshot the order that they had."""
         if self.state is None:  # The script may yet turn out to continue from its own checkpoint.
             return
-        if source.name == self._target.name and (order := self._target.order):
+        saved = self._target
+        if self.is_skipping and self._previous and source.name == self._previous.name:
+            saved = self._previous
+        if source.name == saved.name and (order := saved.order):
             generators, samplers = order_sources(loader)
             for name in generators.keys() & order["generators"].keys():
                 write_generator(generators[name], order["generators"][name])
@@ -279,6 +285,12 @@ class CatchUp:
         if names := state.stray_numbers(self._saved):
             raise Diverged(f"it has changed `{names[0]}` after loading its own checkpoint")
 
+    def _has_other_previous_pass(self) -> bool:
+        own = self._training.source
+        if own is None or self._previous is None or own.name != self._previous.name:
+            return False
+        return own.first_digest != self._previous.first_digest
+
     def _arrive(self, source: LoaderPass) -> None:
         record = self.record
         target = self._target
@@ -289,7 +301,7 @@ class CatchUp:
             raise Diverged("it is in another loop than before")
         if self._is_handed_over:
             self._check_hand_over(self.state, source)
-        if source.first_digest != target.first_digest:
+        if source.first_digest != target.first_digest or self._has_other_previous_pass():
             self._link.warn(OTHER_DATA_WARNING)
         lost, replaced = self.state.restore(self._saved)
         if self.is_skipping and any(holds_results(each, replaced) for each in script_frames()):
