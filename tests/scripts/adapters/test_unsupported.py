@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from coterie.scripts.user_loop.group_agent import GroupAgent
 from tests.support.ordered_scripts import MEMBERSHIP, PLAIN, STOP, Orders, block, offer_epoch, run
 from tests.support.refusals import refusal
 
@@ -78,6 +79,12 @@ for x in DataLoader(data[:8], 2, sampler=sampler):
     )
     assert "reduces itself" in str(orders.sent)
     assert "differs from that of torchrun" in str(orders.sent)
+
+
+def test_a_snapshot_of_an_unknown_epoch_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: (0, -1.0))
+    text = "for x in DataLoader(data, 2, sampler=DistributedSampler(data)): pass"
+    assert "Call sampler.set_epoch" in run(tmp_path, PLAIN + DDP + text, Orders(), **SHARED_DDP)
 
 
 def test_a_script_s_own_snapshot_is_refused_in_a_resumed_run(tmp_path):
