@@ -44,7 +44,7 @@ class RunningPeak(torch.nn.Module):
 def run_shared(train, **settings):
     """Run one epoch of `train(me)`. Return the agents, and the block of the last step."""
     run, blocks = Run(make_job(**SCRIPT_JOB), 2, None), {}
-    run.planning = SimpleNamespace(strategy=parse("all-reduce"))
+    run.planning = SimpleNamespace(strategy=parse("all-reduce"), replan_cause="never planned")
 
     def divide(block):
         shares, keeps_whole = script_shares(run, PLANNED)

@@ -60,16 +60,16 @@ def test_a_repeated_step_updates_the_buffers_once_although_an_agent_joins():
         torch.testing.assert_close(agent.result[0], script(None)[0])
 
 
-@pytest.mark.parametrize("reduction", ["mean", "other"])
-def test_buffers_that_depend_on_the_cut_of_a_batch_are_reported(reduction):
+@pytest.mark.parametrize("loss", [nn.functional.mse_loss, hardest], ids=["cut", "mirrored"])
+def test_buffers_that_depend_on_the_cut_of_a_batch_are_reported(loss):
     def script(me):
         model = make_model().append(RunningPeak())
         loader = DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE)
         _, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters()), loader)
         for x, y in loader:
-            nn.functional.mse_loss(model(x), y).backward()
+            loss(model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()
 
-    agents, _ = run_shared(script, loss_reduction=reduction)
-    assert any("changes buffers" in str(each.warnings) for each in agents) == (reduction == "mean")
+    agents, _ = run_shared(script)
+    assert any("changes buffers" in str(each.warnings) for each in agents) == (loss is not hardest)

@@ -327,8 +327,7 @@ def test_epochs_that_follow_the_end_of_the_run_are_reported(train, is_warned):
     assert ["They did not train" in text for text in agent.warnings] == [True] * is_warned
 
 
-@pytest.mark.parametrize(("at", "names"), [(10, ["`losses`, `total`"]), (8, [])])
-def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named(at, names):
+def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named():
     def train(me):
         model, optimizer, loader = prepared(me)
         for _ in me.epochs(4):
@@ -338,9 +337,9 @@ def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named(at, names
                 total += model.bias.item()
                 losses.append(model.bias.item())
 
-    first, late = late_start(train, at, *[offer(1, 2)] * (at == 8))
+    first, late = late_start(train, 10)
     assert not first.warnings
-    assert [text.partition("a resume: ")[2].partition(". If")[0] for text in late.warnings] == names
+    assert ["a resume: `losses`, `total`." in text for text in late.warnings] == [True]
 
 
 def test_resumed_rollouts_say_what_starts_again():
@@ -351,7 +350,8 @@ def test_resumed_rollouts_say_what_starts_again():
 
     def rollout(number):
         offered, block = steps(1, number, number + 1, {"a": 8}, per_epoch=1)
-        return [offered, block.model_copy(update={"strategy": "chain(Every(1), Reduce())"})]
+        local = {"strategy": "chain(Every(1), Reduce(), Outer(1.0))", "grid": 0}
+        return [offered, block.model_copy(update=local)]
 
     save = SendState(group_version=1, ticket=1, includes_model=True)
     (first,) = run_agents(train, {"a": [group(1, "a"), *rollout(0), save]})
