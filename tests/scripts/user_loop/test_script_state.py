@@ -95,7 +95,20 @@ def counted_by_range(me, num_epochs=4):
     return model.state_dict()
 
 
-REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled]
+def with_teacher(me, num_epochs=4, updates_first=False):
+    model, optimizer, loader = prepared(me)
+    teacher = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.5)).requires_grad_(False)
+    for _ in range(num_epochs):
+        for x, y in loader:
+            if updates_first:
+                teacher.update_parameters(model)
+            take_step(model, optimizer, (x, y + teacher(x)))
+            if not updates_first:
+                teacher.update_parameters(model)
+    return model.state_dict(), teacher.state_dict()
+
+
+REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled, with_teacher]
 SCRIPTS = [*REWINDABLE, enumerated, counted_by_range]
 
 
@@ -115,6 +128,11 @@ def test_a_late_agent_continues_with_the_state_of_the_group(train, when):
 @pytest.mark.parametrize("at", [0, 1, 8, 15])
 def test_an_interrupted_step_counts_once(train, at):
     assert_as_alone(train, failure(train, at))
+
+
+def test_a_teacher_that_a_repeated_step_updates_twice_is_named():
+    for agent in failure(partial(with_teacher, updates_first=True), 9):
+        assert ["saw `teacher` one update ahead" in text for text in agent.warnings] == [True]
 
 
 def resume(train, at):
@@ -301,3 +319,43 @@ def test_nested_objects_are_restored_in_place():
 def test_state_that_cannot_be_restored_is_refused(value, text):
     with pytest.raises(JobError, match=text):
         SingleAgent().register_state(step=value)
+
+
+@pytest.mark.parametrize(("train", "is_warned"), [(decayed_by_hand, True), (scheduled, False)])
+def test_epochs_that_follow_the_end_of_the_run_are_reported(train, is_warned):
+    (agent,) = run_agents(train, {"a": [group(1, "a"), *steps(1, 0, 6, {"a": 8}), STOP]})
+    assert ["They did not train" in text for text in agent.warnings] == [True] * is_warned
+
+
+def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named():
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        for _ in me.epochs(4):
+            total, losses = 0.0, []
+            for batch in loader:
+                take_step(model, optimizer, batch)
+                total += model.bias.item()
+                losses.append(model.bias.item())
+
+    first, late = late_start(train, 10)
+    assert not first.warnings
+    assert ["a resume: `losses`, `total`." in text for text in late.warnings] == [True]
+
+
+def test_resumed_rollouts_say_what_starts_again():
+    def train(me):
+        model = nn.Linear(1, 1)
+        for _ in me.rollouts(model, torch.optim.SGD(model.parameters()), 2, 8):
+            pass
+
+    def rollout(number):
+        offered, block = steps(1, number, number + 1, {"a": 8}, per_epoch=1)
+        local = {"strategy": "chain(Every(1), Reduce(), Outer(1.0))", "grid": 0}
+        return [offered, block.model_copy(update=local)]
+
+    save = SendState(group_version=1, ticket=1, includes_model=True)
+    (first,) = run_agents(train, {"a": [group(1, "a"), *rollout(0), save]})
+    orders = [group(1, "a"), *rollout(1), offer(1, 2), STOP]
+    (resumed,) = run_agents(train, {"a": orders}, first.checkpoint)
+    assert not first.warnings
+    assert ["environments and unregistered" in text for text in resumed.warnings] == [True]

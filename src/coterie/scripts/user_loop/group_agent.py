@@ -121,6 +121,16 @@ LINKED_FOLDER_WARNING = (
     "The restarted script has named its folder {name}, which is a link to its first folder until "
     "the script ends. If it writes that name into a file, replace it there with the first one."
 )
+LATE_EPOCH_WARNING = (
+    "The script began further epochs after the run had ended. They did not train, so whatever it "
+    "logged or saved for them belongs to an earlier epoch. Loop over `me.epochs(n)`, or leave the "
+    "loop when `me.should_stop` is true."
+)
+AVERAGED_BUFFERS_WARNING = (
+    "Training changes buffers of the model. Each agent updates them with its own samples, and they "
+    "are then averaged, so they differ from those of one machine despite --exact. If that matters, "
+    "run with --agents 1."
+)
 LOCAL_NORM_WARNING = (
     "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
     "--exact to normalise the whole batch."
@@ -330,6 +340,10 @@ class GroupAgent(ScriptAgent):
         if self._file_status() is ScriptStatus.BEHIND:
             self.warn(OVERWRITTEN_WARNING.format(agent=self.name, name=name))
 
+    def _warn_of_late_epoch(self) -> None:
+        if self._may_print():  # Another agent may only have been too late for a finished run.
+            self.warn(LATE_EPOCH_WARNING)
+
     def _may_save(self) -> bool:
         return self.is_first and not self._state.has_later_weights
 
@@ -533,6 +547,8 @@ class GroupAgent(ScriptAgent):
             prepared.uncompiled_model, prepared.optimizer, batch_size, accumulate, order, self.warn
         )
         loop.report_inexact = self.report_inexact
+        loop.on_step_in_late_epoch = self._warn_of_late_epoch
+        loop.on_cut_step = self.check_buffers
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
         settings = self.check_settings(prepared.reduction)
@@ -604,6 +620,16 @@ class GroupAgent(ScriptAgent):
         if self._context.job.exact:
             raise JobError(f"{problem} To accept the difference, run without --exact.")
         self.warn(problem)
+
+    def check_buffers(self, keeps_whole: bool = False) -> None:
+        """Warn if an exact run averages buffers. Call this in a step that agents divide.
+
+        With whole micro-batches, even equal buffers lack the updates of the other agents' batches.
+        """
+        if self._worker is not None and self._context.job.exact:
+            buffers = self._worker.buffers
+            if buffers.have_differed or (keeps_whole and buffers.learned):
+                self.warn(AVERAGED_BUFFERS_WARNING)
 
     def _batch_order(self, prepared: PreparedObjects, accumulate: int) -> BatchOrder | None:
         """Return the loader's own order, or None if this run shuffles all samples."""
@@ -692,10 +718,11 @@ class GroupAgent(ScriptAgent):
             )
             self._state.files = files
             self.loop.handoff.while_waiting = self._state.waiting
+            self.loop.before_first_batch = self._state.rewind_for_repeated_step
         if self._state.files and (self.restores_loop or self._count_round):
             sources = self._state.variables, self.loop_variables
             self._state.replayed = ReplayedVariables(self.loop.model, *sources)
-        elif self._state.files and self.is_resumed:
+        elif self.is_resumed and not (self.restores_loop or self._count_round):
             self.warn(LOST_WARNING.format(names="environments and unregistered variables"))
         worker.script_state = self._state
         if self._context.files:

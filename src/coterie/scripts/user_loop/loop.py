@@ -33,7 +33,7 @@ from coterie.scripts.user_loop.batches.step_supply import Prefetch, StepSupply
 from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
 from coterie.scripts.user_loop.losses.loss_check import LossCheck
 from coterie.scripts.user_loop.losses.summed_loss import Reduction, SummedLosses
-from coterie.scripts.user_loop.proxies import OptimizerProxy
+from coterie.scripts.user_loop.proxies import OptimizerProxy, SteppedByScript
 from coterie.scripts.user_loop.steps.open_step import OpenStep, restore_buffers
 from coterie.scripts.user_loop.steps.script_calls import Clip, SeenLoss, clip_norm
 from coterie.scripts.user_loop.thread_handoff import (
@@ -57,10 +57,20 @@ CARRIED_STATE_WARNING = (
     "state from batch to batch, pass stable_shares=True to me.prepare, and reset that state when "
     "its size differs from the batch's, as it does after an agent joins or leaves."
 )
+MOVED_ROWS_WARNING = (
+    "An agent has joined or left within an epoch, so rows of the batch have moved between agents. "
+    "If the script carries a hidden state from batch to batch, that state did not move with them. "
+    "Reset it when the size of the batch changes, or run with --agents 1 for an exact result."
+)
 SKIPPED_SHARE_WARNING = (
     "An agent has skipped its share of a step, as GradScaler does after an overflow. Each agent "
     "decides this for itself, so the weights may differ from those of one machine. To avoid "
     "overflows, lower the scaler's init_scale and raise its growth_interval, or use bfloat16."
+)
+UNUSED_PARAMETER_WARNING = (
+    "A step has left a parameter unused, and the script does not call `zero_grad`. Momentum and "
+    "weight decay skip that parameter, unlike in plain PyTorch after `grad.zero_()`. Call "
+    "`optimizer.zero_grad(set_to_none=False)` to keep it moving, or else `optimizer.zero_grad()`."
 )
 NO_STEP_ERROR = (
     "The script takes batches from the prepared loader without calling optimizer.step(). If it "
@@ -101,13 +111,18 @@ class ScriptLoop(StepSupply):
         self.has_stepped = False  # in this epoch
         self.turns: EarlySteps | None = None
         self._kept_ids: set[int] = set()  # of the parameters whose `zero_grad` leaves zeros
+        self._calls_zero_grad = False
         self._used_ids: set[int] = set()  # of the parameters that had a gradient in any step
+        self._row_holders: tuple[int, set[str]] = -1, set()  # the latest step's epoch and agents
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
         self._init_reading()
         self.summed_losses = SummedLosses()
         self.loss_check: LossCheck | None = None
         self.report_inexact = warn
+        self.before_first_batch: Callable[[], None] = lambda: None  # of each step
+        self.on_step_in_late_epoch: Callable[[], None] = lambda: None
+        self.on_cut_step: Callable[[], None] = lambda: None
         self.batch_ratio = 1.0
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
 
@@ -165,12 +180,25 @@ class ScriptLoop(StepSupply):
     def finish_gradient(self) -> None:
         """Apply the clipping that the script requested to the combined gradient."""
         self.edits.forget()
+        if not self._calls_zero_grad and self._skips_moving_parameter():
+            self._warn(UNUSED_PARAMETER_WARNING)
         for clip in self._clips:
             clip()
         if self.open_step is not None:  # a turn, after which the script clips anew
             self._clips = []
         if math.isfinite(self.max_norm):
             clip_norm(self.model.parameters(), self.max_norm)
+
+    def _skips_moving_parameter(self) -> bool:
+        """Return whether the combined gradient lacks a parameter that zeros would move."""
+        if self.turns is not None or isinstance(self.optimizer, SteppedByScript):
+            return False
+        return any(
+            self.optimizer.state.get(p) or (group.get("weight_decay") and id(p) in self._used_ids)
+            for group in self.optimizer.param_groups
+            for p in group["params"]
+            if p.grad is None and p.requires_grad
+        )
 
     # -- called by the user's script --------------------------------------------------------------
 
@@ -354,6 +382,8 @@ class ScriptLoop(StepSupply):
         # Where a loss may be cut, that is better than whole micro-batches, which are mirrored.
         num_parts = self.accumulate if check.problem and not is_linked else 1
         check.end_step(num_parts, self._cuts(step))
+        if self._cuts(step):
+            self.on_cut_step()
 
     def _merge(self, step: OpenStep) -> None:
         """Accept a gradient that cannot be attributed to the single batches of its step."""
@@ -454,6 +484,8 @@ class ScriptLoop(StepSupply):
             return None
         self.is_peeking = False
         self.is_idle = self._is_discarding
+        if self._num_late_epochs:
+            self.on_step_in_late_epoch()
         if self.is_over or self._is_discarding:
             return None
         if self.open_step is None:
@@ -476,6 +508,7 @@ class ScriptLoop(StepSupply):
         if self.order is not None and self._request.positions:
             self.order.confirm(step.data_epoch)
         self._report_division(step)
+        self._check_rows(step)
         self.weight = step.finish(len(self._request.positions))
         self.restore_kept_gradients()
         loss = self._loss_factor * self.seen_loss.total() if math.isnan(self.loss) else self.loss
@@ -484,6 +517,15 @@ class ScriptLoop(StepSupply):
         self.has_stepped = True
         self._end_step(loss)
         self._end_script_if_stopped()
+
+    def _check_rows(self, step: OpenStep) -> None:
+        """Warn if a loop with stable shares has other agents than in its previous step."""
+        if self.order is None or not self.order.keeps_rows or self.round_plan is None:
+            return
+        epoch, agents = self._row_holders
+        self._row_holders = step.data_epoch, set(self.round_plan.leases)
+        if epoch == step.data_epoch and agents != self._row_holders[1]:
+            self._warn(MOVED_ROWS_WARNING)
 
     def restore_kept_gradients(self) -> None:
         """Give unused parameters the zeros that plain PyTorch would have kept from earlier steps.
@@ -501,6 +543,7 @@ class ScriptLoop(StepSupply):
 
     def note_zero_grad(self, parameters: Iterable[Tensor], set_to_none: bool) -> None:
         """Record whether the script drops the gradients of these parameters, or leaves zeros."""
+        self._calls_zero_grad = True
         if not set_to_none:
             self._kept_ids.update(map(id, parameters))
         elif self._kept_ids:
@@ -529,6 +572,7 @@ class ScriptLoop(StepSupply):
 
     def _give_batch(self, request: StepRequest) -> Sequence[int]:
         if self.open_step is None:
+            self.before_first_batch()
             number = self._step_number(request)
             self.open_step = self._new_step(request.data_epoch, request.positions, number)
             self.rewind_buffers((request.data_epoch, number))
