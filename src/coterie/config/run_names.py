@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 
+BASE_FILES_FOLDER = "base-model-files"  # within the folder of a run
 MAX_CHARS = 64
 MAX_BYTES = 192  # File names have at most 255 bytes, and some add a suffix to the run's name.
 

@@ -16,6 +16,7 @@ from typing import TypeVar, cast
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.data.pretrained.base_model import find_folder, is_digest
 from coterie.data.pretrained.file_digests import file_digest
 from coterie.data.pretrained.model_files import CONFIG_FILE, cached_snapshot, small_files
@@ -23,7 +24,6 @@ from coterie.data.pretrained.prefetch import prefetch
 from coterie.data.pretrained.task_model import PretrainedSpec, locate_pretrained
 from coterie.errors import JobError
 from coterie.machine.files.atomic_file import atomic_write
-from coterie.runs.folder.find_run import BASE_FILES_FOLDER
 
 Spec = TypeVar("Spec")
 MODEL_SETTINGS = (CONFIG_FILE, "generation_config.json")

@@ -12,13 +12,13 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from coterie.config.installed import require_package
+from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.hub.failures import classify
 from coterie.data.pretrained.hub.repository import Repository
 from coterie.data.pretrained.hub.retries import in_parallel
 from coterie.data.pretrained.private_models import refuse_withheld
 from coterie.errors import JobError, quoted
-from coterie.runs.folder.find_run import BASE_FILES_FOLDER
 
 HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 

@@ -16,7 +16,6 @@ SERVER_FILE = ".server.json"  # the arguments and the working folder of `coterie
 JOB_NAME_VARIABLE = "COTERIE_QUEUED_AS"  # the name of the job, within a queued command
 DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5
-BASE_FILES_FOLDER = "base-model-files"
 # The files that a run writes into its folder, besides checkpoints.
 OWN_FILES = re.compile(
     r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator)\.key|guests"

@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.errors import CoterieError
 from coterie.machine.console.shell_commands import shell_words
 from coterie.runs.checkpoints.best_weights import all_scores
 from coterie.runs.folder.backup_folder import BACKUP_MARK, DATA, INCOMING, INPUTS, MODELS, OUTGOING
-from coterie.runs.folder.find_run import BASE_FILES_FOLDER, EVENTS_FILE, OWN_FILES
+from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.folder.written_files import remove_records
 from coterie.runs.limits import INTERRUPTED

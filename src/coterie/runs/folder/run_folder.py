@@ -14,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from coterie.config.hub_specs import HubSpec
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job, dump_job, load_job
+from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.yaml_io import read_mapping
@@ -22,7 +23,7 @@ from coterie.machine.files.atomic_file import atomic_write
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.folder.backup_folder import release_backup
-from coterie.runs.folder.find_run import BASE_FILES_FOLDER, EVENTS_FILE, OWN_FILES, reserve_folder
+from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES, reserve_folder
 from coterie.runs.folder.run_lock import check_unused, exclusive_use
 from coterie.runs.folder.written_files import remove_records
 from coterie.runs.log.event_log import FREQUENT_KINDS, WARNING_PREFIX, StoredEvents

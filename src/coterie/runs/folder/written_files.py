@@ -23,8 +23,9 @@ from typing import Literal
 
 import psutil
 
+from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.machine.files.atomic_file import replace_file
-from coterie.runs.folder.find_run import BASE_FILES_FOLDER, OWN_FILES
+from coterie.runs.folder.find_run import OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
