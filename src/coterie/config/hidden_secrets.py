@@ -11,6 +11,13 @@ HIDDEN = "***"
 SECRETS_VARIABLE = "COTERIE_SECRETS"  # names the variables of `submit --secret`
 # Signed URLs name their secrets freely (`sig`, `key`, `code`), so all other values are hidden.
 PUBLIC_QUERY_KEYS = frozenset({"download", "format", "ref", "revision", "split", "version"})
+# It matches the end of a path that begins with a slash.
+PRIVATE_FILE = re.compile(
+    r"/(\.env(?!\.(example|sample|template))[^/]*|\.(netrc|pypirc|npmrc|git-credentials|pgpass|\w*_history)"
+    r"|\.(ssh|aws|gnupg)/.*|id_(rsa|dsa|ecdsa|ed25519)|kaggle\.json|[^/]*\.(env|pem|key|p12|pfx)"
+    r"|([^/]*[._-])?(credentials?|secrets?|token|api_?keys?|service[_-]account)(\.\w+)?)$",
+    re.IGNORECASE,
+)
 
 _SECRET_NAME = (
     r"(?:token|password|passwd|passphrase|secret|credentials?|authorization|cookie"

@@ -97,7 +97,7 @@ def summary_notes(run: Run) -> list[str]:
     if role.home or (name == role.agent and run.own_agents and run.is_remote(name)):
         notes.append(
             f"The script ended on {name}. Look there for files that it wrote outside the project "
-            "folder, or with native code or another program, because those are not sent."
+            "folder, because those are not sent."
         )
     if _is_lost(run) or run.progress.main_moved_round >= run.progress.ledger.committed:
         notes.append(

@@ -1,8 +1,9 @@
 """Finds the files that child processes and native code have changed, without an audit event.
 
-A scan cannot see who has changed a file. It counts a change as the script's if it lies in an output
-folder, which is a subfolder that the script has created or written to. Elsewhere, it counts only
-new files from the time in which the script waited for a program, because the user works there too.
+A scan cannot see who has changed a file, and the user and other jobs work in the project too. It
+counts a new file as the script's if the script was waiting for a program, or if the file lies in an
+output folder that holds nobody else's files. An output folder is a subfolder that the script has
+created or written to.
 """
 
 from __future__ import annotations
@@ -12,17 +13,20 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import psutil
 
+from coterie.config.hidden_secrets import PRIVATE_FILE
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.written_files import (
     FILE_TIME_ERROR_NS,
     RUN_MARKS,
     Record,
+    RecordStore,
     WrittenFiles,
     folder_of,
     stamp_of,
@@ -53,6 +57,7 @@ class Found:
     deleted: list[str] = field(default_factory=list)
     deleted_folders: set[str] = field(default_factory=set)
     unexplained: list[str] = field(default_factory=list)  # The script may have written them.
+    private: list[str] = field(default_factory=list)  # They are named like secrets.
 
 
 class _File(NamedTuple):
@@ -73,7 +78,9 @@ class FolderScan:
         self._waits = deque[tuple[int, int]]()  # for programs, since the last scan
         self._num_waiting = 0
         self._has_free_child = False  # for which the script has not waited
+        self._missing: set[str] = set()  # the run's files that were gone before the first wait
         self._stamps = {each.name: each.stamp for each in self._walk(is_everywhere=True)}
+        self._old = set(self._stamps)  # the files that are older than this scan, or are others'
 
     @property
     def has_run_program(self) -> bool:
@@ -92,12 +99,18 @@ class FolderScan:
         return name in self._outputs or name in self._parents or folder_of(name) in self._outputs
 
     def is_unrecorded_output(self, name: str, stamp: str) -> bool:
-        """Return whether the next scan would count a file in an output folder as the script's."""
-        if not stamp or self._stamps.get(name) == stamp or CODE_NAME.fullmatch(name):
+        """Return whether a file in an output folder is new, and no scan has found it yet."""
+        if not stamp or self._stamps.get(name) == stamp or name in self._old:
+            return False
+        if CODE_NAME.fullmatch(name) or PRIVATE_FILE.search(f"/{name}"):
             return False
         file = _File(name, stamp, int(stamp.split()[1]), is_output=True)
         is_output = any(each.as_posix() in self._outputs for each in Path(name).parents)
         return is_output and file.changed_ns >= self._began_ns and not self._is_known(file)
+
+    def note_removed(self, name: str) -> None:
+        """Note that the script deletes or renames a file, so that its successor is a new file."""
+        self._old.discard(name)
 
     def note_child(self, *_: object) -> None:
         """Note that the script starts a child process."""
@@ -106,6 +119,8 @@ class FolderScan:
 
     def run_program(self, run: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Note for how long a call waits for a program."""
+        if not (self._waits or self._num_waiting):
+            self._missing = {each.name for each in self._missing_records()}
         began_ns = timestamp_ns() - FILE_TIME_ERROR_NS
         self._num_waiting += 1
         try:
@@ -128,15 +143,35 @@ class FolderScan:
             if earlier != file.stamp:
                 is_moved = file.stamp in gone
                 is_old = earlier is None and file.changed_ns < self._began_ns and not is_moved
+                if is_old:
+                    self._old.add(file.name)
                 if is_old or self._is_known(file):
                     self._stamps[file.name] = file.stamp
                 elif not min_age_s or waits or file.changed_ns < latest_ns:
                     changed.append(file._replace(is_output=file.is_output or is_moved))
-        open_paths = _open_paths(skips_open) if changed else set()
+        if not changed:
+            return found
+        open_paths = _open_paths(skips_open)
+        others = self._files.other_runs()
+        is_foreign = cache(self._has_foreign_file)
         for file in changed:
             if self._files.project / file.name not in open_paths:
-                self._classify(file, _is_during(file.changed_ns, waits), found)
+                is_alone = file.is_output and not is_foreign(self._output_of(file.name))
+                self._classify(file, _is_during(file.changed_ns, waits), is_alone, others, found)
         return found
+
+    def _output_of(self, name: str) -> str:
+        """Return the innermost output folder that holds a file, or else the file's own folder."""
+        parents = (each.as_posix() for each in Path(name).parents)
+        return next(filter(self._outputs.__contains__, parents), folder_of(name))
+
+    def _has_foreign_file(self, folder: str) -> bool:
+        """Return whether a folder still holds an old file that this run has not written."""
+        return any(
+            stamp_of(self._files.project / name) and not _is_written(self._files.records.get(name))
+            for name in self._old.copy()
+            if name.startswith(f"{folder}/") and "/." not in name  # such as `.gitkeep`
+        )
 
     def _is_known(self, file: _File) -> bool:
         """Return whether audit events or another machine explain a file's present content."""
@@ -151,25 +186,53 @@ class FolderScan:
         received = files.exchanged.get(file.name)
         return received is not None and received.stamp == file.stamp
 
-    def _classify(self, file: _File, is_awaited: bool, found: Found) -> None:
+    def _classify(
+        self, file: _File, is_awaited: bool, is_alone: bool, others: list[RecordStore], found: Found
+    ) -> None:
+        """Add a change to `found`. `is_alone` says that only the run uses the file's folder."""
         earlier = self._stamps.get(file.name, "")
         self._stamps[file.name] = file.stamp
         if CODE_NAME.fullmatch(file.name):  # The user may be editing it, and it is never shared.
             return
         record = self._files.records.get(file.name)
-        is_new = not earlier or (record is not None and record.state != "withheld")
-        if file.is_output or self._files.is_workspace or (is_awaited and is_new):
+        foreign = [each for store in others if (each := store.get(file.name))]
+        if any(_is_open(each) or each.stamp == file.stamp for each in foreign):
+            self._old.add(file.name)  # Another job writes to this folder.
+            return
+        is_result = _is_written(record) or any(
+            _has_content(each) and each.stamp == earlier for each in foreign
+        )
+        if self._files.is_workspace:
+            is_own = True
+        elif is_result:
+            is_own = is_awaited or file.is_output
+        elif file.name in self._old:
+            is_own = is_awaited and file.is_output
+        else:
+            is_own = is_awaited or is_alone
+        if not is_own:
+            self._old.add(file.name)
+        may_be_result = not earlier and (self._files.is_joined or self._has_free_child)
+        if not (is_own or is_awaited or file.is_output or may_be_result):
+            return
+        if PRIVATE_FILE.search(f"/{file.name}"):
+            found.private.append(file.name)
+        elif is_own:
             overwritten = record.overwritten if record else earlier
             found.written.append(Written(file.name, file.stamp, overwritten))
-        elif is_awaited or (not earlier and (self._files.is_joined or self._has_free_child)):
+        else:
             found.unexplained.append(file.name)
+
+    def _missing_records(self) -> list[Record]:
+        records = filter(_has_content, self._files.records.all().values())
+        return [each for each in records if not stamp_of(self._files.project / each.name)]
 
     def _deleted_during(self, waits: list[tuple[int, int]], found: Found) -> set[str]:
         """Find the run's files that programs have deleted or renamed, and return their stamps."""
         stamps = set()
         project = self._files.project
-        for record in filter(_has_content, self._files.records.all().values()):
-            if stamp_of(project / record.name):
+        for record in self._missing_records():
+            if record.name in self._missing:  # The user has deleted it, perhaps to free space.
                 continue
             top = record.name
             while folder_of(top) and not stamp_of(project / folder_of(top)):
@@ -218,6 +281,14 @@ def _list(folder: Path, limit: int) -> list[tuple[os.DirEntry[str], os.stat_resu
             with suppress(OSError):
                 found.append((entry, entry.stat(follow_symlinks=False)))
     return found
+
+
+def _is_written(record: Record | None) -> bool:
+    return record is not None and record.state != "withheld"
+
+
+def _is_open(record: Record) -> bool:
+    return record.state == "open" and psutil.pid_exists(record.pid)
 
 
 def _has_content(record: Record) -> bool:

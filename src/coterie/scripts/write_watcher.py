@@ -53,9 +53,10 @@ CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
 ELSEWHERE = "the script has saved it outside the project folder"
 UNKNOWN_WRITER = (
-    "a child process or native code may have written it outside the script's output folders. Save "
-    "it in a subfolder that the script creates"
+    "Coterie cannot tell whether the script has written it. If it is a result, save it in a new "
+    "subfolder that the script creates"
 )
+PRIVATE = "it is named like a secret, and Coterie has not seen the script write it"
 CROWDED = f"the script has written more than {MAX_FILES:,} files, and only the first are shared"
 
 
@@ -278,8 +279,9 @@ class WriteWatcher:
                 self._forget(self._prefix + name.replace("/", os.sep), "")
             for name in found.deleted_folders:
                 self._record_move(name, "")
-            for name in found.unexplained if self._is_main() else ():
-                self._withhold(name, UNKNOWN_WRITER)
+            for names, reason in ((found.unexplained, UNKNOWN_WRITER), (found.private, PRIVATE)):
+                for name in names if self._is_main() else ():
+                    self._withhold(name, reason, may_be_foreign=True)
 
     def claim_files(self) -> None:
         """Count this process as the main one, also for the files that it has already written."""
@@ -563,6 +565,8 @@ class WriteWatcher:
             self._created.pop(each, None)
             if name := self.name_of(each):
                 self.files.records.drop(name)
+                if self._scan:
+                    self._scan.note_removed(name)
                 if not self._is_main():  # Other machines keep their copy.
                     self.files.exchanged.drop(name)
                 self._counts.subtract(Path(name).parents)
@@ -619,9 +623,11 @@ class WriteWatcher:
             with suppress(RuntimeError, KeyError):  # Another thread has changed the dict.
                 del self._created[next(iter(self._created))]
 
-    def _withhold(self, name: str, reason: str, stamp: str = "") -> None:
+    def _withhold(
+        self, name: str, reason: str, stamp: str = "", may_be_foreign: bool = False
+    ) -> None:
         if (record := self.files.records.get(name)) is None or record.state != "withheld":
-            self._put(Record(name, "withheld", stamp, reason=reason))
+            self._put(Record(name, "withheld", stamp, reason=reason, may_be_foreign=may_be_foreign))
 
     def _has_room(self, name: str) -> bool:
         """Return whether a file fits within `MAX_FILES`. A full folder does not block others."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
+from coterie.config.hidden_secrets import PRIVATE_FILE
 from coterie.workspaces.tree import Item, path_of
 
 MAX_CONFIGURATION_BYTES = 1 << 20
@@ -22,12 +23,7 @@ CONFIGURATION = re.compile(
     r"|/\.env\.\w+|/requirements[^/]*\.txt)$",
     re.IGNORECASE,
 )
-PRIVATE = re.compile(
-    r"/(\.env(?!\.(example|sample|template))[^/]*|\.(netrc|pypirc|npmrc|git-credentials|pgpass|\w*_history)"
-    r"|\.(ssh|aws|gnupg)/.*|id_(rsa|dsa|ecdsa|ed25519)|kaggle\.json|[^/]*\.(env|pem|key|p12|pfx)"
-    r"|([^/]*[._-])?(credentials?|secrets?|token|api_?keys?|service[_-]account)(\.\w+)?)$",
-    re.IGNORECASE,
-)
+PRIVATE = PRIVATE_FILE
 OF_TOOL = re.compile(
     r"/\.(git\w*|\w*ignore|DS_Store|editorconfig|flake8|python-version|(pylint|coverage)rc|.*\.sw."
     r"|env\.(example|sample|template)|(pre-commit|readthedocs|travis|gitlab|codecov)[\w.-]*)$"

@@ -13,9 +13,10 @@ import pytest
 import torch.distributed as dist
 
 from coterie.errors import CoterieError
+from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
 from coterie.scripts.ranks.files.barriers import wait_for_files
 from coterie.scripts.ranks.files.requests import FileRequest, FileRequestServer
-from coterie.scripts.write_watcher import unwatched
+from coterie.scripts.write_watcher import WriteWatcher, unwatched
 from coterie.transport.fetch import shared_folder
 from coterie.transport.fetch.endpoint import ProviderUnavailable
 from tests.support.two_folders import NAMES, TwoFolders, contents
@@ -444,3 +445,83 @@ def test_the_agent_serves_only_its_ranks_and_passes_on_a_failure():
         with pytest.raises(ConnectionError):
             FileRequest(f"{server.server_address[1]} wrong", fetches=False).wait(60)
     assert calls == [False, True]
+
+
+@pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
+def test_a_scan_names_secrets_and_does_not_send_them(run, writer, other):
+    secrets = ["out/.env", "out/server.pem", "out/credentials.json"]
+    with run.rank(writer):
+        write("out/shard")
+        for name in (*secrets, "out/tokenizer.json"):
+            write(name, manner="child")
+    run.barrier()
+    assert contents(run.top / other).keys() == {"out/shard", "out/tokenizer.json"}
+    assert ", ".join(sorted(secrets)) in run.finish()
+    with run.rank(writer):
+        write("out/late.key", manner="child")
+        os.rename("out", "final")
+    assert not any(map(run.watchers[writer].files.own, ["final/.env", "final/late.key"]))
+
+
+@pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
+def test_changes_of_others_in_a_common_output_folder_are_named_but_stay(tmp_path, writer, other):
+    for name in NAMES:
+        write(tmp_path / name / "out/notes", "copy")
+        os.utime(tmp_path / name / "out/notes", ns=(1, 1))
+    run = TwoFolders(tmp_path)
+    with run.rank(writer):
+        write("out/shard")
+        write("out/new/native", manner="child")
+    foreign = ["out/notes", "out/other.pt", "out/second/last.pt"]
+    for name in foreign:
+        write(tmp_path / writer / name, "private")
+    run.barrier()
+    assert contents(run.top / other) == {
+        "out/notes": "copy",
+        "out/shard": "x",
+        "out/new/native": "x",
+    }
+    assert ", ".join(foreign) in run.finish()
+    restorable = {Path(each).name for each in run.watchers[writer].files.paths()}
+    assert restorable == {"shard", "native"}
+
+
+def test_the_files_of_another_run_stay_even_in_a_new_folder(run):
+    with run.rank("desk"):
+        write("out/shard")
+    other = WriteWatcher(WrittenFiles(run.desk, run.desk / "runs/other" / RECORDS_FOLDER))
+    with chdir(run.desk), other.install():
+        write("out/other.pt")
+    run.barrier()
+    assert (contents(run.laptop), run.finish()) == ({"out/shard": "x"}, "")
+
+
+def test_a_native_writer_replaces_its_result_of_an_earlier_run(tmp_path):
+    for text in ("1", "22"):
+        shutil.rmtree(tmp_path / "desk/runs", ignore_errors=True)
+        run = TwoFolders(tmp_path)
+        with run.rank("laptop"):
+            write("out/model.h5", text, manner="child")
+        assert (run.finish(), contents(run.desk)) == ("", {"out/model.h5": text})
+
+
+def test_a_file_that_the_user_deletes_before_a_program_runs_stays_elsewhere(run):
+    with run.rank("laptop"):
+        write("out/1")
+    run.barrier()
+    (run.laptop / "out/1").unlink()
+    with run.rank("laptop"):
+        run.watchers["laptop"]._scan.run_program(write, "out/2", manner="child")
+    run.finish()
+    assert contents(run.desk).keys() == {"out/1", "out/2"}
+
+
+def test_a_folder_that_the_script_has_emptied_is_its_own(tmp_path):
+    for name in ("out/model.h5", "logs/.gitkeep"):
+        write(tmp_path / "laptop" / name)
+    run = TwoFolders(tmp_path)
+    with run.rank("laptop"):
+        shutil.rmtree("out")
+        for name in ("out/model.h5", "logs/events"):
+            write(name, "new", manner="child")
+    assert (run.finish(), contents(run.desk).keys()) == ("", {"out/model.h5", "logs/events"})

@@ -24,7 +24,7 @@ from typing import Literal
 import psutil
 
 from coterie.machine.files.atomic_file import replace_file
-from coterie.runs.folder.find_run import OWN_FILES
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
@@ -73,6 +73,7 @@ class Record:
     earlier_targets: Sequence[str] = field(default_factory=list)  # of a folder that was taken
     overwritten: str = ""  # the stamp of a file from before the run, which this one has replaced
     is_appended: bool = False
+    may_be_foreign: bool = False  # It is withheld, because someone else may have written it.
     # Only ranks that exchange files at barriers set the remaining fields.
     interval: str = ""  # names the time between two barriers, and is the same on all machines
     step: int = 0  # the number of optimizer steps in that interval
@@ -256,14 +257,19 @@ class WrittenFiles:
             return record if os.path.islink(path) and is_same else None
         return record if record.state == "open" or record.stamp == stamp_of(path) else None
 
+    def other_runs(self) -> list[RecordStore]:
+        """Return the records that other runs keep beside this one's, or as a joined machine."""
+        runs = self.project / DEFAULT_RUNS_FOLDER if self.is_joined else self.folder.parent.parent
+        folders = [*self.project.glob(f"{JOINED_FOLDER}/*")]
+        if not self.is_workspace:  # It would take this listing for a need of the job.
+            folders += runs.glob(f"*/{RECORDS_FOLDER}")
+        return [RecordStore(each / "written") for each in folders if each != self.folder]
+
     def is_from_earlier_run(self, name: str) -> bool:
         """Return whether a file on a joined machine is an unchanged result of another run."""
         stamp = stamp_of(self.project / name)
-        for folder in self.folder.parent.iterdir() if self.is_joined and stamp else ():
-            record = RecordStore(folder / "written").get(name)
-            if record and (record.state, record.stamp) == ("finished", stamp):
-                return True
-        return False
+        records = (each.get(name) for each in self.other_runs()) if self.is_joined and stamp else ()
+        return any(each and (each.state, each.stamp) == ("finished", stamp) for each in records)
 
     def close(self, record: Record, is_finished: bool, is_new: bool = False) -> Record | None:
         """Record that an open file is no longer being written, and return its new record."""
@@ -317,7 +323,7 @@ class WrittenFiles:
         return tuple(
             str(path)
             for name, record in sorted(self.records.all().items())
-            if record.state not in ("moved", "folder")
+            if record.state not in ("moved", "folder") and not record.may_be_foreign
             if (stamp := stamp_of(path := self.project / name))
             if record.state != "withheld" or (stamp != record.stamp and not path.is_dir())
         )
