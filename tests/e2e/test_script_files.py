@@ -64,7 +64,7 @@ dist.init_process_group("gloo")
 rank = dist.get_rank()
 if rank == 0:
     os.mkdir("last"), os.mkdir("best")
-dist.barrier()
+dist.group.WORLD.barrier().wait() if rank else dist.barrier()
 torch.save(rank, f"last/saved-{rank}")
 subprocess.run([sys.executable, "-c", f"open('last/child-{rank}', 'w').close()"], check=True)
 dist.barrier(async_op=True).wait()

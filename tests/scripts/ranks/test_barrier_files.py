@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import chdir, closing, suppress
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -208,6 +209,20 @@ def test_the_barriers_of_pytorch_add_four_bytes_and_send_new_files(run, monkeypa
             assert (contents(run.desk), len(warnings)) == ({}, 1)
             dist.barrier(group=dist.group.WORLD)
             assert contents(run.desk) == {"shard": "x"}
+            for method, arguments in (("barrier", ()), ("monitored_barrier", (timedelta(1),))):
+                with run.rank("laptop"):
+                    write("shard", method)
+                getattr(dist.group.WORLD, method)(*arguments)
+                assert contents(run.desk) == {"shard": method}
+            # Ranks may mix these forms, so each must add exactly one reduction.
+            reduced_bytes.clear()
+            dist.barrier()
+            dist.monitored_barrier()
+            dist.group.WORLD.barrier().wait()
+            dist.group.WORLD.barrier(dist.BarrierOptions()).wait()
+            assert reduced_bytes == [4] * 4
+        dist.group.WORLD.barrier().wait()
+        assert reduced_bytes == [4] * 4
     finally:
         dist.destroy_process_group()
 

@@ -15,6 +15,8 @@ def patched(
 ) -> Iterator[None]:
     """Replace a function or method with `replacement(original, *args)` within the block."""
     original = getattr(owner, name)
+    # A native method that is read from its class no longer binds.
+    stored = vars(owner).get(name, original) if isinstance(owner, type) else original
     is_active = True
 
     @functools.wraps(original)
@@ -33,7 +35,7 @@ def patched(
         is_active = False  # The script may have imported or wrapped the replacement.
         for each in (owner, *other_owners):
             if getattr(each, name, None) is wrapper:  # The interpreter may be shutting down.
-                setattr(each, name, original)
+                setattr(each, name, stored if each is owner else original)
 
 
 class _Builtin:

@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from itertools import product
 from typing import Any, Protocol
 
 import torch
@@ -20,6 +21,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from coterie.machine.dependencies.patching import patched
+from coterie.scripts.ranks.backend.group import CoterieGroup
 from coterie.scripts.write_watcher import WriteWatcher
 
 BARRIERS = ("barrier", "monitored_barrier")
@@ -34,6 +36,13 @@ ASYNCHRONOUS_WARNING = (
 )
 
 transferring = threading.Event()  # is set while this rank waits for files
+
+
+class _ThreadState(threading.local):
+    is_in_call = False  # The functions call the group's methods, which must not exchange again.
+
+
+_thread = _ThreadState()
 
 
 class Transfer(Protocol):
@@ -96,11 +105,13 @@ def wait_for_files(barrier: FileBarrier, warn: Callable[[str], None]) -> ExitSta
     for name in (*BARRIERS, *OBJECT_COLLECTIVES):
         call = _Call(barrier, warn, name)
         stack.enter_context(patched(distributed_c10d, name, call, dist))
+    for owner, name in product((dist.ProcessGroup, CoterieGroup), BARRIERS):
+        stack.enter_context(patched(owner, name, _Call(barrier, warn, name).call_method))
     return stack
 
 
 class _Call:
-    """Stands in for one function of `torch.distributed`."""
+    """Stands in for one function of `torch.distributed`, or for the method of that name."""
 
     def __init__(self, barrier: FileBarrier, warn: Callable[[str], None], name: str) -> None:
         self._barrier = barrier
@@ -111,18 +122,34 @@ class _Call:
         self._pending: object = None  # the reduction of an asynchronous barrier
 
     def __call__(self, original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        result = original(*args, **options)
+        result = _call_alone(original, *args, **options)
         arguments = self._signature.bind(*args, **options).arguments
-        group = arguments.get("group") or dist.group.WORLD
+        self._follow(arguments.get("group") or dist.group.WORLD, bool(arguments.get("async_op")))
+        return result
+
+    def call_method(
+        self, original: Callable[..., Any], group: Any, /, *args: Any, **options: Any
+    ) -> Any:
+        """Call a group's method. It blocks, unless its options ask for an asynchronous barrier."""
+        if _thread.is_in_call or not _is_registered(group):
+            return original(group, *args, **options)
+        work = _call_alone(original, group, *args, **options)
+        is_async = any(getattr(each, "asyncOp", False) for each in (*args, *options.values()))
+        if work is not None and not is_async:
+            work.wait()
+        self._follow(group, is_async)
+        return work
+
+    def _follow(self, group: Any, is_async: bool) -> None:
         if dist.get_rank(group) < 0 or dist.get_world_size(group) == 1:
-            return result
-        if arguments.get("async_op"):  # The other ranks may have called it without that argument.
+            return
+        if is_async:  # The other ranks may have called it without that argument.
             state = _number(ASYNCHRONOUS, group)
             self._pending = dist.all_reduce(state, dist.ReduceOp.MAX, group, async_op=True)
             if self._barrier.has_changes(group) and not self._has_warned:
                 self._has_warned = True
                 self._warn(ASYNCHRONOUS_WARNING)
-            return result
+            return
         # Barriers in another thread, as of an asynchronous save, do not order the script's steps.
         is_script = threading.current_thread() is threading.main_thread()
         is_world = is_script and dist.get_world_size(group) == dist.get_world_size()
@@ -134,7 +161,23 @@ class _Call:
             raise dist.DistNetworkError(
                 f"{self._name}() could not exchange the script's files: {error}"
             ) from None
-        return result
+
+
+def _call_alone(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    was_in_call, _thread.is_in_call = _thread.is_in_call, True
+    try:
+        return original(*args, **options)
+    finally:
+        _thread.is_in_call = was_in_call
+
+
+def _is_registered(group: Any) -> bool:
+    """Return whether the functions of `torch.distributed` accept a group."""
+    try:
+        dist.get_backend(group)
+    except ValueError:
+        return False
+    return True
 
 
 def _number(value: int, group: Any) -> torch.Tensor:
