@@ -273,8 +273,8 @@ class WriteWatcher:
                 if self._has_room(each.name):
                     record = new_record(each.name, state, each.stamp)
                     record = replace(record, written_ns=self._now_ns(), overwritten=each.earlier)
-                    self._put(record)
-                    self._note_filled(each.name, int(each.stamp.split()[1]))
+                    self._put(record, changed_ns := int(each.stamp.split()[1]))
+                    self._note_filled(each.name, changed_ns)
             for name in found.deleted:
                 self._forget(self._prefix + name.replace("/", os.sep), "")
             for name in found.deleted_folders:
@@ -376,6 +376,8 @@ class WriteWatcher:
         self._on_access(path)
         if self.uses and not flags & (os.O_WRONLY | os.O_TRUNC):
             self.uses.note_read(self._name_of_output(path))
+            if self._pid == os.getpid():  # A loader's worker reads only samples.
+                self.uses.note_opened(self._name_inside(path))
         # An opener may choose another path and other flags, and raises an event of its own.
         if not flags & (os.O_WRONLY | os.O_RDWR) or (mode and _thread.has_opener):
             return
@@ -413,6 +415,8 @@ class WriteWatcher:
         self._on_access(path)
         if self.uses:
             self.uses.note_listed(self._name_of_output(path))
+            if absolute_path("." if path is None else path) == str(self.files.project):
+                self.uses.note_top_listed()
 
     def _on_access(self, path: object) -> None:
         if self.before_access and self._saved is None and (absolute := absolute_path(path)):
@@ -452,6 +456,7 @@ class WriteWatcher:
             interval = self.uses.interval
             is_earlier = own is not None and (own.is_continued or own.interval != interval)
             record = replace(record, interval=interval, is_continued=appends and is_earlier)
+            record = replace(record, step=self.uses.step_at())
         self.files.records.put(record)
         self._note_filled(name)
         write = _Write(record, truncates, sys.exception(), time.monotonic(), os.getpid())
@@ -580,12 +585,13 @@ class WriteWatcher:
         if self._is_main():
             self._put(new_record(f"{folder}/", "moved", target=target))
 
-    def _put(self, record: Record) -> None:
+    def _put(self, record: Record, changed_ns: int | None = None) -> None:
         """Record a change that the next barrier must pass on."""
         if self.uses is None:
             self.files.records.put(record)
         else:
-            self.files.records.put(replace(record, interval=self.uses.interval))
+            step = self.uses.step_at(changed_ns)
+            self.files.records.put(replace(record, interval=self.uses.interval, step=step))
             self.files.count_change()
 
     def _note_filled(self, name: str, changed_ns: int | None = None) -> None:
@@ -603,10 +609,14 @@ class WriteWatcher:
 
     def _name_of_output(self, path: object) -> str:
         """Return the name of a path at, in or above an output folder, or else ""."""
+        name = self._name_inside(path)
+        return name if name and self._scan and self._scan.is_near_output(name) else ""
+
+    def _name_inside(self, path: object) -> str:
+        """Return the name of a path in the project folder, without accessing the disk."""
         absolute = absolute_path(path)
         name = absolute[len(self._prefix) :].replace(os.sep, "/")
-        is_inside = absolute.startswith(self._prefix)
-        return name if is_inside and self._scan and self._scan.is_near_output(name) else ""
+        return name if absolute.startswith(self._prefix) else ""
 
     def _now_ns(self) -> int:
         return timestamp_ns() if self._is_main() else 0

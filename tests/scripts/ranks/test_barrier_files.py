@@ -540,3 +540,45 @@ def test_a_folder_that_the_script_has_emptied_is_its_own(tmp_path):
         for name in ("out/model.h5", "logs/events"):
             write(name, "new", manner="child")
     assert (run.finish(), contents(run.desk).keys()) == ("", {"out/model.h5", "logs/events"})
+
+
+@pytest.mark.parametrize(("writer", "reader"), [NAMES, NAMES[::-1]])
+@pytest.mark.parametrize("name", ["last.pt", "out/last.pt"])
+@pytest.mark.parametrize("order", ["write step read", "read step write", "write barrier read"])
+def test_a_stale_file_that_a_rank_opens_by_name_is_named(run, writer, reader, name, order):
+    with run.rank(writer):
+        write(name, "old")
+    run.barrier()
+    for action in order.split():
+        if action in ("step", "barrier"):
+            getattr(run, action)()
+        else:
+            with run.rank(writer if action == "write" else reader):
+                write(name, "newer") if action == "write" else Path(name).read_text()
+    expected = f"A rank may have missed {name}" if order == "write step read" else ""
+    assert run.finish().partition(" or read")[0] == expected
+
+
+def test_a_stale_file_from_before_the_run_is_named(tmp_path):
+    write(tmp_path / "laptop/out/last.pt", "old")
+    os.utime(tmp_path / "laptop/out/last.pt", ns=(1, 1))
+    run = TwoFolders(tmp_path)
+    with run.rank("desk"):
+        write("out/last.pt", "newer")
+    with run.rank("laptop"):
+        assert Path("out/last.pt").read_text() == "old"
+    assert "may have missed out/last.pt" in run.finish()
+
+
+@pytest.mark.parametrize(("first", "other"), [NAMES, NAMES[::-1]])
+@pytest.mark.parametrize("has_barrier", [False, True])
+def test_a_file_that_an_early_listing_of_the_project_lacks_is_named(run, first, other, has_barrier):
+    for name in NAMES:
+        with run.rank(name):
+            write(f"{name}.json")
+            os.listdir()  # as an import does
+    run.barrier() if has_barrier else run.step()
+    with run.rank(first):
+        assert len([each.read_text() for each in Path().glob("*.json")]) == 1 + has_barrier
+    expected = "" if has_barrier else f"A rank may have missed {other}.json"
+    assert run.finish().partition(" or read")[0] == expected

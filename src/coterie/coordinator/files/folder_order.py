@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from coterie.runs.folder.written_files import WrittenFiles, is_within
+from coterie.runs.folder.written_files import Record, WrittenFiles, is_within
 from coterie.transport.fetch.shared_folder import FolderUse, is_hidden
 
 HUB = ""  # stands for the run's machine, as in `Record.origin`
@@ -36,6 +36,17 @@ def may_have_missed(taking: TimedUse, filling: TimedUse) -> bool:
     return not (taking.machine == HUB and filled.is_sent and filling.time_ns < taking.time_ns)
 
 
+def has_missed(reading: TimedUse, written: Record) -> bool:
+    """Return whether a machine has opened or listed too early to get another one's file."""
+    use = reading.use
+    is_due = written.interval == use.interval and written.step <= use.step
+    if not is_due or written.origin == reading.machine or written.state != "finished":
+        return False
+    if use.action == "listed":
+        return written.name.partition("/")[0] not in use.targets
+    return written.version not in use.targets and written.stamp not in use.targets
+
+
 class FolderOrderCheck:
     """Compares the uses of folders that all machines have reported."""
 
@@ -44,17 +55,37 @@ class FolderOrderCheck:
         self._uses: dict[tuple[str, bool, str], TimedUse] = {}
         self._checked: set[tuple[str, bool]] = set()  # identifies the uses at the last check
         self.incomplete: set[str] = set()
+        self.missed: set[str] = set()  # the files that a rank has opened or listed too early
 
     def add(self, machine: str, use: FolderUse, now_ns: int) -> None:
         """Note what another machine has reported."""
         self._uses[machine, use.action == "filled", use.folder] = TimedUse(machine, use, now_ns)
 
-    def find_incomplete(self, offered: Mapping[str, Collection[str]]) -> set[str]:
-        """Return the folders that are new in `incomplete`. `offered` has each machine's files."""
+    def find_missed(self, offered: Mapping[str, Collection[str]]) -> set[str]:
+        """Return the files that are new in `missed`. `offered` has each machine's files."""
+        records = self._files.records.all()
+        found = set[str]()
+        for each in self._all_uses():
+            if each.use.action == "listed":
+                names = records.keys() - offered.get(each.machine, ())
+            elif each.use.action == "opened":
+                names = records.keys() & {each.use.folder}
+            else:
+                continue
+            found |= {name for name in names if has_missed(each, records[name])}
+        found -= self.missed
+        self.missed |= found
+        return found
+
+    def _all_uses(self) -> list[TimedUse]:
         records = [*self._files.filled.all().values(), *self._files.taken.all().values()]
         uses = [TimedUse(HUB, FolderUse.of(each), each.written_ns) for each in records]
-        uses += self._uses.copy().values()
-        takings = [each for each in uses if each.use.action != "filled"]
+        return [*uses, *self._uses.copy().values()]
+
+    def find_incomplete(self, offered: Mapping[str, Collection[str]]) -> set[str]:
+        """Return the folders that are new in `incomplete`. `offered` has each machine's files."""
+        uses = self._all_uses()
+        takings = [each for each in uses if each.use.action in ("moved", "read")]
         fillings = [each for each in uses if each.use.action == "filled"]
         # A long run has many folders, so only the intervals with news are compared again.
         news = [each for each in uses if _identity(each) not in self._checked]

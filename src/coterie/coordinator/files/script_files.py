@@ -51,6 +51,10 @@ INCOMPLETE_NOTE = (
     "another machine's files had arrived in it. Those files keep their original names. Call "
     "`torch.distributed.barrier()` after all ranks have saved, and do not save into hidden folders."
 )
+MISSED_NOTE = (
+    "A rank may have missed {} or read an earlier version, because no barrier lies between another "
+    "machine's write and that read. Call `torch.distributed.barrier()` between them."
+)
 
 
 @dataclass
@@ -202,6 +206,8 @@ class FolderHub:
             offered = {name: peer.received.keys() for name, peer in [*self._peers.items()]}
             if folders := self._order_check.find_incomplete(offered):
                 self._new_notes.append(INCOMPLETE_NOTE.format(_name_folders(folders)))
+            if names := self._order_check.find_missed(offered):
+                self._new_notes.append(MISSED_NOTE.format(shared.name_files(names)))
 
     def _report_unfinished(self) -> None:
         with self._lock, suppress(OSError):
@@ -220,9 +226,11 @@ class FolderHub:
             )
 
     def _summarize_incomplete(self) -> None:
-        """Name all incomplete folders in the last note, because the summary omits early notes."""
-        ending = INCOMPLETE_NOTE.format("")
-        self.notes = [text for text in self.notes if not text.endswith(ending)]
+        """Name all incomplete folders in the last notes, because the summary omits early notes."""
+        endings = INCOMPLETE_NOTE.format(""), MISSED_NOTE.partition("{}")[2]
+        self.notes = [text for text in self.notes if not text.endswith(endings)]
+        if names := self._order_check.missed:
+            self.notes.append(printable(MISSED_NOTE.format(shared.name_files(names))))
         if folders := [*filter(self._exists, self._order_check.incomplete)]:
             self.notes.append(printable(INCOMPLETE_NOTE.format(_name_folders(folders))))
 

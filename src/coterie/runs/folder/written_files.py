@@ -70,7 +70,7 @@ class Record:
     was_finished: bool = False  # before it was opened
     is_outdated: bool = False  # A lost machine has a newer version.
     replaced: str = ""  # the stamp of the file that a rename is about to replace
-    earlier_targets: Sequence[str] = field(default_factory=list)  # of a folder that was taken
+    earlier_targets: Sequence[str] = field(default_factory=list)  # see `FolderUse.targets`
     overwritten: str = ""  # the stamp of a file from before the run, which this one has replaced
     is_appended: bool = False
     may_be_foreign: bool = False  # It is withheld, because someone else may have written it.
@@ -106,6 +106,7 @@ def next_version(record: Record, state: State, stamp: str) -> Record:
         new_record(record.name, state, stamp),
         overwritten=record.overwritten,
         interval=record.interval,
+        step=record.step,
         is_appended=record.is_appended,
         is_continued=record.is_continued,
     )

@@ -51,7 +51,7 @@ from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed
 from coterie.scripts.suspension import prepare_suspension
 from coterie.scripts.user_loop.main_module import become_script, run_main
 from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
-from coterie.scripts.write_watcher import WriteWatcher
+from coterie.scripts.write_watcher import WriteWatcher, unwatched
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
 from coterie.transport.control.keys import JoinKey
@@ -161,9 +161,9 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup, link: AgentLink) -> Non
         WriteWatcher(files).install()
         return
     uses = FolderUses(files, key_of(f"{setup.network.store_endpoint} {setup.network.attempt}"))
-    watcher = WriteWatcher(
-        files, uses=uses if setup.exchanges_files else None, scan=FolderScan(files)
-    )
+    with unwatched():
+        scan = FolderScan(files)
+    watcher = WriteWatcher(files, uses=uses if setup.exchanges_files else None, scan=scan)
     watcher.install()
     watcher.start_scanning()
     if setup.exchanges_files:

@@ -69,6 +69,7 @@ class Entry(Message, frozen=True):
     # See `Record`.
     overwritten: str = ""
     interval: str = ""
+    step: int = 0
     is_appended: bool = False
     is_continued: bool = False
 
@@ -97,10 +98,12 @@ class KnownVersions(Message, frozen=True):
 class FolderUse(Message, frozen=True):
     """What a machine's ranks have done with a folder between two barriers.
 
-    They have `filled` it from `step` on, or have `moved` or `read` its files up to `step`.
+    They have `filled` it from `step` on, or have `moved` or `read` its files up to `step`. For
+    `opened`, `folder` is a file, and `targets` has the version and the stamp that they have read.
+    For `listed`, it is the project folder, and `targets` has the entries that they have seen.
     """
 
-    action: Literal["filled", "moved", "read"]
+    action: Literal["filled", "moved", "read", "opened", "listed"]
     folder: str
     version: str  # of its record, which agents in one folder share
     interval: str
@@ -225,6 +228,7 @@ class SharedFolder:
             origin=record.origin,
             overwritten=record.overwritten,
             interval=record.interval,
+            step=record.step,
             is_appended=record.is_appended,
             is_continued=record.is_continued,
         )
@@ -494,6 +498,7 @@ def _record_of(entry: Entry, stamp: str) -> Record:
         target=entry.target,
         overwritten=entry.overwritten,
         interval=entry.interval,
+        step=entry.step,
         is_appended=entry.is_appended,
     )
 

@@ -6,8 +6,9 @@ has renamed, copied or read while another one may still have had files for them.
 
 from __future__ import annotations
 
+import os
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from dataclasses import replace
 
 from coterie.runs.folder.written_files import (
@@ -20,10 +21,15 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     timestamp_ns,
 )
-from coterie.transport.fetch.shared_folder import is_hidden
+from coterie.transport.fetch.shared_folder import CODE_NAME, is_hidden
 
 MAX_TARGETS = 100
 MAX_STEP_TIMES = 10_000
+MAX_LISTED = 1_000  # entries of the project folder
+# Only the first files that a rank reads are followed, because a dataset may have millions.
+MAX_FOLLOWED_IN_FOLDER = 20
+MAX_FOLLOWED_OLD = 200  # of those that the run has not written
+TOP = "."  # stands for the project folder
 
 
 class FolderUses:
@@ -43,6 +49,11 @@ class FolderUses:
         # folders, and has read files from this interval in the second.
         self._searched: set[str] = set()
         self._reread: set[str] = set()
+        self._top_entries: list[str] | None = None  # if it has listed the project folder
+        self._opened: set[str] = set()  # since the last step
+        self._followed: set[str] = set()
+        self._num_followed = Counter[tuple[str, bool]]()  # by folder, and whether they are old
+        self._num_followed_old = 0
 
     @property
     def interval(self) -> str:
@@ -55,21 +66,30 @@ class FolderUses:
         self._step = 0
         self._step_times_ns.clear()
         self._began_ns = timestamp_ns()
-        self._searched, self._reread = set(), set()
+        self._forget_reads()
 
     def note_step(self) -> None:
         """Count an optimizer step, which follows all that other ranks did before their last one."""
         self._step += 1
         self._step_times_ns.append(timestamp_ns())
+        self._forget_reads()
+
+    def _forget_reads(self) -> None:
         self._searched, self._reread = set(), set()
+        self._opened = set()
+        self._top_entries = None
+
+    def step_at(self, time_ns: int | None = None) -> int:
+        """Return the number of steps in this interval up to a time, or so far."""
+        if time_ns is None:
+            return self._step
+        times_ns = list(self._step_times_ns)
+        num_earlier = bisect_left(times_ns, time_ns)
+        return self._step - len(times_ns) + num_earlier if num_earlier else 0
 
     def note_written(self, name: str, changed_ns: int | None = None) -> None:
         """Note that a file is being written, or that a scan has found one from an earlier time."""
-        step = self._step
-        if changed_ns is not None:
-            times_ns = list(self._step_times_ns)
-            num_earlier = bisect_left(times_ns, changed_ns)
-            step = step - len(times_ns) + num_earlier if num_earlier else 0
+        step = self.step_at(changed_ns)
         folder = folder_of(name)
         for source in self._searched & self._reread:
             if not is_within(name, source):
@@ -84,6 +104,47 @@ class FolderUses:
         """Note that the script lists a folder."""
         if folder:
             self._searched.add(folder)
+
+    def note_top_listed(self) -> None:
+        """Note that the script, or an import, lists the project folder."""
+        entries = os.listdir(self._files.project)
+        self._top_entries = entries if len(entries) <= MAX_LISTED else None
+
+    def note_opened(self, name: str) -> None:
+        """Note the version of a file that the script reads, unless it is this machine's newest."""
+        if not name or name in self._opened or CODE_NAME.fullmatch(name):
+            return
+        if not (stamp := stamp_of(self._files.project / name)):
+            return
+        record = self._files.own(name)
+        if record:
+            is_new = record.interval == self.interval
+        else:
+            is_new = int(stamp.split()[1]) > self._began_ns
+        if is_new and self._top_entries is not None:  # An import reads no such file.
+            listing = self._record(TOP, "listed", self._step)
+            self._files.taken.put(replace(listing, earlier_targets=self._top_entries))
+            self._top_entries = None
+        is_own = is_new and not (record and record.origin)
+        if not is_own and self._follows(name, is_old=record is None):
+            self._opened.add(name)
+            reading = self._record(name, "opened", self._step)
+            read = [record.version if record else "", stamp]
+            self._files.taken.put(replace(reading, earlier_targets=read))
+
+    def _follows(self, name: str, is_old: bool) -> bool:
+        if name in self._followed:
+            return True
+        key = folder_of(name), is_old
+        is_full = is_old and self._num_followed_old >= MAX_FOLLOWED_OLD
+        if is_full or self._num_followed[key] >= MAX_FOLLOWED_IN_FOLDER:
+            return False
+        if is_hidden(name) or not self._files.is_watched(name):
+            return False
+        self._followed.add(name)
+        self._num_followed[key] += 1
+        self._num_followed_old += is_old
+        return True
 
     def note_read(self, name: str) -> None:
         """Note that the script reads or moves a file."""
