@@ -6,6 +6,7 @@ import random
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import chdir, closing, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -582,3 +583,14 @@ def test_a_file_that_an_early_listing_of_the_project_lacks_is_named(run, first, 
         assert len([each.read_text() for each in Path().glob("*.json")]) == 1 + has_barrier
     expected = "" if has_barrier else f"A rank may have missed {other}.json"
     assert run.finish().partition(" or read")[0] == expected
+
+
+@pytest.mark.parametrize("has_barrier", [False, True])
+def test_a_lost_machine_may_have_had_a_file_beside_those_in_the_project_folder(run, has_barrier):
+    for name in NAMES:
+        with run.rank(name):
+            write(f"{name}.pt")
+            os.utime(f"{name}.pt", (time.time() - 1,) * 2)
+    if has_barrier:
+        run.barrier()
+    assert ("when the script wrote desk.pt" in run.lose_laptop()) != has_barrier

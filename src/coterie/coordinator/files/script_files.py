@@ -238,14 +238,14 @@ class FolderHub:
         return os.path.lexists(self.files.project / name)
 
     def _report_interrupted(self, name: str, peer: _Peer) -> None:
-        """Name the folders for which a lost machine may have had files that it never reported."""
+        """Name where a lost machine may have had files that it never reported."""
         if peer.is_loss_named or peer.status.is_leaving or not peer.status.may_write:
             return
         peer.is_loss_named = True
         heard_ns = timestamp_ns() - int(1e9 * (time.monotonic() - peer.heard_s))
         window_s = UNREPORTED_S if peer.status.has_ranks else REPORT_S
         since_ns = max(peer.complete_ns, heard_ns - int(1e9 * window_s))
-        folders = {*map(folder_of, peer.undeleted)}
+        names = set(peer.undeleted)
         for record in self.files.records.all().values():
             stamp = stamp_of(self.files.project / record.name)
             if (
@@ -258,8 +258,14 @@ class FolderHub:
             changed_ns = record.written_ns if record.origin else int(stamp.split()[1])
             is_recent = changed_ns + FILE_TIME_ERROR_NS > since_ns
             if is_recent and (peer.status.has_ranks or record.origin == name):
-                folders.add(folder_of(record.name))
-        if folders := folders - {""}:
+                names.add(record.name)
+        if at_top := {each for each in names if not folder_of(each)}:
+            self._new_notes.append(
+                f"{name} was lost at about the time when the script wrote "
+                f"{shared.name_files(at_top)}. If it was saving to the project folder too, check "
+                "that none of its files there is missing or outdated."
+            )
+        if folders := {*map(folder_of, names)} - {""}:
             self._new_notes.append(
                 f"{_name_folders(folders)} may be incomplete, because {name} was lost at about the "
                 "time when the script wrote there. Check that before you load a checkpoint from it."
