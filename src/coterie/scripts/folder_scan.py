@@ -39,6 +39,7 @@ MAX_OTHER_ENTRIES = 5_000  # in all other folders, which may hold a dataset
 MAX_FOLDER_ENTRIES = 1_000  # in one of the other folders
 
 SkipsOpen = Literal["all", "children", "none"]  # the processes whose open files are left for later
+_Entry = tuple[os.DirEntry[str], os.stat_result]
 
 
 class Written(NamedTuple):
@@ -58,6 +59,7 @@ class Found:
     deleted_folders: set[str] = field(default_factory=set)
     unexplained: list[str] = field(default_factory=list)  # The script may have written them.
     private: list[str] = field(default_factory=list)  # They are named like secrets.
+    unscanned: list[str] = field(default_factory=list)  # changed folders with too many entries
 
 
 class _File(NamedTuple):
@@ -72,14 +74,14 @@ class FolderScan:
 
     def __init__(self, files: WrittenFiles) -> None:
         self._files = files
-        self._outputs: set[str] = set()
+        self._outputs: dict[str, int] = {}  # with the time of their last use
         self._parents: set[str] = set()  # of the output folders
         self._began_ns = timestamp_ns() - FILE_TIME_ERROR_NS
         self._waits = deque[tuple[int, int]]()  # for programs, since the last scan
         self._num_waiting = 0
         self._has_free_child = False  # for which the script has not waited
         self._missing: set[str] = set()  # the run's files that were gone before the first wait
-        self._stamps = {each.name: each.stamp for each in self._walk(is_everywhere=True)}
+        self._stamps = {each.name: each.stamp for each in self._walk(True, [])}
         self._old = set(self._stamps)  # the files that are older than this scan, or are others'
 
     @property
@@ -90,7 +92,7 @@ class FolderScan:
     def add_output(self, folder: str) -> None:
         """Note a folder that the script creates or writes to."""
         if folder:
-            self._outputs.add(folder)
+            self._outputs[folder] = timestamp_ns()
         while folder := folder_of(folder):
             self._parents.add(folder)
 
@@ -138,7 +140,8 @@ class FolderScan:
         latest_ns = timestamp_ns() - int(1e9 * min_age_s)
         gone = self._deleted_during(waits, found) if waits else set()
         changed = []
-        for file in self._walk(is_everywhere=bool(waits) or self._has_free_child):
+        has_child = bool(waits) or self._has_free_child
+        for file in self._walk(has_child, found.unscanned):
             earlier = self._stamps.get(file.name)
             if earlier != file.stamp:
                 is_moved = file.stamp in gone
@@ -243,19 +246,32 @@ class FolderScan:
                 stamps.add(record.stamp)
         return stamps
 
-    def _walk(self, is_everywhere: bool) -> Iterator[_File]:
-        """Yield the files of the output folders and of the changed folders, or of all folders."""
+    def _walk(self, is_everywhere: bool, unscanned: list[str]) -> Iterator[_File]:
+        """Yield the files of the output folders and of the changed folders, or of all folders.
+
+        `unscanned` receives the folders in which the limits may hide a result of the script.
+        """
+        outputs = self._outputs.copy()
         num_left = {True: MAX_OUTPUT_ENTRIES, False: MAX_OTHER_ENTRIES}
         seen = set()
-        for start in ("", *sorted(self._outputs.copy())):
+        for start in ("", *sorted(outputs, key=outputs.__getitem__, reverse=True)):
             folders = deque([(start, bool(start))])
             while folders:
                 folder, is_output = folders.popleft()
                 if folder in seen:
                     continue
                 seen.add(folder)
-                limit = num_left[True] if is_output else min(num_left[False], MAX_FOLDER_ENTRIES)
-                entries = _list(self._files.project / folder, limit)
+                limit = num_left[is_output]
+                if folder:  # One large cache must not hide the other folders.
+                    limit = min(limit, MAX_OUTPUT_ENTRIES // 2 if is_output else MAX_FOLDER_ENTRIES)
+                entries = _list(self._files.project / folder, limit + 1)
+                if len(entries) > limit:
+                    entries.pop()
+                    is_exposed = is_everywhere or self._files.is_joined
+                    if self._is_changed(folder) and (
+                        is_output or (is_exposed and not self._is_received(folder, entries))
+                    ):
+                        unscanned.append(f"{folder or '.'}/")
                 num_left[is_output] -= len(entries)
                 for entry, status in entries:
                     name = f"{folder}/{entry.name}".removeprefix("/")
@@ -263,10 +279,19 @@ class FolderScan:
                     if entry.is_file(follow_symlinks=False):
                         stamp = f"{status.st_size} {status.st_mtime_ns}"
                         yield _File(name, stamp, changed_ns, is_output)
-                    elif entry.is_dir(follow_symlinks=False) and name not in self._outputs:
+                    elif entry.is_dir(follow_symlinks=False) and name not in outputs:
                         is_changed = changed_ns >= self._began_ns
                         if (is_changed or is_everywhere) and self._may_enter(name):
                             folders.append((name, is_output and is_changed))
+
+    def _is_changed(self, folder: str) -> bool:
+        stamp = stamp_of(self._files.project / folder)
+        return bool(stamp) and int(stamp.split()[1]) >= self._began_ns
+
+    def _is_received(self, folder: str, entries: list[_Entry]) -> bool:
+        """Return whether the listed part of a folder holds only files that were exchanged."""
+        names = (f"{folder}/{entry.name}".removeprefix("/") for entry, _ in entries)
+        return bool(entries) and all(map(self._files.exchanged.all().__contains__, names))
 
     def _may_enter(self, folder: str) -> bool:
         path = self._files.project / folder
@@ -274,7 +299,7 @@ class FolderScan:
         return not (path.name.startswith(".") or is_run) and self._files.is_watched(f"{folder}/x")
 
 
-def _list(folder: Path, limit: int) -> list[tuple[os.DirEntry[str], os.stat_result]]:
+def _list(folder: Path, limit: int) -> list[_Entry]:
     found = []
     with suppress(OSError), os.scandir(folder) as entries:
         for entry in islice(entries, limit):

@@ -56,6 +56,10 @@ UNKNOWN_WRITER = (
     "Coterie cannot tell whether the script has written it. If it is a result, save it in a new "
     "subfolder that the script creates"
 )
+UNSCANNED = (
+    "Coterie cannot scan so many entries. This concerns only what child processes and native code "
+    "have written there, so let them save in a smaller folder"
+)
 PRIVATE = "it is named like a secret, and Coterie has not seen the script write it"
 CROWDED = f"the script has written more than {MAX_FILES:,} files, and only the first are shared"
 
@@ -279,7 +283,11 @@ class WriteWatcher:
                 self._forget(self._prefix + name.replace("/", os.sep), "")
             for name in found.deleted_folders:
                 self._record_move(name, "")
-            for names, reason in ((found.unexplained, UNKNOWN_WRITER), (found.private, PRIVATE)):
+            for reason, names in (
+                (UNKNOWN_WRITER, found.unexplained),
+                (PRIVATE, found.private),
+                (UNSCANNED, found.unscanned),
+            ):
                 for name in names if self._is_main() else ():
                     self._withhold(name, reason, may_be_foreign=True)
 

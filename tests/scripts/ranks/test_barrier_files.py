@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from coterie.errors import CoterieError
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
+from coterie.scripts import folder_scan
 from coterie.scripts.ranks.files.barriers import wait_for_files
 from coterie.scripts.ranks.files.requests import FileRequest, FileRequestServer
 from coterie.scripts.write_watcher import WriteWatcher, unwatched
@@ -594,3 +595,24 @@ def test_a_lost_machine_may_have_had_a_file_beside_those_in_the_project_folder(r
     if has_barrier:
         run.barrier()
     assert ("when the script wrote desk.pt" in run.lose_laptop()) != has_barrier
+
+
+@pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
+def test_a_changed_folder_beyond_the_limits_of_a_scan_is_named(
+    tmp_path, monkeypatch, writer, other
+):
+    monkeypatch.setattr(folder_scan, "MAX_OUTPUT_ENTRIES", 8)
+    monkeypatch.setattr(folder_scan, "MAX_FOLDER_ENTRIES", 3)
+    for number in range(5):
+        write(tmp_path / writer / f"data/{number}")
+    os.utime(tmp_path / writer / "data", ns=(1, 1))
+    run = TwoFolders(tmp_path)
+    with run.rank(writer):
+        os.mkdir("cache")
+        for name in (*(f"cache/{number}" for number in range(5)), "out/shard"):
+            os.makedirs(os.path.dirname(name), exist_ok=True)
+            write(name, manner="child")
+    run.barrier()
+    assert "out/shard" in contents(tmp_path / other)
+    notes = run.finish()
+    assert [each.split()[5] for each in notes.splitlines()] == ["cache/"], notes
