@@ -128,3 +128,11 @@ def test_a_mean_loss_includes_a_lost_agent_but_not_its_repeated_step(start, step
     h.kill("b")
     h.send("a", messages.SharedValue(key=f"{messages.StepLoss.MEAN_KEY} {steps}", value="null"))
     assert h.messages_of(messages.SharedValue, to="a")[-1].value == mean
+
+
+def test_the_summary_repeats_a_warning_about_a_scripts_files(start):
+    h = train(start())
+    for name in "ab":
+        h.send(name, messages.DataWarning(text="Check out/.", is_for_summary=True))
+        h.send(name, messages.DataWarning(text="Another warning."))
+    assert summary_notes(h.run_to_end().run) == ["Check out/."]

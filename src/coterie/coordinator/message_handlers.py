@@ -80,6 +80,8 @@ def handle_message(run: Run, name: str, message: Any) -> None:
             handle_raised(run, name, message)
         case messages.Rejection() | messages.DataWarning():
             run.outbox.log_problem(message)
+            if isinstance(message, messages.DataWarning) and message.is_for_summary:
+                user_scripts.add_note(run, message.text)
         case _ if isinstance(message, user_scripts.ScriptMessage):
             user_scripts.handle_script_message(run, name, message)
         case _:

@@ -20,6 +20,7 @@ from coterie.coordinator.rounds.script_shares import note_barriers, note_divisio
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
 from coterie.runs.log import events
+from coterie.runs.log.event_text import printable
 from coterie.tracebacks import split_traceback
 from coterie.transport.control import messages
 from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
@@ -27,6 +28,7 @@ from coterie.transport.control.script_barriers import ScriptBarriers
 
 _MEAN_LOSS_KEY = re.compile(messages.StepLoss.MEAN_KEY + r" (\d{1,18}) (\d{1,18})")
 _PARTS_KEY = "whole parts"
+MAX_NOTES = 10
 ScriptMessage = (
     messages.UserEpochStarted
     | messages.UserLoopEnded
@@ -137,6 +139,13 @@ def _handle_miscount(run: Run, name: str, message: messages.IndexMiscounted) -> 
     if text not in run.progress.script_notes:
         run.progress.script_notes.append(text)
         run.outbox.log(events.RunWarning(text=text))
+
+
+def add_note(run: Run, text: str) -> None:
+    """Have the summary repeat a script's warning."""
+    notes = run.progress.script_notes
+    if (text := printable(text)) not in notes and len(notes) < MAX_NOTES:
+        notes.append(text)
 
 
 def _restart_scripts(run: Run, division: messages.BatchDivision) -> None:

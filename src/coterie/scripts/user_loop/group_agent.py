@@ -47,6 +47,7 @@ from coterie.scripts.user_loop.move_obstacles import (
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
+from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
 from coterie.scripts.user_loop.script_learner import ScriptLearner
 from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables
@@ -174,6 +175,7 @@ class GroupAgent(ScriptAgent):
         self._fingerprint: DataFingerprint | None = None
         self._count_round: CountRound | None = None
         self._warnings: set[str] = set()
+        self._skipped_writes = SkippedWrites(self.name)
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
         self._num_loops = 0  # over `epochs`
@@ -278,15 +280,19 @@ class GroupAgent(ScriptAgent):
     def _leads_group(self) -> bool:
         return self._worker is not None and self.name in self._worker.membership.members[:1]
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: str, is_for_summary: bool = False) -> None:
         """Show a warning on the run's screen, once."""
         if text not in self._warnings:
             self._warnings.add(text)
-            self._context.send(DataWarning(text=text))
+            self._context.send(DataWarning(text=text, is_for_summary=is_for_summary))
 
     @property
     def is_first(self) -> bool:
         self._has_read_role_early |= self._worker is None
+        worker = self._worker
+        if worker and worker.membership.members and self.status is ScriptStatus.CURRENT:
+            first = worker.membership.members[0]
+            self._skipped_writes.note_role(first, worker.committed_round, worker.learner.num_steps)
         return self._may_print()
 
     def _may_print(self) -> bool:
@@ -328,7 +334,7 @@ class GroupAgent(ScriptAgent):
 
     def _warn_if_behind(self, name: str) -> None:
         if self._file_status() is ScriptStatus.BEHIND:
-            self.warn(OVERWRITTEN_WARNING.format(agent=self.name, name=name))
+            self.warn(OVERWRITTEN_WARNING.format(agent=self.name, name=name), is_for_summary=True)
 
     def _may_save(self) -> bool:
         return self.is_first and not self._state.has_later_weights
@@ -726,6 +732,7 @@ class GroupAgent(ScriptAgent):
             if obstacle := obstacle or state_obstacle(self._state.variables(), *known):
                 return MovePrepared(obstacle=obstacle)
         watcher = current_watcher()
+        self._skipped_writes.forget()
         try:
             with unwatched():
                 reply = hand_over(watcher, order, status) if watcher else MovePrepared()
@@ -735,7 +742,14 @@ class GroupAgent(ScriptAgent):
 
     def _run_worker(self, worker: Worker) -> None:
         torch.set_num_threads(self._num_threads)  # which each thread has to set
-        run_effects(worker.run_loop(), self._context.execute)
+
+        def execute(effect: effects.Effect) -> Any:
+            members = worker.membership.members
+            if text := self._skipped_writes.warning(members, worker.committed_round):
+                self.warn(text, is_for_summary=True)
+            return self._context.execute(effect)
+
+        run_effects(worker.run_loop(), execute)
         if reason := self._context.get_lost_reason():
             raise TrainingError(reason)
         if worker.raised_reason:

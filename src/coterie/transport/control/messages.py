@@ -453,6 +453,7 @@ class DataWarning(WireMessage):
 
     kind: Literal["data-warning"] = "data-warning"
     text: str
+    is_for_summary: bool = False  # of a script with shared batches
 
 
 class Goodbye(WireMessage):
