@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, cast
@@ -44,6 +44,7 @@ from coterie.scripts.user_loop.move_obstacles import (
     state_obstacle,
     summarize,
 )
+from coterie.scripts.user_loop.output.program_changes import watch_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
@@ -175,6 +176,7 @@ class GroupAgent(ScriptAgent):
         self._fingerprint: DataFingerprint | None = None
         self._count_round: CountRound | None = None
         self._warnings: set[str] = set()
+        self._is_returning = False  # whether the run had written files before this set-up
         self._skipped_writes = SkippedWrites(self.name)
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
@@ -249,10 +251,16 @@ class GroupAgent(ScriptAgent):
     def running(self) -> Iterator[None]:
         """Seed the script, and watch its optimizers and the files that it saves."""
         self._restore_files = self._context.watch_files(self._leads_group)
+        programs = ExitStack()
         if watcher := current_watcher():
             watcher.on_overwrite = self._warn_if_behind
+            with unwatched():
+                self._is_returning = any(map(watcher.files.own, watcher.files.records.all()))
+            programs = watch_programs(
+                watcher.files, self._is_repeating, lambda text: self.warn(text, is_for_summary=True)
+            )
         others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
-        with self._seeds.common(), others.watched(), guard_files(self._file_status):
+        with self._seeds.common(), others.watched(), guard_files(self._file_status), programs:
             if self._context.job.is_queued_script and (watcher := current_watcher()):
                 files = ReplayedFiles(watcher, self._leads_group, self.is_resumed)
                 self._state.files = files
@@ -331,6 +339,12 @@ class GroupAgent(ScriptAgent):
             return ScriptStatus.BEHIND
         has_gaps = self._state.has_missed_steps or (self._loop is not None and self._loop.is_idle)
         return ScriptStatus.IDLE if has_gaps and not self.is_first else status
+
+    def _is_repeating(self) -> bool:
+        """Return whether the script does again what the run has done before."""
+        if self._worker is None:
+            return self._is_returning
+        return self._file_status() is ScriptStatus.BEHIND
 
     def _warn_if_behind(self, name: str) -> None:
         if self._file_status() is ScriptStatus.BEHIND:
