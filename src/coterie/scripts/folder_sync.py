@@ -67,6 +67,7 @@ class FolderSync:
         self._client = client
         self._clock_offset_ns = 2**63  # The first response lowers it.
         self._order = ""
+        self._status_number = 0
         self._reporting = threading.Lock()
         self._reported_uses: dict[tuple[str, str], FolderUse] = {}
         self._set_aside: dict[str, str] = {}  # the versions of such files, by name
@@ -202,10 +203,12 @@ class FolderSync:
     def _status(self, uses: list[FolderUse]) -> FolderStatus:
         done_order = self._done_order  # It is read first, because the notes must precede it.
         unsent = [each for each in self._unsent() if self._can_send(each)][:MAX_ANNOUNCED]
+        self._status_number += 1
         self._may_write |= bool(unsent or (self.is_main and self.is_main()))
         if self._may_write:
             self.files.mark_as_writer()
         return FolderStatus(
+            number=self._status_number,
             folder=as_unicode(str(self.files.project)),
             unsent={
                 as_unicode(each.name): each.version * (each.state != "open") for each in unsent
@@ -289,7 +292,12 @@ class FolderSync:
         is_awaited = is_last or is_at_barrier
         if self._is_at_hub or not (self._due(is_awaited) or (is_awaited and self._deleted())):
             return
-        empty = Entries(entries=[], is_last_chance=is_last, is_at_barrier=is_at_barrier)
+        empty = Entries(
+            entries=[],
+            is_last_chance=is_last,
+            is_at_barrier=is_at_barrier,
+            status_number=self._status_number,
+        )
         with self._turn():
             # A rename records the new names first, so each of these has its successor in `records`.
             deleted = self._deleted() if is_awaited or not paths_being_saved(self.files) else []

@@ -616,3 +616,19 @@ def test_a_changed_folder_beyond_the_limits_of_a_scan_is_named(
     assert "out/shard" in contents(tmp_path / other)
     notes = run.finish()
     assert [each.split()[5] for each in notes.splitlines()] == ["cache/"], notes
+
+
+@pytest.mark.parametrize("is_reported_version_sent", [False, True])
+def test_a_lost_machine_that_has_sent_a_newer_version_than_it_reported_lacks_nothing(
+    run, is_reported_version_sent
+):
+    with run.rank("laptop"):
+        write("log", "1")
+    run.sync.report()
+    if is_reported_version_sent:
+        run.sync.work()
+    with run.rank("laptop"):
+        write("log", "12")
+    run.sync.work()
+    assert "has not sent" not in run.lose_laptop()
+    assert contents(run.desk) == {"log": "12"}

@@ -336,11 +336,14 @@ class FolderHub:
             verdicts = [self._judge(e, peer, complete, offer) for e in entries]
             judged = [*zip(entries, verdicts, strict=True)]
             arrived = {e.name: e.version for e, v in judged if v == "done" and e.version}
-            peer.received |= arrived
             peer.undeleted -= {each.name for each in entries}
             peer.undeleted |= {e.name for e, v in judged if e.state == "deleted" and v == "later"}
-            for name in arrived.keys() & peer.status.unsent.keys():  # It was open at that report.
-                peer.status.unsent[name] = peer.status.unsent[name] or arrived[name]
+            status = peer.status
+            for name in arrived.keys() & status.unsent.keys():
+                was_open_or_sent = status.unsent[name] in ("", peer.received.get(name))
+                if was_open_or_sent or offer.status_number >= status.number:
+                    status.unsent[name] = arrived[name]
+            peer.received |= arrived
             for key in uploads.keys() - peer.uploads.keys():
                 (self._folder.incoming / key).unlink(missing_ok=True)
             self._new_notes.extend(self._folder.take_notes())

@@ -79,6 +79,7 @@ class Entries(Message, frozen=True):
 
     entries: list[Entry]
     is_last_chance: bool = False  # The sender cannot offer them again later.
+    status_number: int = 0  # The entries are at least as new as the status with this number.
     is_at_barrier: bool = False
 
 
@@ -130,6 +131,7 @@ class FolderUse(Message, frozen=True):
 class FolderStatus(Message, frozen=True):
     """What an agent regularly tells the run about its folder."""
 
+    number: int = 0
     folder: str = ""
     unsent: dict[str, str] = Field(default_factory=dict)  # versions by name; "" for an open file
     notes: list[str] = Field(default_factory=list)
