@@ -53,9 +53,14 @@ CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
 ELSEWHERE = "the script has saved it outside the project folder"
 UNKNOWN_WRITER = (
-    "a child process or native code may have written it outside the script's output folders. Save "
-    "it in a subfolder that the script creates"
+    "Coterie cannot tell whether the script has written it. If it is a result, save it in a new "
+    "subfolder that the script creates"
 )
+UNSCANNED = (
+    "Coterie cannot scan so many entries. This concerns only what child processes and native code "
+    "have written there, so let them save in a smaller folder"
+)
+PRIVATE = "it is named like a secret, and Coterie has not seen the script write it"
 CROWDED = f"the script has written more than {MAX_FILES:,} files, and only the first are shared"
 
 
@@ -274,14 +279,19 @@ class WriteWatcher:
                 if self._has_room(each.name):
                     record = new_record(each.name, state, each.stamp)
                     record = replace(record, written_ns=self._now_ns(), overwritten=each.earlier)
-                    self._put(record)
-                    self._note_filled(each.name, int(each.stamp.split()[1]))
+                    self._put(record, changed_ns := int(each.stamp.split()[1]))
+                    self._note_filled(each.name, changed_ns)
             for name in found.deleted:
                 self._forget(self._prefix + name.replace("/", os.sep), "")
             for name in found.deleted_folders:
                 self._record_move(name, "")
-            for name in found.unexplained if self._is_main() else ():
-                self._withhold(name, UNKNOWN_WRITER)
+            for reason, names in (
+                (UNKNOWN_WRITER, found.unexplained),
+                (PRIVATE, found.private),
+                (UNSCANNED, found.unscanned),
+            ):
+                for name in names if self._is_main() else ():
+                    self._withhold(name, reason, may_be_foreign=True)
 
     def claim_files(self) -> None:
         """Count this process as the main one, also for the files that it has already written."""
@@ -376,6 +386,8 @@ class WriteWatcher:
         self._on_access(path)
         if self.uses and not flags & (os.O_WRONLY | os.O_TRUNC):
             self.uses.note_read(self._name_of_output(path))
+            if self._pid == os.getpid():  # A loader's worker reads only samples.
+                self.uses.note_opened(self._name_inside(path))
         # An opener may choose another path and other flags, and raises an event of its own.
         if not flags & (os.O_WRONLY | os.O_RDWR) or (mode and _thread.has_opener):
             return
@@ -413,6 +425,8 @@ class WriteWatcher:
         self._on_access(path)
         if self.uses:
             self.uses.note_listed(self._name_of_output(path))
+            if absolute_path("." if path is None else path) == str(self.files.project):
+                self.uses.note_top_listed()
 
     def _on_access(self, path: object) -> None:
         if self.before_access and self._saved is None and (absolute := absolute_path(path)):
@@ -452,6 +466,7 @@ class WriteWatcher:
             interval = self.uses.interval
             is_earlier = own is not None and (own.is_continued or own.interval != interval)
             record = replace(record, interval=interval, is_continued=appends and is_earlier)
+            record = replace(record, step=self.uses.step_at())
         self.files.records.put(record)
         self._note_filled(name)
         write = _Write(record, truncates, sys.exception(), time.monotonic(), os.getpid())
@@ -565,6 +580,8 @@ class WriteWatcher:
             self._created.pop(each, None)
             if name := self.name_of(each):
                 self.files.records.drop(name)
+                if self._scan:
+                    self._scan.note_removed(name)
                 if not self._is_main():  # Other machines keep their copy.
                     self.files.exchanged.drop(name)
                 self._counts.subtract(Path(name).parents)
@@ -578,12 +595,13 @@ class WriteWatcher:
         if self._is_main():
             self._put(new_record(f"{folder}/", "moved", target=target))
 
-    def _put(self, record: Record) -> None:
+    def _put(self, record: Record, changed_ns: int | None = None) -> None:
         """Record a change that the next barrier must pass on."""
         if self.uses is None:
             self.files.records.put(record)
         else:
-            self.files.records.put(replace(record, interval=self.uses.interval))
+            step = self.uses.step_at(changed_ns)
+            self.files.records.put(replace(record, interval=self.uses.interval, step=step))
             self.files.count_change()
 
     def _note_filled(self, name: str, changed_ns: int | None = None) -> None:
@@ -601,10 +619,14 @@ class WriteWatcher:
 
     def _name_of_output(self, path: object) -> str:
         """Return the name of a path at, in or above an output folder, or else ""."""
+        name = self._name_inside(path)
+        return name if name and self._scan and self._scan.is_near_output(name) else ""
+
+    def _name_inside(self, path: object) -> str:
+        """Return the name of a path in the project folder, without accessing the disk."""
         absolute = absolute_path(path)
         name = absolute[len(self._prefix) :].replace(os.sep, "/")
-        is_inside = absolute.startswith(self._prefix)
-        return name if is_inside and self._scan and self._scan.is_near_output(name) else ""
+        return name if absolute.startswith(self._prefix) else ""
 
     def _now_ns(self) -> int:
         return timestamp_ns() if self._is_main() else 0
@@ -621,9 +643,11 @@ class WriteWatcher:
             with suppress(RuntimeError, KeyError):  # Another thread has changed the dict.
                 del self._created[next(iter(self._created))]
 
-    def _withhold(self, name: str, reason: str, stamp: str = "") -> None:
+    def _withhold(
+        self, name: str, reason: str, stamp: str = "", may_be_foreign: bool = False
+    ) -> None:
         if (record := self.files.records.get(name)) is None or record.state != "withheld":
-            self._put(Record(name, "withheld", stamp, reason=reason))
+            self._put(Record(name, "withheld", stamp, reason=reason, may_be_foreign=may_be_foreign))
 
     def _has_room(self, name: str) -> bool:
         """Return whether a file fits within `MAX_FILES`. A full folder does not block others."""

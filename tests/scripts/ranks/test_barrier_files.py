@@ -6,16 +6,20 @@ import random
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import chdir, closing, suppress
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import torch.distributed as dist
 
 from coterie.errors import CoterieError
+from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
+from coterie.scripts import folder_scan
 from coterie.scripts.ranks.files.barriers import wait_for_files
 from coterie.scripts.ranks.files.requests import FileRequest, FileRequestServer
-from coterie.scripts.write_watcher import unwatched
+from coterie.scripts.write_watcher import WriteWatcher, unwatched
 from coterie.transport.fetch import shared_folder
 from coterie.transport.fetch.endpoint import ProviderUnavailable
 from tests.support.two_folders import NAMES, TwoFolders, contents
@@ -207,6 +211,20 @@ def test_the_barriers_of_pytorch_add_four_bytes_and_send_new_files(run, monkeypa
             assert (contents(run.desk), len(warnings)) == ({}, 1)
             dist.barrier(group=dist.group.WORLD)
             assert contents(run.desk) == {"shard": "x"}
+            for method, arguments in (("barrier", ()), ("monitored_barrier", (timedelta(1),))):
+                with run.rank("laptop"):
+                    write("shard", method)
+                getattr(dist.group.WORLD, method)(*arguments)
+                assert contents(run.desk) == {"shard": method}
+            # Ranks may mix these forms, so each must add exactly one reduction.
+            reduced_bytes.clear()
+            dist.barrier()
+            dist.monitored_barrier()
+            dist.group.WORLD.barrier().wait()
+            dist.group.WORLD.barrier(dist.BarrierOptions()).wait()
+            assert reduced_bytes == [4] * 4
+        dist.group.WORLD.barrier().wait()
+        assert reduced_bytes == [4] * 4
     finally:
         dist.destroy_process_group()
 
@@ -444,3 +462,173 @@ def test_the_agent_serves_only_its_ranks_and_passes_on_a_failure():
         with pytest.raises(ConnectionError):
             FileRequest(f"{server.server_address[1]} wrong", fetches=False).wait(60)
     assert calls == [False, True]
+
+
+@pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
+def test_a_scan_names_secrets_and_does_not_send_them(run, writer, other):
+    secrets = ["out/.env", "out/server.pem", "out/credentials.json"]
+    with run.rank(writer):
+        write("out/shard")
+        for name in (*secrets, "out/tokenizer.json"):
+            write(name, manner="child")
+    run.barrier()
+    assert contents(run.top / other).keys() == {"out/shard", "out/tokenizer.json"}
+    assert ", ".join(sorted(secrets)) in run.finish()
+    with run.rank(writer):
+        write("out/late.key", manner="child")
+        os.rename("out", "final")
+    assert not any(map(run.watchers[writer].files.own, ["final/.env", "final/late.key"]))
+
+
+@pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
+def test_changes_of_others_in_a_common_output_folder_are_named_but_stay(tmp_path, writer, other):
+    for name in NAMES:
+        write(tmp_path / name / "out/notes", "copy")
+        os.utime(tmp_path / name / "out/notes", ns=(1, 1))
+    run = TwoFolders(tmp_path)
+    with run.rank(writer):
+        write("out/shard")
+        write("out/new/native", manner="child")
+    foreign = ["out/notes", "out/other.pt", "out/second/last.pt"]
+    for name in foreign:
+        write(tmp_path / writer / name, "private")
+    run.barrier()
+    assert contents(run.top / other) == {
+        "out/notes": "copy",
+        "out/shard": "x",
+        "out/new/native": "x",
+    }
+    assert ", ".join(foreign) in run.finish()
+    restorable = {Path(each).name for each in run.watchers[writer].files.paths()}
+    assert restorable == {"shard", "native"}
+
+
+def test_the_files_of_another_run_stay_even_in_a_new_folder(run):
+    with run.rank("desk"):
+        write("out/shard")
+    other = WriteWatcher(WrittenFiles(run.desk, run.desk / "runs/other" / RECORDS_FOLDER))
+    with chdir(run.desk), other.install():
+        write("out/other.pt")
+    run.barrier()
+    assert (contents(run.laptop), run.finish()) == ({"out/shard": "x"}, "")
+
+
+def test_a_native_writer_replaces_its_result_of_an_earlier_run(tmp_path):
+    for text in ("1", "22"):
+        shutil.rmtree(tmp_path / "desk/runs", ignore_errors=True)
+        run = TwoFolders(tmp_path)
+        with run.rank("laptop"):
+            write("out/model.h5", text, manner="child")
+        assert (run.finish(), contents(run.desk)) == ("", {"out/model.h5": text})
+
+
+def test_a_file_that_the_user_deletes_before_a_program_runs_stays_elsewhere(run):
+    with run.rank("laptop"):
+        write("out/1")
+    run.barrier()
+    (run.laptop / "out/1").unlink()
+    with run.rank("laptop"):
+        run.watchers["laptop"]._scan.run_program(write, "out/2", manner="child")
+    run.finish()
+    assert contents(run.desk).keys() == {"out/1", "out/2"}
+
+
+def test_a_folder_that_the_script_has_emptied_is_its_own(tmp_path):
+    for name in ("out/model.h5", "logs/.gitkeep"):
+        write(tmp_path / "laptop" / name)
+    run = TwoFolders(tmp_path)
+    with run.rank("laptop"):
+        shutil.rmtree("out")
+        for name in ("out/model.h5", "logs/events"):
+            write(name, "new", manner="child")
+    assert (run.finish(), contents(run.desk).keys()) == ("", {"out/model.h5", "logs/events"})
+
+
+@pytest.mark.parametrize(("writer", "reader"), [NAMES, NAMES[::-1]])
+@pytest.mark.parametrize("name", ["last.pt", "out/last.pt"])
+@pytest.mark.parametrize("order", ["write step read", "read step write", "write barrier read"])
+def test_a_stale_file_that_a_rank_opens_by_name_is_named(run, writer, reader, name, order):
+    with run.rank(writer):
+        write(name, "old")
+    run.barrier()
+    for action in order.split():
+        if action in ("step", "barrier"):
+            getattr(run, action)()
+        else:
+            with run.rank(writer if action == "write" else reader):
+                write(name, "newer") if action == "write" else Path(name).read_text()
+    expected = f"A rank may have missed {name}" if order == "write step read" else ""
+    assert run.finish().partition(" or read")[0] == expected
+
+
+def test_a_stale_file_from_before_the_run_is_named(tmp_path):
+    write(tmp_path / "laptop/out/last.pt", "old")
+    os.utime(tmp_path / "laptop/out/last.pt", ns=(1, 1))
+    run = TwoFolders(tmp_path)
+    with run.rank("desk"):
+        write("out/last.pt", "newer")
+    with run.rank("laptop"):
+        assert Path("out/last.pt").read_text() == "old"
+    assert "may have missed out/last.pt" in run.finish()
+
+
+@pytest.mark.parametrize(("first", "other"), [NAMES, NAMES[::-1]])
+@pytest.mark.parametrize("has_barrier", [False, True])
+def test_a_file_that_an_early_listing_of_the_project_lacks_is_named(run, first, other, has_barrier):
+    for name in NAMES:
+        with run.rank(name):
+            write(f"{name}.json")
+            os.listdir()  # as an import does
+    run.barrier() if has_barrier else run.step()
+    with run.rank(first):
+        assert len([each.read_text() for each in Path().glob("*.json")]) == 1 + has_barrier
+    expected = "" if has_barrier else f"A rank may have missed {other}.json"
+    assert run.finish().partition(" or read")[0] == expected
+
+
+@pytest.mark.parametrize("has_barrier", [False, True])
+def test_a_lost_machine_may_have_had_a_file_beside_those_in_the_project_folder(run, has_barrier):
+    for name in NAMES:
+        with run.rank(name):
+            write(f"{name}.pt")
+            os.utime(f"{name}.pt", (time.time() - 1,) * 2)
+    if has_barrier:
+        run.barrier()
+    assert ("when the script wrote desk.pt" in run.lose_laptop()) != has_barrier
+
+
+@pytest.mark.parametrize(("writer", "other"), [NAMES, NAMES[::-1]])
+def test_a_changed_folder_beyond_the_limits_of_a_scan_is_named(
+    tmp_path, monkeypatch, writer, other
+):
+    monkeypatch.setattr(folder_scan, "MAX_OUTPUT_ENTRIES", 8)
+    monkeypatch.setattr(folder_scan, "MAX_FOLDER_ENTRIES", 3)
+    for number in range(5):
+        write(tmp_path / writer / f"data/{number}")
+    os.utime(tmp_path / writer / "data", ns=(1, 1))
+    run = TwoFolders(tmp_path)
+    with run.rank(writer):
+        os.mkdir("cache")
+        for name in (*(f"cache/{number}" for number in range(5)), "out/shard"):
+            os.makedirs(os.path.dirname(name), exist_ok=True)
+            write(name, manner="child")
+    run.barrier()
+    assert "out/shard" in contents(tmp_path / other)
+    notes = run.finish()
+    assert [each.split()[5] for each in notes.splitlines()] == ["cache/"], notes
+
+
+@pytest.mark.parametrize("is_reported_version_sent", [False, True])
+def test_a_lost_machine_that_has_sent_a_newer_version_than_it_reported_lacks_nothing(
+    run, is_reported_version_sent
+):
+    with run.rank("laptop"):
+        write("log", "1")
+    run.sync.report()
+    if is_reported_version_sent:
+        run.sync.work()
+    with run.rank("laptop"):
+        write("log", "12")
+    run.sync.work()
+    assert "has not sent" not in run.lose_laptop()
+    assert contents(run.desk) == {"log": "12"}

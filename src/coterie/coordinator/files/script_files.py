@@ -51,6 +51,10 @@ INCOMPLETE_NOTE = (
     "another machine's files had arrived in it. Those files keep their original names. Call "
     "`torch.distributed.barrier()` after all ranks have saved, and do not save into hidden folders."
 )
+MISSED_NOTE = (
+    "A rank may have missed {} or read an earlier version, because no barrier lies between another "
+    "machine's write and that read. Call `torch.distributed.barrier()` between them."
+)
 
 
 @dataclass
@@ -202,6 +206,8 @@ class FolderHub:
             offered = {name: peer.received.keys() for name, peer in [*self._peers.items()]}
             if folders := self._order_check.find_incomplete(offered):
                 self._new_notes.append(INCOMPLETE_NOTE.format(_name_folders(folders)))
+            if names := self._order_check.find_missed(offered):
+                self._new_notes.append(MISSED_NOTE.format(shared.name_files(names)))
 
     def _report_unfinished(self) -> None:
         with self._lock, suppress(OSError):
@@ -220,9 +226,11 @@ class FolderHub:
             )
 
     def _summarize_incomplete(self) -> None:
-        """Name all incomplete folders in the last note, because the summary omits early notes."""
-        ending = INCOMPLETE_NOTE.format("")
-        self.notes = [text for text in self.notes if not text.endswith(ending)]
+        """Name all incomplete folders in the last notes, because the summary omits early notes."""
+        endings = INCOMPLETE_NOTE.format(""), MISSED_NOTE.partition("{}")[2]
+        self.notes = [text for text in self.notes if not text.endswith(endings)]
+        if names := self._order_check.missed:
+            self.notes.append(printable(MISSED_NOTE.format(shared.name_files(names))))
         if folders := [*filter(self._exists, self._order_check.incomplete)]:
             self.notes.append(printable(INCOMPLETE_NOTE.format(_name_folders(folders))))
 
@@ -230,14 +238,14 @@ class FolderHub:
         return os.path.lexists(self.files.project / name)
 
     def _report_interrupted(self, name: str, peer: _Peer) -> None:
-        """Name the folders for which a lost machine may have had files that it never reported."""
+        """Name where a lost machine may have had files that it never reported."""
         if peer.is_loss_named or peer.status.is_leaving or not peer.status.may_write:
             return
         peer.is_loss_named = True
         heard_ns = timestamp_ns() - int(1e9 * (time.monotonic() - peer.heard_s))
         window_s = UNREPORTED_S if peer.status.has_ranks else REPORT_S
         since_ns = max(peer.complete_ns, heard_ns - int(1e9 * window_s))
-        folders = {*map(folder_of, peer.undeleted)}
+        names = set(peer.undeleted)
         for record in self.files.records.all().values():
             stamp = stamp_of(self.files.project / record.name)
             if (
@@ -250,8 +258,14 @@ class FolderHub:
             changed_ns = record.written_ns if record.origin else int(stamp.split()[1])
             is_recent = changed_ns + FILE_TIME_ERROR_NS > since_ns
             if is_recent and (peer.status.has_ranks or record.origin == name):
-                folders.add(folder_of(record.name))
-        if folders := folders - {""}:
+                names.add(record.name)
+        if at_top := {each for each in names if not folder_of(each)}:
+            self._new_notes.append(
+                f"{name} was lost at about the time when the script wrote "
+                f"{shared.name_files(at_top)}. If it was saving to the project folder too, check "
+                "that none of its files there is missing or outdated."
+            )
+        if folders := {*map(folder_of, names)} - {""}:
             self._new_notes.append(
                 f"{_name_folders(folders)} may be incomplete, because {name} was lost at about the "
                 "time when the script wrote there. Check that before you load a checkpoint from it."
@@ -322,11 +336,14 @@ class FolderHub:
             verdicts = [self._judge(e, peer, complete, offer) for e in entries]
             judged = [*zip(entries, verdicts, strict=True)]
             arrived = {e.name: e.version for e, v in judged if v == "done" and e.version}
-            peer.received |= arrived
             peer.undeleted -= {each.name for each in entries}
             peer.undeleted |= {e.name for e, v in judged if e.state == "deleted" and v == "later"}
-            for name in arrived.keys() & peer.status.unsent.keys():  # It was open at that report.
-                peer.status.unsent[name] = peer.status.unsent[name] or arrived[name]
+            status = peer.status
+            for name in arrived.keys() & status.unsent.keys():
+                was_open_or_sent = status.unsent[name] in ("", peer.received.get(name))
+                if was_open_or_sent or offer.status_number >= status.number:
+                    status.unsent[name] = arrived[name]
+            peer.received |= arrived
             for key in uploads.keys() - peer.uploads.keys():
                 (self._folder.incoming / key).unlink(missing_ok=True)
             self._new_notes.extend(self._folder.take_notes())

@@ -25,7 +25,7 @@ import psutil
 
 from coterie.config.run_names import BASE_FILES_FOLDER
 from coterie.machine.files.atomic_file import replace_file
-from coterie.runs.folder.find_run import OWN_FILES
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
@@ -73,9 +73,10 @@ class Record:
     was_finished: bool = False  # before it was opened
     is_outdated: bool = False  # A lost machine has a newer version.
     replaced: str = ""  # the stamp of the file that a rename is about to replace
-    earlier_targets: Sequence[str] = field(default_factory=list)  # of a folder that was taken
+    earlier_targets: Sequence[str] = field(default_factory=list)  # see `FolderUse.targets`
     overwritten: str = ""  # the stamp of a file from before the run, which this one has replaced
     is_appended: bool = False
+    may_be_foreign: bool = False  # It is withheld, because someone else may have written it.
     # Only ranks that exchange files at barriers set the remaining fields.
     interval: str = ""  # names the time between two barriers, and is the same on all machines
     step: int = 0  # the number of optimizer steps in that interval
@@ -108,6 +109,7 @@ def next_version(record: Record, state: State, stamp: str) -> Record:
         new_record(record.name, state, stamp),
         overwritten=record.overwritten,
         interval=record.interval,
+        step=record.step,
         is_appended=record.is_appended,
         is_continued=record.is_continued,
     )
@@ -259,14 +261,19 @@ class WrittenFiles:
             return record if os.path.islink(path) and is_same else None
         return record if record.state == "open" or record.stamp == stamp_of(path) else None
 
+    def other_runs(self) -> list[RecordStore]:
+        """Return the records that other runs keep beside this one's, or as a joined machine."""
+        runs = self.project / DEFAULT_RUNS_FOLDER if self.is_joined else self.folder.parent.parent
+        folders = [*self.project.glob(f"{JOINED_FOLDER}/*")]
+        if not self.is_workspace:  # It would take this listing for a need of the job.
+            folders += runs.glob(f"*/{RECORDS_FOLDER}")
+        return [RecordStore(each / "written") for each in folders if each != self.folder]
+
     def is_from_earlier_run(self, name: str) -> bool:
         """Return whether a file on a joined machine is an unchanged result of another run."""
         stamp = stamp_of(self.project / name)
-        for folder in self.folder.parent.iterdir() if self.is_joined and stamp else ():
-            record = RecordStore(folder / "written").get(name)
-            if record and (record.state, record.stamp) == ("finished", stamp):
-                return True
-        return False
+        records = (each.get(name) for each in self.other_runs()) if self.is_joined and stamp else ()
+        return any(each and (each.state, each.stamp) == ("finished", stamp) for each in records)
 
     def close(self, record: Record, is_finished: bool, is_new: bool = False) -> Record | None:
         """Record that an open file is no longer being written, and return its new record."""
@@ -320,7 +327,7 @@ class WrittenFiles:
         return tuple(
             str(path)
             for name, record in sorted(self.records.all().items())
-            if record.state not in ("moved", "folder")
+            if record.state not in ("moved", "folder") and not record.may_be_foreign
             if (stamp := stamp_of(path := self.project / name))
             if record.state != "withheld" or (stamp != record.stamp and not path.is_dir())
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, cast
@@ -44,9 +44,11 @@ from coterie.scripts.user_loop.move_obstacles import (
     state_obstacle,
     summarize,
 )
+from coterie.scripts.user_loop.output.program_changes import watch_programs
 from coterie.scripts.user_loop.output.replayed_files import ReplayedFiles
 from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
 from coterie.scripts.user_loop.output.script_output import OutputForwarder
+from coterie.scripts.user_loop.output.skipped_writes import SkippedWrites
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
 from coterie.scripts.user_loop.script_learner import ScriptLearner
 from coterie.scripts.user_loop.state.replayed_variables import ReplayedVariables
@@ -184,6 +186,8 @@ class GroupAgent(ScriptAgent):
         self._fingerprint: DataFingerprint | None = None
         self._count_round: CountRound | None = None
         self._warnings: set[str] = set()
+        self._is_returning = False  # whether the run had written files before this set-up
+        self._skipped_writes = SkippedWrites(self.name)
         self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
         self._num_loops = 0  # over `epochs`
@@ -257,10 +261,16 @@ class GroupAgent(ScriptAgent):
     def running(self) -> Iterator[None]:
         """Seed the script, and watch its optimizers and the files that it saves."""
         self._restore_files = self._context.watch_files(self._leads_group)
+        programs = ExitStack()
         if watcher := current_watcher():
             watcher.on_overwrite = self._warn_if_behind
+            with unwatched():
+                self._is_returning = any(map(watcher.files.own, watcher.files.records.all()))
+            programs = watch_programs(
+                watcher.files, self._is_repeating, lambda text: self.warn(text, is_for_summary=True)
+            )
         others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
-        with self._seeds.common(), others.watched(), guard_files(self._file_status):
+        with self._seeds.common(), others.watched(), guard_files(self._file_status), programs:
             if self._context.job.is_queued_script and (watcher := current_watcher()):
                 files = ReplayedFiles(watcher, self._leads_group, self.is_resumed)
                 self._state.files = files
@@ -288,15 +298,19 @@ class GroupAgent(ScriptAgent):
     def _leads_group(self) -> bool:
         return self._worker is not None and self.name in self._worker.membership.members[:1]
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: str, is_for_summary: bool = False) -> None:
         """Show a warning on the run's screen, once."""
         if text not in self._warnings:
             self._warnings.add(text)
-            self._context.send(DataWarning(text=text))
+            self._context.send(DataWarning(text=text, is_for_summary=is_for_summary))
 
     @property
     def is_first(self) -> bool:
         self._has_read_role_early |= self._worker is None
+        worker = self._worker
+        if worker and worker.membership.members and self.status is ScriptStatus.CURRENT:
+            first = worker.membership.members[0]
+            self._skipped_writes.note_role(first, worker.committed_round, worker.learner.num_steps)
         return self._may_print()
 
     def _may_print(self) -> bool:
@@ -336,9 +350,15 @@ class GroupAgent(ScriptAgent):
         has_gaps = self._state.has_missed_steps or (self._loop is not None and self._loop.is_idle)
         return ScriptStatus.IDLE if has_gaps and not self.is_first else status
 
+    def _is_repeating(self) -> bool:
+        """Return whether the script does again what the run has done before."""
+        if self._worker is None:
+            return self._is_returning
+        return self._file_status() is ScriptStatus.BEHIND
+
     def _warn_if_behind(self, name: str) -> None:
         if self._file_status() is ScriptStatus.BEHIND:
-            self.warn(OVERWRITTEN_WARNING.format(agent=self.name, name=name))
+            self.warn(OVERWRITTEN_WARNING.format(agent=self.name, name=name), is_for_summary=True)
 
     def _warn_of_late_epoch(self) -> None:
         if self._may_print():  # Another agent may only have been too late for a finished run.
@@ -753,6 +773,7 @@ class GroupAgent(ScriptAgent):
             if obstacle := obstacle or state_obstacle(self._state.variables(), *known):
                 return MovePrepared(obstacle=obstacle)
         watcher = current_watcher()
+        self._skipped_writes.forget()
         try:
             with unwatched():
                 reply = hand_over(watcher, order, status) if watcher else MovePrepared()
@@ -762,7 +783,14 @@ class GroupAgent(ScriptAgent):
 
     def _run_worker(self, worker: Worker) -> None:
         torch.set_num_threads(self._num_threads)  # which each thread has to set
-        run_effects(worker.run_loop(), self._context.execute)
+
+        def execute(effect: effects.Effect) -> Any:
+            members = worker.membership.members
+            if text := self._skipped_writes.warning(members, worker.committed_round):
+                self.warn(text, is_for_summary=True)
+            return self._context.execute(effect)
+
+        run_effects(worker.run_loop(), execute)
         if reason := self._context.get_lost_reason():
             raise TrainingError(reason)
         if worker.raised_reason:
