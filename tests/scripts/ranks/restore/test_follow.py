@@ -4,6 +4,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from coterie.scripts.ranks.restore import catch_up
 from tests.support.followed_ranks import Attempt, assert_same_files, write_script
 
 pytestmark = pytest.mark.processes
@@ -210,8 +211,8 @@ def test_a_value_in_an_unfinished_expression_prevents_skipping(tmp_path):
 
 
 @long
-@pytest.mark.parametrize("noise", [0.1, 0.0])
-def test_other_augmentation_after_skipped_epochs_is_reported(tmp_path, noise):
+@pytest.mark.parametrize(("noise", "num_steps"), [(0.1, 36), (0.0, 36), (0.1, 12)])
+def test_other_augmentation_after_skipped_epochs_is_reported(tmp_path, noise, num_steps):
     loop = f"""
 from coterie.scripts.ranks.restore import catch_up
 catch_up.MAX_RELOADED_S = 0
@@ -222,9 +223,26 @@ for epoch in range(4):
     for batch in loader:
         train(batch)
 """
-    first = Attempt(tmp_path / "first", write_script(tmp_path, loop), until={"steps": 36}).succeed()
+    script = write_script(tmp_path, loop)
+    first = Attempt(tmp_path / "first", script, until={"steps": num_steps}).succeed()
     run = first.resumed(tmp_path / "run", skips=True).succeed()
-    assert ("augmented differently" in str(run.reports("warning"))) == bool(noise)
+    is_seen = noise and num_steps > 12  # The first batch of the first epoch is always the same.
+    expected = catch_up.OTHER_DATA_WARNING if is_seen else catch_up.WORKERS_WARNING
+    assert {*run.reports("warning")} == {expected}
+
+
+@long
+def test_a_prefetcher_that_was_ahead_of_the_checkpoint_is_reported(tmp_path):
+    loop = """
+def ahead():
+    yield from (batch for batch, _ in itertools.pairwise(loader))
+for epoch in range(4):
+    for batch in ahead():
+        train(batch)
+"""
+    first = Attempt(tmp_path / "first", write_script(tmp_path, loop), until={"steps": 8}).succeed()
+    run = first.resumed(tmp_path / "run", skips=True).succeed()
+    assert catch_up.READ_AHEAD_WARNING in run.reports("warning")
 
 
 def test_state_that_cannot_be_stored_is_named(tmp_path):

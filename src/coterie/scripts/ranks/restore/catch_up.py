@@ -63,6 +63,16 @@ OTHER_DATA_WARNING = (
     "skipped or augmented differently. Keep the data unchanged, seed its random generators, and "
     "turn off `persistent_workers`."
 )
+WORKERS_WARNING = (
+    "The loader's persistent workers have not loaded the skipped batches, so any random "
+    "augmentation in them differs from that of an uninterrupted run. To avoid this, turn off "
+    "`persistent_workers`."
+)
+READ_AHEAD_WARNING = (
+    "The script had fetched batches ahead of its checkpoint. If its prefetcher augments them "
+    "randomly, they differ from those of an uninterrupted run. To avoid this, augment in the "
+    "dataset or in the training step."
+)
 OTHER_END_WARNING = (
     "Repeating the last steps before the checkpoint did not give its weights, because a setting "
     "has changed or training is not deterministic. Training continues from the checkpoint's "
@@ -112,6 +122,7 @@ class CatchUp:
         self.beginning = Beginning(**record.beginning)
         self.state: ScriptState | None = None  # is set when the script requests its first batch
         self.is_skipping = self._has_arrived = self._is_handed_over = False
+        self._has_spared_workers = False  # whether persistent ones have left out batches
         self._training = training
         self._link = link
         self._quiet = quiet
@@ -248,6 +259,7 @@ class CatchUp:
         reloads = source.keeps_workers and self.record.training_s <= MAX_RELOADED_S
         if source.name != self._target.name and not reloads:
             self._filler = next(batches.inner, MISSING)
+            self._has_spared_workers |= source.keeps_workers
         while source.num_fetched < num_wanted and next(outer, MISSING) is not MISSING:
             pass
         self._filler = MISSING
@@ -291,6 +303,16 @@ class CatchUp:
             return False
         return own.first_digest != self._previous.first_digest
 
+    def _warn_of_other_batches(self, source: LoaderPass) -> None:
+        """Warn of a difference that is seen, or else of a cause of one that may begin later."""
+        target = self._target
+        if source.first_digest != target.first_digest or self._has_other_previous_pass():
+            self._link.warn(OTHER_DATA_WARNING)
+        elif self._has_spared_workers or (self._is_handed_over and target.keeps_workers):
+            self._link.warn(WORKERS_WARNING)
+        elif self.is_skipping and target.num_generators and target.num_fetched > target.num_trained:
+            self._link.warn(READ_AHEAD_WARNING)
+
     def _arrive(self, source: LoaderPass) -> None:
         record = self.record
         target = self._target
@@ -301,8 +323,7 @@ class CatchUp:
             raise Diverged("it is in another loop than before")
         if self._is_handed_over:
             self._check_hand_over(self.state, source)
-        if source.first_digest != target.first_digest or self._has_other_previous_pass():
-            self._link.warn(OTHER_DATA_WARNING)
+        self._warn_of_other_batches(source)
         lost, replaced = self.state.restore(self._saved)
         if self.is_skipping and any(holds_results(each, replaced) for each in script_frames()):
             raise Diverged("it trains within an expression such as `total += train()`")
