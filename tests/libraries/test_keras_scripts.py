@@ -19,6 +19,7 @@ from coterie.runs.log.event_log import read
 from coterie.scripts.adapters.keras import imports, loading
 from coterie.scripts.adapters.keras.cuts import Cut, find_obstacle
 from coterie.scripts.adapters.keras.state import KerasState
+from coterie.scripts.adapters.shared_steps import SharedSteps
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE
 from coterie.tasks.keras import KerasNet
@@ -86,8 +87,9 @@ def test_variants_give_the_plain_results(tmp_path, options):
 @processes
 def test_a_run_resumes_in_its_second_fit(tmp_path):
     runs = plain_run(tmp_path, num_fits=2, workers=1, stop_at=8)
-    runs.run_shared("--exact", "--set", "until.steps=20", num_agents=2)
-    runs.run_shared("--exact", "--resume", "--set", "until.steps=999", num_agents=2)
+    first = runs.run_shared("--exact", "--set", "until.steps=20", num_agents=2)
+    second = runs.run_shared("--exact", "--resume", "--set", "until.steps=999", num_agents=2)
+    assert ["between two calls" in " ".join(s.split()) for s in (first, second)] == [False, True]
     assert_same_results(runs)
 
 
@@ -333,6 +335,21 @@ model = build()
 with patch.multiple(np.random, seed=None, set_state=None):
     fit(model)"""
     assert run_script(text).startswith(ENDED_LINE)
+
+
+@pytest.mark.parametrize("draws", [False, True])
+def test_a_draw_of_tf_data_that_a_step_undoes_is_reported(run_script, monkeypatch, draws):
+    end_step = SharedSteps.end_step
+
+    def prefetch_and_end_step(self):
+        torch.rand(int(draws))
+        return end_step(self)
+
+    monkeypatch.setattr(SharedSteps, "end_step", prefetch_and_end_step)
+    monkeypatch.setattr("coterie.scripts.adapters.keras.patches.is_tf_data", lambda data: True)
+    report = run_script("fit(build(tf.keras.layers.Dropout(0.5)))")
+    assert report.startswith(ENDED_LINE)
+    assert ("while it prefetches" in report) == draws
 
 
 def test_an_installed_tensorflow_gets_data_but_no_values_of_the_model(run_script, monkeypatch):

@@ -30,6 +30,11 @@ from coterie.scripts.user_loop.move_obstacles import LoopStatus
 T = TypeVar("T")
 NUM_KEPT_RANDOM_STATES = 100  # of the newest epochs, since a pass over the data may span several
 BACKUP_WARNING = "`BackupAndRestore` is ignored. To continue an interrupted run, use --resume."
+LATER_WEIGHTS_WARNING = (
+    "After a failure, a join or a resume, the code between two calls of `fit` ran with the weights "
+    "of a later step. If it evaluates, predicts or reads weights, its results differ from those of "
+    "an uninterrupted run. Use the history that `fit` returns, or give each `fit` its own run."
+)
 OTHER_EPOCH_ERROR = (
     "The script begins epoch {epoch} at step {number:,}, unlike the run that it continues. Do not "
     "change `initial_epoch`, the batch size or the length of a finished `fit` during a run."
@@ -42,6 +47,7 @@ class KerasFit:
     def __init__(self) -> None:
         self.steps: KerasSteps | None = None
         self.is_alone = False  # whether each agent trains by itself from now on
+        self.has_tf_data = False  # whether this call of `fit` reads a `tf.data.Dataset`
         self._agreed: dict[str, Any] = {}
         self._num_fits = self._epoch = 0
         self._epoch_logs: dict[str, Any] = {}
@@ -65,6 +71,8 @@ class KerasFit:
         self._me = me
         self._model = model
         self._num_fits += 1
+        if self.steps is not None and self.steps.shared.is_behind:
+            me.warn(LATER_WEIGHTS_WARNING)
         self._is_custom = overrides(model, "train_step")
         self._callbacks = [c for c in callbacks if not isinstance(c, kinds.BackupAndRestore)]
         if len(self._callbacks) < len(callbacks):
@@ -112,6 +120,7 @@ class KerasFit:
             steps.progress.is_custom = self._is_custom
             steps.progress.callbacks = self._callbacks
             steps.progress.may_cut = None
+            steps.has_prefetcher = self.has_tf_data
         self._is_interrupted = not steps.take(train_step, data)
         self._has_stepped |= not self._is_interrupted
         if is_first_step and not self.is_catching_up:

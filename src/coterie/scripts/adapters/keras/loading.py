@@ -34,13 +34,19 @@ def loading_repeatably(me: GroupAgent, *datasets: Any) -> Iterator[None]:
     """Turn off the workers of these datasets within the block, where that is necessary."""
     with ExitStack() as stack:
         for dataset in datasets:
-            if (tf := sys.modules.get("tensorflow")) and isinstance(dataset, tf.data.Dataset):
+            if is_tf_data(dataset):
                 stack.enter_context(sharing_python_states())  # Its threads cannot be turned off.
             if _depends_on_timing(dataset, me.is_alone):
                 me.warn(WORKERS_WARNING.format(name=type(dataset).__name__))
                 stack.callback(setattr, dataset, "workers", dataset.workers)
                 dataset.workers = 0
         yield
+
+
+def is_tf_data(dataset: object) -> bool:
+    """Return whether a dataset is a `tf.data.Dataset`, without importing TensorFlow."""
+    tf = sys.modules.get("tensorflow")
+    return tf is not None and isinstance(dataset, tf.data.Dataset)
 
 
 def _depends_on_timing(dataset: Any, is_alone: bool) -> bool:

@@ -15,7 +15,7 @@ from coterie.errors import JobError
 from coterie.machine.files.atomic_file import replace_file
 from coterie.scripts.adapters.keras.failures import offer_plain_run
 from coterie.scripts.adapters.keras.fit import KerasFit
-from coterie.scripts.adapters.keras.loading import loading_repeatably
+from coterie.scripts.adapters.keras.loading import is_tf_data, loading_repeatably
 from coterie.scripts.adapters.keras.steps import overrides
 from coterie.scripts.adapters.launcher import has_imported_framework
 from coterie.scripts.adapters.patching import AdaptedScript, Library
@@ -79,6 +79,7 @@ def _fit(script: AdaptedScript, run: Original, model: Any, /, *args: Any, **opti
     if not _trains_otherwise(script):
         LIBRARY.require_supported()
         offer_plain_run(script.me)
+        fit.has_tf_data = is_tf_data(call.arguments.get("x"))
         with (
             loading_repeatably(script.me, *map(call.arguments.get, ("x", "validation_data"))),
             fit.sharing(script.me, model, callbacks) as callbacks,

@@ -50,6 +50,10 @@ NORM_WARNING = (
     "BatchNormalization uses each agent's part of a batch, so the result only approximates that of "
     "one machine. Use --exact to keep batches whole."
 )
+PREFETCH_WARNING = (
+    "`tf.data` draws from PyTorch's global generator while it prefetches. Each step restores that "
+    "generator, so some random numbers repeat. Use `tf.random` or a `torch.Generator` of your own."
+)
 INPUTS_PROBLEM = "The agents' batches have other inputs, as after augmentation without a seed."
 BATCHES_ERROR = (
     "The agents have different batches or learning rates in step {number:,}. Give them the same "
@@ -72,6 +76,7 @@ class KerasSteps(Optimizer):
     """A PyTorch optimizer that runs a Keras model's training steps together with other agents."""
 
     needs_common_steps = True
+    has_prefetcher = False  # whether other threads may load batches during a step
 
     def __init__(self, me: GroupAgent, model: Any, inputs: Any, epoch_steps: int) -> None:
         self._me = me
@@ -137,11 +142,22 @@ class KerasSteps(Optimizer):
         return False
 
     def _wait(self, hand_over: Callable[[], bool]) -> bool:
+        group = self._computing_group() if self.has_prefetcher else None
         # The worker would give each agent its own random numbers.
         with keeping_random() as self.progress.script_random:
             result = hand_over()
+            # From one step to the next, the worker leaves the generator as it has found it.
+            is_comparable = group is not None and group == self._computing_group()
+            before = self.progress.script_random["torch"][0]
+            if is_comparable and not before.equal(torch.get_rng_state()):
+                self._me.warn(PREFETCH_WARNING)
         self.progress.settle(self.shared.is_catching_up)
         return result
+
+    def _computing_group(self) -> int | None:
+        """Return the version of the group, if the worker waits for a gradient."""
+        member = self._me.member
+        return member.membership.version if member and self.shared.loop.requested else None
 
     def _compute(self, train_step: Callable[[Any], Any], data: Any, share: Share) -> None:
         keras = sys.modules["keras"]
