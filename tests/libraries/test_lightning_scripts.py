@@ -5,6 +5,7 @@ import csv
 import pytest
 import torch
 
+from coterie.scripts.adapters.lightning_progress import FitProgress
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.output.script_output import ENDED_LINE
 from tests.support.ordered_scripts import (
@@ -193,6 +194,26 @@ def test_a_second_fit_is_refused(tmp_path, monkeypatch):
     text = "for _ in range(2): fit(max_steps=1, enable_checkpointing=False)"
     reason = run_fit(tmp_path, monkeypatch, text, orders)
     assert refusal("shared/second-training") in f"{reason} {orders.sent}"
+
+
+def test_the_attributes_that_a_returning_agent_lacks_are_named():
+    def start(name):
+        module, trainer = lightning.LightningModule(), lightning.Trainer(barebones=True)
+        module.folder, module.phase, module.count = name, "warm-up", 0
+        module.losses, module.center = [], torch.zeros(2)
+        trainer.strategy.connect(module)
+        return module, FitProgress(trainer, lightning.pytorch, warnings.append)
+
+    warnings = []
+    (peer, sender), (own, receiver) = start("a"), start("b")
+    peer.count, peer.phase, own.phase = 3, "main", "main"
+    sender.begin_step(0)
+    receiver.load_state_dict(sender.state_dict())
+    assert (own.count, warnings) == (3, [])
+    peer.losses.append(0.5)
+    peer.center += 1
+    receiver.load_state_dict(sender.state_dict())
+    assert ": `LightningModule.center`, `LightningModule.losses`. If" in warnings[0]
 
 
 def run_fit(tmp_path, monkeypatch, text, orders):

@@ -60,7 +60,7 @@ class LightningFit:
     steps: SharedSteps
 
     def __init__(self) -> None:
-        self.has_begun = self.is_repeating = self._is_starter = False
+        self.has_begun = self.is_repeating = self.is_queued = self._is_starter = False
         self.part: Part | None = None  # of the current batch
         self.own_files: set[str] = set()  # checkpoints that the first agent wrote elsewhere
         self.epoch_groups: set[int] = set()  # the versions of the groups that trained this epoch
@@ -203,7 +203,9 @@ class LightningFit:
         total, per_epoch = (math.ceil(each) if 0 < each < math.inf else 0 for each in counts)
         self.me.script_steps = ScriptSteps(first=step, total=total, per_epoch=per_epoch)
         self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step)
-        self._progress = FitProgress(trainer)
+        # A queued script gets all its variables back, or a warning of its own.
+        warn = None if self.is_queued else self.me.warn
+        self._progress = FitProgress(trainer, self._package, warn)
         self.has_begun = True
         self.steps.stateful.append(self._progress)
         self.me.describe_loop = self._describe
