@@ -342,7 +342,7 @@ def test_the_totals_that_a_returning_loop_lacks_in_its_epoch_are_named():
     assert ["a resume: `losses`, `total`." in text for text in late.warnings] == [True]
 
 
-def test_resumed_rollouts_say_what_starts_again():
+def test_resumed_and_late_rollouts_say_what_starts_again():
     def train(me):
         model = nn.Linear(1, 1)
         for _ in me.rollouts(model, torch.optim.SGD(model.parameters()), 2, 8):
@@ -359,3 +359,7 @@ def test_resumed_rollouts_say_what_starts_again():
     (resumed,) = run_agents(train, {"a": orders}, first.checkpoint)
     assert not first.warnings
     assert ["environments and unregistered" in text for text in resumed.warnings] == [True]
+    rest = [group(2, "ab"), offer(2, 1), STOP]
+    first, late = run_agents(train, {"a": [group(1, "a"), *rollout(0), *rest], "b": rest})
+    assert not first.warnings
+    assert ["joined after the first rollout" in text for text in late.warnings] == [True]

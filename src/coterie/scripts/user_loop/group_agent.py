@@ -131,6 +131,11 @@ AVERAGED_BUFFERS_WARNING = (
     "are then averaged, so they differ from those of one machine despite --exact. If that matters, "
     "run with --agents 1."
 )
+LATE_ROLLOUTS_WARNING = (
+    "An agent has joined after the first rollout, so its environments and unregistered variables "
+    "start from the beginning. If training depends on such state, as on a step counter or the "
+    "statistics of observations, pass it to me.register_state."
+)
 LOCAL_NORM_WARNING = (
     "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
     "--exact to normalise the whole batch."
@@ -459,6 +464,8 @@ class GroupAgent(ScriptAgent):
     def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
         loop.start_worker(self.start_worker)
         self.end_replay()
+        if self._state.has_missed_steps and not self.should_stop:
+            self.warn(LATE_ROLLOUTS_WARNING)
         for number in self.epochs(num):
             loop.enter_epoch(self.start_worker)
             while (steps := loop.next_batch()) is not None:
