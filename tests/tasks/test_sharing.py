@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import namedtuple
 from contextlib import closing
 
@@ -95,6 +96,20 @@ def test_an_augmentation_with_its_own_generator_is_not_cached(link):
     rng = np.random.default_rng(0)
     remote = link.share(Computed(lambda index: rng.random()))
     assert remote[0] != remote[0]
+
+
+@pytest.mark.parametrize("is_reseeded", [False, True])
+def test_a_generator_that_rarely_changes_a_sample_is_noticed(link, is_reseeded):
+    rng = random.Random(0)
+
+    def get(index):
+        if is_reseeded:
+            rng.seed(index)
+        return index + (rng.random() < 1e-9)
+
+    remote = link.share(Computed(get))
+    assert remote[1] == 1
+    assert remote.store.varies != is_reseeded
 
 
 def test_objects_that_cannot_be_sent_need_a_local_copy(link):

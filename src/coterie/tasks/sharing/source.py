@@ -26,10 +26,12 @@ from coterie.tasks.datasets.passes import (
     set_rng_states,
 )
 from coterie.tasks.datasets.samples import read_samples
+from coterie.tasks.inputs.processes.state_watch import generator_state
 from coterie.tasks.inputs.workers import reads_in_threads
 from coterie.tasks.multi_task.tables import Table
 from coterie.tasks.sharing.codec import decode, digest_of, encode, raw_bytes
 from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
+from coterie.tasks.sharing.own_generators import find_generators
 from coterie.tasks.sharing.packing import pack
 
 NUM_PROBED = 64  # samples that are compared if a dataset is not in memory
@@ -48,6 +50,7 @@ class SampleReader:
         self.varies = False
         self.is_thread_safe = reads_in_threads(dataset)
         self._num_read = 0
+        self._generators: list[Any] = []
 
     def describe(self) -> dict[str, Any]:
         """Describe the dataset. The digest is empty if even seeded reads differ."""
@@ -58,6 +61,8 @@ class SampleReader:
         with seeded_rng(0):
             is_repeatable = samples == self.read(probed)
             self.varies |= not is_repeatable
+            if not self.is_thread_safe:  # A dataset may create its generator in its first read.
+                self._generators = find_generators(self.dataset)
             self.read_fixed(probed[:CHECK_EVERY])
             signature = describe_dataset(self.dataset)
         digest = hashlib.sha256(b"".join(samples))
@@ -98,13 +103,20 @@ class SampleReader:
         if self.is_thread_safe:  # It draws no random numbers, but another thread may.
             return self.read(indices)
         before = encode(get_rng_states())
+        own_before = self._own_states()
         samples = self.read(indices)
+        if (own_after := self._own_states()) != own_before:
+            # A generator that is seeded for each sample ends in the same state again.
+            self.varies = self.read(indices) != samples or self._own_states() != own_after
         checked = range(-self._num_read % CHECK_EVERY, len(indices), CHECK_EVERY)
         self._num_read += len(indices)
-        self.varies = before != encode(get_rng_states()) or any(
+        self.varies |= before != encode(get_rng_states()) or any(
             self.read([indices[at]]) != [samples[at]] for at in checked
         )
         return None if self.varies else samples
+
+    def _own_states(self) -> list[object]:
+        return [*map(generator_state, self._generators)]
 
     def pack(self, sample: bytes) -> bytes | None:
         """Return the compact form of a sample, or None if it has none."""
