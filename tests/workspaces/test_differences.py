@@ -1,11 +1,13 @@
 """A job's files arrive as it wrote them, or a note names the difference."""
 
 import gzip
+import hashlib
 import io
 import json
 import os
 import pickle
 import stat
+import struct
 import subprocess
 import sys
 import zipfile
@@ -328,3 +330,31 @@ def test_a_pth_file_from_another_machine_is_set_aside_only_if_python_could_run_i
     write(job.enter(), {"rng.pth": "7", "hook.pth": "import os", "site-packages/a.pth": "lib"})
     assert "written hook.pth, site-packages/a.pth on laptop" in job.end()
     assert read(Path()) == {"rng.pth": "7"}
+
+
+@pytest.mark.parametrize(
+    ("record", "is_outdated"),
+    [
+        (lambda data, starts: hashlib.sha256(data).hexdigest().encode(), True),
+        (lambda data, starts: json.dumps(dict(enumerate(starts))).encode(), True),
+        (lambda data, starts: struct.pack("<9q", *starts), True),
+        (lambda data, starts: pickle.dumps(starts), True),
+        (lambda data, starts: json.dumps([*range(9999)]).encode(), False),
+    ],
+)
+def test_checksums_and_offsets_of_a_file_with_replaced_paths_are_named(record, is_outdated):
+    job = Started(submit())
+    lines = [f"{job.folder}/{number}.wav\n".encode() for number in range(9)]
+    starts = [number * len(lines[0]) for number in range(9)]
+    (job.folder / "list.txt").write_bytes(data := b"".join(lines))
+    (job.folder / "index").write_bytes(record(data, starts))
+    assert job.end().startswith("The checksums or byte offsets in index are no") == is_outdated
+
+
+def test_a_checksum_of_an_input_with_replaced_paths_is_named():
+    text = f"{Path.cwd()}/0.wav\n"
+    write(Path.cwd(), {"list.txt": text, "sums.txt": hashlib.md5(text.encode()).hexdigest()})
+    job = Started(submit(inputs=["."]))
+    job.enter()
+    job.report(outdated=job.remote.outdated)
+    assert "offsets in sums.txt were wrong on laptop" in job.end()

@@ -23,6 +23,7 @@ from coterie.workspaces import snapshot, tree
 from coterie.workspaces.notes import Differences, sentences
 from coterie.workspaces.plan import Plan, place_in
 from coterie.workspaces.stored_paths import Relocation, is_binary, mentions, path_in
+from coterie.workspaces.stored_records import StoredRecords
 from coterie.workspaces.tree import Item, Tree, is_within, name_of, parents_of, path_of, stamp_at
 
 
@@ -255,8 +256,7 @@ class HomeWorkspace:
         relocation = Relocation(
             {path_in(p, root): str(self.path / root) for p in self.state.places for root in roots}
         )
-        for name in self.changes() if self.state.places else ():
-            relocation.apply(self.path / name)
+        self._relocate(relocation, [*self.changes()] if self.state.places else [])
 
     def settle_paths(self, names: Iterable[str]) -> None:
         """Make the paths in the job's text files lead into the project."""
@@ -266,10 +266,15 @@ class HomeWorkspace:
         paths = {
             path_in(p, name): str(path_of(new)) for p in places for name, new in targets.items()
         }
-        relocation = Relocation(paths | {f"{place}/": "/" for place in places})
+        self._relocate(Relocation(paths | {f"{place}/": "/" for place in places}), [*names])
+
+    def _relocate(self, relocation: Relocation, names: list[str]) -> None:
+        own = {self.path / name: name for name in names if not self._is_of_run(name)}
+        records = StoredRecords(own)
         for name in names:
             with suppress(PermissionError):  # The job has locked this file or its folder.
-                relocation.apply(self.path / name)
+                outdated = relocation.apply(self.path / name, records)
+                self.note("outdated", map(own.__getitem__, outdated))
 
     def note_broken_paths(self, names: Iterable[str]) -> None:
         """Note the files that still refer to something that no longer exists."""

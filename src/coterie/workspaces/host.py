@@ -143,6 +143,7 @@ class WorkspaceHost:
                     self.dismiss()
         if (lacks := visitor.lacks) is None:
             return
+        home.note("outdated_input", findings.outdated, machine)
         home.note_words("left_outside", findings.left_outside, machine)
         is_unobserved = findings.is_incomplete and plan.kind == "command" and not plan.is_python
         if is_unobserved or findings.has_hidden_writes:

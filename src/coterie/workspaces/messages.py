@@ -144,6 +144,7 @@ class Findings(Message, frozen=True):
     appended: list[Name] = []  # and not changed in any other way
     replaced: list[Name] = []  # whole, among the files that the machine lacked
     removed_links: list[Name] = []
+    outdated: list[Name] = []  # see `RemoteWorkspace`
     left_outside: list[str] = []
     is_incomplete: bool = False  # whether only the writes of Python code were observed
     has_hidden_writes: bool = False  # whether some programs may have written unobserved

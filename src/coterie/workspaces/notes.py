@@ -67,6 +67,14 @@ NOTES = {
         "The paths in {names} lead into its workspace on {machine}, which has been deleted. Store "
         f"relative paths, or {AT_HOME}."
     ),
+    "outdated": (
+        "The checksums or byte offsets in {names} are no longer right, because Coterie has "
+        "replaced the absolute paths in their file. Compute them again, or store relative paths."
+    ),
+    "outdated_input": (
+        "The checksums or byte offsets in {names} were wrong on {machine}, where Coterie has "
+        f"replaced the absolute paths in their file. Store relative paths, or {AT_HOME}."
+    ),
     "removed_link": (
         "After an interruption, it has continued in its first output folder, so the paths in "
         "{names} have a folder's name that does not exist. Give that folder a fixed name."
@@ -105,7 +113,7 @@ NOTES = {
 }
 INCOMPLETE = (
     *("not_delivered", "unseen", "moved", "taken", "set_aside", "left_outside"),
-    *("broken_link", "broken_path", "removed_link"),
+    *("broken_link", "broken_path", "removed_link", "outdated"),
 )
 Differences = dict[str, dict[str, list[str]]]  # the names for each note and machine
 

@@ -24,6 +24,7 @@ from coterie.transport.fetch.shared_folder import is_code, is_hidden
 from coterie.workspaces import messages, roles, tree
 from coterie.workspaces.messages import Admission, Entry, Offer, Terms, entry_of
 from coterie.workspaces.stored_paths import Relocation, path_in
+from coterie.workspaces.stored_records import StoredRecords
 
 MAX_CACHE_BYTES = 20 * 10**9
 MAX_COPIED_BYTES = 8 * 10**9  # of one of the machine's own files
@@ -54,6 +55,7 @@ class RemoteWorkspace:
         self._sent: tree.Tree = {}
         self._earlier: Mapping[str, tree.Item | None] = {}
         self.unsent: list[str] = []
+        self.outdated: list[str] = []  # files with checksums or offsets of a relocated file
 
     def fill(self, admission: Admission, own: Mapping[str, Path], accepts_code: bool) -> None:
         """Create the workspace, downloading only the files that this machine does not have."""
@@ -87,9 +89,14 @@ class RemoteWorkspace:
             for old in (path, *(path_in(place, root) for place in admission.places)):
                 paths[old] = str(self.path / root)
         relocation = Relocation(paths)
-        for name, item in tree.scan(self.path).items():
-            if item.kind == "file" and "/.git/" not in name and not roles.CODE.search(name):
-                relocation.apply(self.path / name)
+        names = {
+            self.path / name: name
+            for name, item in tree.scan(self.path).items()
+            if item.kind == "file" and "/.git/" not in name and not roles.CODE.search(name)
+        }
+        records = StoredRecords(names)
+        for file in names:
+            self.outdated += map(names.__getitem__, relocation.apply(file, records))
 
     def send(self, visit: str, is_last: bool, has_succeeded: bool = False) -> None:
         """Send the changes. While the job runs, a file waits until it has stopped changing."""

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.workspaces.stored_records import StoredRecords
 
 CHUNK_BYTES = 1 << 20
 OVERLAP_BYTES = 1 << 13  # which is more than any path has
@@ -50,18 +51,24 @@ class Relocation:
         )
         self._pattern = re.compile(b"(?<!%s)(?:%s)" % (NAME_CHARACTER, b"|".join(choices)))
 
-    def apply(self, path: Path) -> None:
-        """Rewrite a file if it is text and has such a path. It keeps its time and permissions."""
+    def apply(self, path: Path, records: StoredRecords) -> list[Path]:
+        """Rewrite a file if it is text and has such a path. It keeps its time and permissions.
+
+        Returns the files whose checksums or offsets of this file have become wrong.
+        """
+        outdated: list[Path] = []
         if not self._paths or path.is_symlink() or not path.is_file() or is_binary(path):
-            return
+            return outdated
         with path.open("rb") as file:
             if not _has_any(_chunks(file), self._paths):
-                return
+                return outdated
         with atomic_write(path) as partial:
             if self._rewrite(path, partial):
+                outdated = records.outdated_by(path, partial)
                 shutil.copystat(path, partial)
             else:
                 partial.unlink()
+        return outdated
 
     def _rewrite(self, source: Path, target: Path) -> bool:
         with source.open("rb") as file, target.open("wb") as rewritten:

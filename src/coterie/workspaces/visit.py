@@ -265,9 +265,9 @@ class Visit:
                 "output": decoder.decode(output),
             }
             if observer := self._observer:
-                values["findings"] = (
-                    observer.summary(self._missing) if has_left else observer.news()
-                )
+                findings = observer.summary(self._missing) if has_left else observer.news()
+                outdated = self._remote.outdated if self._remote and has_left else []
+                values["findings"] = findings.model_copy(update={"outdated": outdated})
             request = self._status.model_copy(update=values).encode()
             try:
                 self.is_dismissed |= bool(self._request(messages.STATUS, request).result())
