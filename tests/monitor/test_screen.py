@@ -338,3 +338,11 @@ def test_times_keep_increasing_after_the_clock_jumps_back() -> None:
     times = [line.split()[0] for line in output.getvalue().splitlines()]
     assert times == ["0.0", "10.0", "12.0", "12.0", "17.0"]
     assert [state.elapsed_text(line.time_s) for line in state.recent_lines] == ["12.0 s"] * 2
+
+
+def test_the_summary_shows_a_warning_that_has_scrolled_away() -> None:
+    warnings = [{"kind": "warning", "text": f"problem {n}."} for n in range(MAX_EVENT_ROWS + 1)]
+    for ending, count in (([], 0), ([{"kind": "summary"}], 1)):
+        console = Console(file=(file := io.StringIO()), width=100)
+        console.print(render_screen(state_of(RUN, *warnings, *ending), 100))
+        assert file.getvalue().count("problem 0.") == count

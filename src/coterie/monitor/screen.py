@@ -191,7 +191,8 @@ def render_screen(state: ScreenState, width: int) -> RenderableType:
         if tasks := mapping_of(state.latest_event("progress"), "pupils"):
             parts.append(students_table(tasks))
         if summary:
-            lines = tuple(line for line in lines if line.label in FINAL_LABELS)
+            final_lines = (line for line in lines if line.label in FINAL_LABELS)
+            lines = (*state.earlier_warnings, *final_lines)
         elif state.members:
             parts.append(agents_table(state, width))
     if lines:

@@ -20,6 +20,7 @@ from coterie.runs.log.event_text import (
 )
 
 MAX_EVENT_ROWS = 6
+MAX_EARLIER_WARNINGS = 20
 PRESENT_STATES = frozenset({"ready", "healed", "rejoined"})
 GONE_STATES = frozenset({"lost", "refused", "left"})
 STYLES = {
@@ -82,6 +83,7 @@ class ScreenState:
     members: Mapping[str, DeviceStatus] = field(default_factory=dict)
     metrics: Mapping[str, float] = field(default_factory=dict)
     recent_lines: tuple[EventLine, ...] = ()
+    earlier_warnings: tuple[EventLine, ...] = ()  # which have left `recent_lines`
     latest_s: float = -math.inf  # The time of the last event.
 
     def after(self, event: Event) -> ScreenState:
@@ -93,18 +95,28 @@ class ScreenState:
         if time_s is not None and time_s < before.latest_s:
             before = before._shifted(time_s - before.latest_s)
         new_lines = (line,) if line and line.label in SHOWN_LABELS else ()
+        lines = (*before.recent_lines, *new_lines)
+        warnings = (each for each in lines[:-MAX_EVENT_ROWS] if each.label == "warning")
         return ScreenState(
             started_s=time_s if before.started_s is None else before.started_s,
             latest_events={**before.latest_events, kind: event},
             members=_updated_members(before.members, event),
             metrics={**before.metrics, **run_metrics(event)},
-            recent_lines=(*before.recent_lines, *new_lines)[-MAX_EVENT_ROWS:],
+            recent_lines=lines[-MAX_EVENT_ROWS:],
+            earlier_warnings=(*before.earlier_warnings, *warnings)[-MAX_EARLIER_WARNINGS:],
             latest_s=before.latest_s if time_s is None else time_s,
         )
 
     def _shifted(self, jump_s: float) -> ScreenState:
-        lines = tuple(replace(line, time_s=line.time_s + jump_s) for line in self.recent_lines)
-        return replace(self, started_s=(self.started_s or 0.0) + jump_s, recent_lines=lines)
+        def shift(lines: tuple[EventLine, ...]) -> tuple[EventLine, ...]:
+            return tuple(replace(line, time_s=line.time_s + jump_s) for line in lines)
+
+        return replace(
+            self,
+            started_s=(self.started_s or 0.0) + jump_s,
+            recent_lines=shift(self.recent_lines),
+            earlier_warnings=shift(self.earlier_warnings),
+        )
 
     def latest_event(self, kind: str) -> Event:
         """Return the last event of a kind, or an empty mapping if there was none."""
