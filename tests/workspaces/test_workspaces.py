@@ -272,3 +272,11 @@ def test_a_secret_that_looks_like_a_path_stays_out_of_the_queue(monkeypatch, tmp
     frozen = submit(inputs=["."], secrets=["TOKEN"])
     assert "CANARY" not in frozen.plan_for_job()
     assert "TOKEN is a path" in frozen.plan.obstacle
+
+
+def test_an_unfinished_job_names_the_files_that_it_has_replaced():
+    write(Path(), {"model.pth": "trained", "log.txt": "1\n"})
+    job = Started(submit())
+    write(job.folder, {"model.pth": "tra", "log.txt": "1\n2\n", "new.txt": "1"})
+    assert "It has replaced model.pth but has not finished" in job.end(is_done=False)
+    assert read(job.home.kept)[".replaced/model.pth"] == "trained"

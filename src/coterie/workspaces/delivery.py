@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.errors import JobError
-from coterie.transport.fetch.files import link_or_copy
+from coterie.transport.fetch.files import BLOCK_BYTES, link_or_copy
 from coterie.workspaces import folders, tree
 from coterie.workspaces.folders import Changes
 from coterie.workspaces.home import Delivered, HomeWorkspace, moved_name
@@ -19,6 +19,10 @@ from coterie.workspaces.snapshot import private_snapshot
 from coterie.workspaces.tree import Item, is_within, parents_of, path_of, stamp_at
 
 REPLACED = ".replaced"
+NOTED_AT_END = (
+    *("taken", "not_delivered", "protected", "unseen", "shared", "broken_path"),
+    "unfinished",
+)
 Ledger = dict[str, Delivered]
 
 
@@ -53,7 +57,7 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
     A trial deletes nothing, and replaces files only if it is the best so far. A job that
     is not done deletes nothing either.
     """
-    for kind in ("taken", "not_delivered", "protected", "unseen", "shared", "broken_path"):
+    for kind in NOTED_AT_END:
         home.state.differences.pop(kind, None)  # A job that was resumed ends a second time.
     with home.ledger() as ledger:
         changes = home.changes()
@@ -74,6 +78,8 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
                 _record(home, new, item, ledger)
         due = {n: i for n, i in changes.items() if (i or is_done) and not is_within(n, taken)}
         _apply_all(home, due, ledger, is_trial, is_best)
+        if not (is_done or is_trial):
+            home.note("unfinished", [name for name in due if _has_lost_content(home, name)])
         for name, item in reversed([*changes.items()]) if is_done else ():
             is_placed = name in due or is_within(name, home.state.moved)
             if item and item.kind == "folder" and is_placed and not home.is_protected(name):
@@ -81,6 +87,18 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
                 tree.set_mode(path, home.state.modes.get(name, item.mode))
     home.note_broken_paths(changes)
     return home.notes()
+
+
+def _has_lost_content(home: HomeWorkspace, name: str) -> bool:
+    """Check whether the job has replaced a file of the project, other than by extending it."""
+    earlier = place_in(home.kept / REPLACED, home.plan.folder, name)
+    if not (earlier.is_file() and path_of(name).is_file()):
+        return False
+    with suppress(OSError), earlier.open("rb") as old, path_of(name).open("rb") as new:
+        while block := old.read(BLOCK_BYTES):
+            if new.read(len(block)) != block:
+                return True
+    return False
 
 
 def _give_up_name(home: HomeWorkspace, folder: str, is_done: bool) -> None:

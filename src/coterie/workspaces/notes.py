@@ -25,8 +25,13 @@ NOTES = {
         "It has written {names} on a machine that lacked the project's version, so its own is only "
         "in {kept}. To let a job change a file, name it with --input."
     ),
+    "unfinished": (
+        "It has replaced {names} but has not finished, so that may be incomplete. To undo this, "
+        "copy the earlier version from {kept}/.replaced."
+    ),
     "shared": (
-        "Another job has also written {names}. Each job's own version is in its .files folder."
+        "Another job has also written {names}. Each job's own version is in its .files folder. "
+        "Give each job its own output files."
     ),
     "same_header": (
         "Another job has begun {names} with the same line, which is now there twice. If it is a "
