@@ -328,3 +328,12 @@ def test_a_pth_file_from_another_machine_is_set_aside_only_if_python_could_run_i
     write(job.enter(), {"rng.pth": "7", "hook.pth": "import os", "site-packages/a.pth": "lib"})
     assert "written hook.pth, site-packages/a.pth on laptop" in job.end()
     assert read(Path()) == {"rng.pth": "7"}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("has_listener", [False, True])
+def test_temporary_files_that_are_gone_get_no_note(observe, tmp_path, has_listener):
+    code = "import sys, tempfile as t; t.tempdir = sys.argv[1]; "
+    code += "t.TemporaryFile().close(); t.NamedTemporaryFile().close()"
+    exit_code, found = observe(sys.executable, "-c", code, str(tmp_path), has_listener=has_listener)
+    assert (exit_code, found.left_outside) == (0, [])

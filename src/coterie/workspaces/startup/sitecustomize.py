@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextvars
 import functools
 import os
+import stat
 import sys
 
 TYPE_CHECKING = False  # Importing `typing` would slow down the start of each process.
@@ -35,12 +36,15 @@ REMOVED_LINK = "x"  # which stood for the first output folder of a resumed scrip
 UNOBSERVED = "u"  # The process may read variables in a way that leaves no record.
 UNWATCHED_EVENT = "coterie.unwatched"  # says whether Coterie itself makes the next calls
 FREQUENT_EVENTS = {"builtins.id", "object.__getattr__", "sys._getframe"}
-_lstat, _open = os.lstat, os.open  # A script that catches up gets other functions in their place.
+# A script that catches up gets other functions in their place.
+_lstat, _open, _stat = os.lstat, os.open, os.stat
 
 
 def kind_of_open(flags: int) -> str:
     """Return how opening a file with these flags changes it, or "" if it only reads."""
     if not flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
+        return ""
+    if flags & getattr(os, "O_DIRECTORY", 0):  # With `O_TMPFILE`, the file gets no name.
         return ""
     if flags & (os.O_TRUNC | os.O_EXCL):
         return REPLACED
@@ -111,6 +115,8 @@ class _Watcher:
             return
         if event == "open":
             kind = kind_of_open(args[2])
+            if kind and _is_folder(args[0]):  # `tempfile` opens its files by their folder's name.
+                return
             # Without a mode, the event is from `os.open`, whose path may be relative to any folder.
             if kind or args[1]:
                 self._see(kind or READ, args[0])
@@ -215,6 +221,13 @@ def _exists(path: str) -> bool:
     except (OSError, ValueError):
         return False
     return True
+
+
+def _is_folder(file: Any) -> bool:
+    try:
+        return stat.S_ISDIR(_stat(file).st_mode)
+    except (OSError, TypeError, ValueError):
+        return False
 
 
 def watch() -> None:
