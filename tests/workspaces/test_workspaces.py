@@ -280,3 +280,15 @@ def test_an_unfinished_job_names_the_files_that_it_has_replaced():
     write(job.folder, {"model.pth": "tra", "log.txt": "1\n2\n", "new.txt": "1"})
     assert "It has replaced model.pth but has not finished" in job.end(is_done=False)
     assert read(job.home.kept)[".replaced/model.pth"] == "trained"
+
+
+def test_the_hidden_outputs_of_an_earlier_job_keep_a_job_at_home_only_once_it_reads_them():
+    first, second = Started(submit()), submit(inputs=["."])
+    write(first.folder, {".cache/features": "1", "server.pem": "1"})
+    first.end()
+    assert "its own --input" in Started(submit(program="sh", inputs=["."])).enter()
+    job = Started(second, can_continue=False)
+    assert read(job.enter()) == {}
+    job.report(absent=[job.name(".cache/features")])
+    assert job.host.must_restart
+    assert ".cache/features" in job.home.state.obstacle

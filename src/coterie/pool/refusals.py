@@ -71,8 +71,11 @@ def why_not_on(devices: Sequence[Mapping[str, Any]], frozen: Frozen) -> str:
         return f"{names} runs no commands. Let it join with --accept-code, or remove --on."
     needed = plan.divide(frozen.project).needed
     if needed and not any(each.get("has_files", True) for each in devices):
+        problem = f"This job might read {plan.shown(needed)}, which {names} does not have."
+        if plan.inputs:
+            return f"{problem} {plan.how_to_send}"
         return (
-            f"This job might read {plan.shown(needed)}, which {names} does not have. Name the "
-            "files that it reads with --input, such as `--input .` for the whole project."
+            f"{problem} Name the files that it reads with --input, such as `--input .` for the "
+            "whole project."
         )
     return ""

@@ -214,8 +214,7 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
         lines.append(f"It stays on this machine. {plan.obstacle}")
     elif needed:
         lines.append(
-            f"It runs only on machines that have the same {plan.shown(needed)}. To send files, "
-            "name them with --input."
+            f"It runs only on machines that have the same {plan.shown(needed)}. {plan.how_to_send}"
         )
     elif plan.needed_variables:
         lines.append(

@@ -160,9 +160,11 @@ class WorkspaceHost:
         home.note_words("lacked_outside", outside, machine)
         # Declared inputs do not excuse the paths in earlier jobs' files, which work only at home.
         ours = [*plan.roots, name_of(plan.store)]
+        outputs = files & {*plan.outputs, *home.state.outputs}
+        declared = {name for name in outputs if is_within(name, plan.inputs)}
         needed = {
             "variable": watched.intersection(plan.required_variables),
-            "lacked": [] if plan.inputs else [*map(plan.relative, files)],
+            "lacked": [*map(plan.relative, declared if plan.inputs else files)],
             "lacked_outside": [
                 path
                 for path in outside

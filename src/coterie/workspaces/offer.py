@@ -119,7 +119,7 @@ class WorkspaceOffer:
         if obstacle := plan.obstacle or self._home.state.obstacle:
             return obstacle
         if needed:
-            return f"It might read {plan.shown(needed)}. To send files, name them with --input."
+            return f"It might read {plan.shown(needed)}. {plan.how_to_send}"
         if names := name_files(differing.intersection(plan.needed_variables)):
             return f"It might read {names}. To send variables, name them with --env or --secret."
         if paths := name_files({*plan.needed_paths} - {*machine.paths}):

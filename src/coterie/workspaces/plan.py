@@ -77,6 +77,16 @@ class Plan(BaseModel, frozen=True):
             groups.setdefault(path.partition("/")[0] if is_inside else path, []).append(path)
         return name_files(each[0] if len(each) == 1 else f"{n}/" for n, each in groups.items())
 
+    @property
+    def how_to_send(self) -> str:
+        """The remedy for files that the job might read, and that other machines do not get."""
+        if not self.inputs:
+            return "To send files, name them with --input."
+        return (
+            "The --input of a folder leaves out private files, hidden folders and links that leave "
+            "it. Name each with its own --input, or name only what the job reads."
+        )
+
     def relative(self, name: str) -> str:
         """Return a file's path relative to the job's working folder."""
         return posixpath.relpath(f"/{name}", f"/{self.folder}")
@@ -98,9 +108,8 @@ class Plan(BaseModel, frozen=True):
             elif item.kind != "folder" and not (is_of_tool or "/.git/" in name):
                 division.withheld[name] = item
                 is_excused = self.is_python and (name in outputs or name in self.outputs)
-                if self.is_script and (
-                    is_within(name, self.inputs) or not (self.inputs or is_excused)
-                ):
+                is_declared = not self.inputs or is_within(name, self.inputs)
+                if self.is_script and is_declared and not is_excused:
                     division.needed.append(name)
         if self.is_script:  # A script may expect the folders for its outputs to exist.
             private = {each for name in division.withheld for each in parents_of(name)}
