@@ -4,10 +4,11 @@ import os
 import shutil
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from coterie.pool import freezing
+from coterie.pool import freezing, job_process
 from coterie.pool.consent import Consent, record_pool_variables
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import block_hash
@@ -140,12 +141,12 @@ def test_data_beyond_the_limits_is_linked_and_can_still_be_sent_and_renamed(monk
         ({".env": "1"}, [], ["."], "It might read .env"),
         ({"data/credentials.json": "1"}, [], ["data"], "It might read data/credentials.json"),
         ({"../data/a": "1"}, ["--data=../data"], ["."], "outside the project"),
-        ({"b.py": "Path.home() / 'weights.pt'"}, [], [], "might read other folders"),
+        ({"b.py": "Path.home() / 'weights.pt'"}, [], [], "in b.py, it might read other folders"),
         ({".data/a": "1", ".project-root": "1"}, [], ["."], "It might read .data/a."),
         ({"runs/first/.queued": "1"}, ["runs/first/best.pt"], ["."], "might read runs/first"),
         ({}, ["--data=/dev/shm/rows"], ["."], "outside the project"),
         ({}, ["--out", "../new"], ["."], "outside the project"),
-        ({"../data/a": "1", "b.py": "glob('../data/*')"}, [], ["."], "Its files name ../data"),
+        ({"../data/a": "1", "b.py": "glob('../data/*')"}, [], ["."], "name ../data in b.py"),
     ],
 )
 def test_a_job_stays_at_home_without_what_it_might_read(files, words, inputs, reason):
@@ -292,3 +293,10 @@ def test_the_hidden_outputs_of_an_earlier_job_keep_a_job_at_home_only_once_it_re
     job.report(absent=[job.name(".cache/features")])
     assert job.host.must_restart
     assert ".cache/features" in job.home.state.obstacle
+
+
+def test_the_note_on_files_that_a_run_has_set_aside_names_them():
+    entry = SimpleNamespace(submission=SimpleNamespace(run_path=Path("runs/a")))
+    assert not job_process._describe_set_aside(entry)
+    write(Path("runs/a/script-files/set-aside"), {"desk/log.txt": "1", "laptop/out/a.pt": "1"})
+    assert "A version of log.txt, out/a.pt was not" in job_process._describe_set_aside(entry)

@@ -94,7 +94,7 @@ def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bo
     if job.script and (not is_command or _is_observed(words)):
         plan = plan.model_copy(update={"is_python": True, "outputs": outputs})
     plan = _with_variables(plan, text, words, consent, files)
-    plan = _with_needs(plan, text, words, consent)
+    plan = _with_needs(plan, text, words, consent, files - outputs)
     if job.script:
         run = name_of(snapshot.with_suffix(""))
         if runs := plan.shown(outside.named_runs(plan, project, run, " ".join([*words, text]))):
@@ -205,12 +205,14 @@ def _with_variables(
     return plan.model_copy(update=values)
 
 
-def _with_needs(plan: Plan, text: str, words: Sequence[str], consent: Consent) -> Plan:
+def _with_needs(
+    plan: Plan, text: str, words: Sequence[str], consent: Consent, files: Collection[str]
+) -> Plan:
     """Add what the job might read outside its workspace. That can only keep it at home."""
     values: dict[str, Any] = {}
     if plan.is_script:
         arguments = [*words[plan.kind == "command" :], *consent.variables().values()]
-        values |= outside.needed_paths(plan, arguments, text)
+        values |= outside.needed_paths(plan, arguments, text, files)
         for name in consent.secrets:  # The reason above would show its value in the queue.
             if "obstacle" in outside.needed_paths(plan, [consent.variables()[name]], ""):
                 values["obstacle"] = f"{name} is a path on this machine. Name it with --input."

@@ -43,9 +43,10 @@ from coterie.pool.versions import await_own_pool
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.folder.written_files import RECORDS_FOLDER, SET_ASIDE
-from coterie.runs.log.event_text import format_duration
+from coterie.runs.log.event_text import format_duration, printable
 from coterie.transport.control.admission import RUN_KEY_FILE
 from coterie.transport.control.key_files import TOKEN_FILE, write_key_files
+from coterie.transport.fetch.shared_folder import name_files
 from coterie.transport.pairing.assignments import WorkspaceAccess
 
 ARGUMENTS = ("coterie.cli", "queued-job")
@@ -263,8 +264,12 @@ def _work(
 def _describe_set_aside(entry: Entry) -> str:
     """Warn that the project may still hold the files of an earlier job, or return ""."""
     folder = entry.submission.run_path / RECORDS_FOLDER / SET_ASIDE
-    text = f"Some of its files were not written to the project. They are in {folder}."
-    return text if folder.is_dir() else ""
+    files = (path for path in folder.glob("*/**/*") if not path.is_dir())
+    names = name_files({"/".join(path.relative_to(folder).parts[1:]) for path in files})
+    return names and printable(
+        f"A version of {names} was not written to the project, and is in {folder}. Compare the "
+        "versions, and copy what you need."
+    )
 
 
 def _serve_words(entry: Entry, listen: str, keys: Path) -> list[str]:

@@ -204,7 +204,7 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
     if plan.is_script and (others := plan.shown(withheld.keys() - needed | git)):
         lines.append(f"They do not get {others}.")
     if (job.ranks or 1) > 1:
-        lines.append("If you give its ranks several machines, they cannot read each other's files.")
+        lines.append("Ranks on different machines need a barrier to read each other's files.")
     warnings = [
         plan.warning,
         *(ignored_settings(in_pool(job, 1)) if plan.kind != "command" else ()),

@@ -50,8 +50,8 @@ NOTES = {
         "its own output folder."
     ),
     "set_aside": (
-        "It has written {names} on {machine}, which may neither add code to the project nor write "
-        "outside it, so that is only in {kept}. Check it, and copy what you need."
+        "It has written {names} on {machine}, which may not add code to the project, or write "
+        "outside it or into other runs. That is only in {kept}. Check it, and copy what you need."
     ),
     "two_versions": (
         "Several machines have written {names}. The earlier versions are in {kept}/.other-machines."

@@ -64,8 +64,15 @@ def named_runs(plan: Plan, project: Tree, run: str, text: str) -> list[str]:
     ]
 
 
-def needed_paths(plan: Plan, words: Sequence[str], text: str) -> dict[str, object]:
+def needed_paths(
+    plan: Plan, words: Sequence[str], text: str, files: Iterable[str] = ()
+) -> dict[str, object]:
     """Return a plan's `obstacle`, or the `needed_paths` of a job whose inputs are declared."""
+
+    def place_of(word: str) -> str:
+        found = (name for name in sorted(files) if word in text_of([name]))
+        return next((f" in {plan.relative(name)}" for name in found), "")
+
     if names := [each for each in named_paths(words) if not is_within(each, plan.roots)]:
         remedy = "Use a path in the project, or name it with --input."
         return {"obstacle": f"It is given {path_of(names[0])}, outside the project. {remedy}"}
@@ -75,10 +82,12 @@ def needed_paths(plan: Plan, words: Sequence[str], text: str) -> dict[str, objec
     above = [p for p in paths if p.startswith("..") and not is_within(name_of(p), plan.roots)]
     absolute = [each for each in paths if not each.startswith("..")]
     if unmet := above if plan.inputs else above + absolute:
-        return {"obstacle": f"Its files name {unmet[0]}. Pass it as an argument, and with --input."}
+        remedy = "Pass that path as an argument, and with --input."
+        return {"obstacle": f"Its files name {unmet[0]}{place_of(unmet[0])}. {remedy}"}
     if not plan.inputs and (hint := LEAVES_PROJECT.search(" ".join([*words, text]))):
         remedy = "To let it move, declare what it reads with --input."
-        return {"obstacle": f"With `{hint[0]}`, it might read other folders. {remedy}"}
+        cause = f"`{hint[0]}`{place_of(hint[0])}"
+        return {"obstacle": f"Because of {cause}, it might read other folders. {remedy}"}
     return {"needed_paths": absolute}
 
 
