@@ -358,3 +358,12 @@ def test_a_checksum_of_an_input_with_replaced_paths_is_named():
     job.enter()
     job.report(outdated=job.remote.outdated)
     assert "offsets in sums.txt were wrong on laptop" in job.end()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("has_listener", [False, True])
+def test_temporary_files_that_are_gone_get_no_note(observe, tmp_path, has_listener):
+    code = "import sys, tempfile as t; t.tempdir = sys.argv[1]; "
+    code += "t.TemporaryFile().close(); t.NamedTemporaryFile().close()"
+    exit_code, found = observe(sys.executable, "-c", code, str(tmp_path), has_listener=has_listener)
+    assert (exit_code, found.left_outside) == (0, [])
