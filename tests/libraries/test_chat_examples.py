@@ -6,11 +6,13 @@ import json
 
 import pytest
 
+from coterie.config.chat_options import ChatOptions
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.errors import JobError
 from coterie.llm.chat.chat_prompt import render_prompt
 from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, end_token_ids
+from coterie.llm.training_data import chats
 from coterie.llm.training_data.chat_examples import IGNORED, load_examples, tokenize_file
 from coterie.serving.models import huggingface
 from tests.support.llm.chats import (
@@ -189,3 +191,10 @@ def test_a_gated_model_asks_for_a_token():
     gated = GatedRepoError.__new__(GatedRepoError)  # Its constructor needs an HTTP response.
     with pytest.raises(JobError, match=r"a/b is gated.*HF_TOKEN"), pretrained_errors("a/b"):
         raise OSError("You are trying to access a gated repo.") from gated
+
+
+def test_evaluation_refuses_a_huge_conversation_in_every_data_version(tmp_path, monkeypatch):
+    monkeypatch.setattr(chats, "MAX_CONVERSATION_CHARS", 100)
+    path = write(tmp_path, chat("q", "a"), chat("q", "a" * 200))
+    with pytest.raises(JobError, match=r"Line 2: The record has 2\d\d characters"):
+        tokenize_file(path, byte_tokenizer(), 30, ChatOptions(data_version=1))

@@ -31,8 +31,8 @@ from coterie.llm.chat.image_parts import read_image, with_urls
 from coterie.llm.chat.template_options import Options, bind_options, check_options, describe
 from coterie.llm.training_data.chat_endings import Endings
 from coterie.llm.training_data.chat_responses import ServedTurns
-from coterie.llm.training_data.chat_tokens import Record, TokenizedFile, size_of
-from coterie.llm.training_data.chats import Chat, read_chats
+from coterie.llm.training_data.chat_tokens import Record, TokenizedFile, naming_place, size_of
+from coterie.llm.training_data.chats import Chat, check_size, read_chats
 from coterie.llm.training_data.choose_options import choose_options, sample_responses
 from coterie.llm.training_data.former_rendering import FormerTurns
 from coterie.llm.training_data.image_examples import file_stamps
@@ -159,7 +159,7 @@ def tokenize_file(
     """Return all examples of a file with the tokenizer's template as it is, and warnings."""
     files = files_of(path)
     reader = ChatReader(files, tokenizer, max_length, options, stop_ids)
-    examples = _examples(_joined(reader.read(range(len(files)))))
+    examples = _examples(_joined(reader.read_bounded()))
     return examples, [f"{path if n is None else files[n]}: {note}" for n, note in reader.notes]
 
 
@@ -206,6 +206,16 @@ class ChatReader:
 
     def read(self, numbers: range, is_training: bool = False) -> list[Record]:
         return self._tokenize(self._read_chats(numbers, is_training), is_training)
+
+    def read_bounded(self) -> list[Record]:
+        """Read all files, and limit the size of their records even in `data_version` 1."""
+        contents = self._read_chats(range(len(self.files)), is_training=False)
+        for number, chats in contents.items():
+            with reading(self.files[number]):
+                for chat in chats:
+                    with naming_place(chat.place):
+                        check_size(chat)
+        return self._tokenize(contents, is_training=False)
 
     def by_record(self) -> list[list[Example]]:
         """Return the examples of each record, if it has any, with the template as it is."""
