@@ -1,12 +1,16 @@
 """A recording has the duration and times that FFmpeg gives it, and its faults are named."""
 
+import io
+import wave
+
 import pytest
 
 from coterie.data.samples import audio
+from coterie.data.samples.sample_files import expand_folder
 from coterie.errors import JobError
 
 pytest.importorskip("av")
-from tests.libraries.recordings import CODECS, RATE_HZ, RECORDINGS, encode, measure
+from tests.libraries.recordings import CODECS, RATE_HZ, RECORDINGS, beeps, encode, measure
 
 # The duration and the times of the beeps according to FFmpeg 5.1, and a part of our warning.
 EXPECTED = {
@@ -93,3 +97,16 @@ def test_silence_counts_towards_the_longest_duration():
     content = encode("webm", options=(("live", "1"),), shift=(2, 11 * 3600))
     with pytest.raises(JobError, match="longer than 10 hours"):
         audio.decode_audio(content, RATE_HZ)
+
+
+@pytest.mark.parametrize(("gain", "cancels"), [(-1, True), (-0.5, False), (0, False), (1, False)])
+def test_channels_that_cancel_each_other_cause_a_warning(gain, cancels):
+    with wave.open(content := io.BytesIO(), "wb") as file:
+        file.setparams((2, 2, RATE_HZ, 0, "NONE", ""))
+        file.writeframes((beeps(1, RATE_HZ)[:, None] * [30000, 30000 * gain]).astype("<i2"))
+    assert audio.decode_audio(content.getvalue(), RATE_HZ).warnings == [audio.CANCELLED] * cancels
+
+
+def test_a_transport_stream_in_a_folder_is_not_skipped(tmp_path):
+    (tmp_path / "a.ts").touch()
+    assert [each.path.name for each in expand_folder(tmp_path, is_audio=True)] == ["a.ts"]

@@ -18,7 +18,7 @@ from coterie.errors import JobError
 
 AUDIO = (
     *(".wav", ".mp3", ".flac", ".ogg", ".oga", ".opus", ".m4a", ".aac", ".aif", ".aiff", ".wma"),
-    *(".amr", ".caf", ".mpga", ".webm", ".mp4", ".mov", ".mkv", ".avi", ".mpeg", ".mpg"),
+    *(".amr", ".caf", ".mpga", ".webm", ".mp4", ".mov", ".mkv", ".avi", ".mpeg", ".mpg", ".ts"),
 )
 # Other formats include playlists, which would make FFmpeg open further files and URLs.
 FORMATS = "wav,w64,mp3,flac,ogg,mov,aac,aiff,asf,amr,caf,matroska,avi,mpeg,mpegts"
@@ -31,6 +31,11 @@ MIN_MISSING_S = 0.25  # A header's duration may include the padding of the codec
 MAX_READ_ERRORS = 100
 MAX_NAMED_TIMES = 3
 SAMPLE_BYTES = 4
+MIN_MIX_POWER = 0.01  # relative to that of the difference between two channels
+CANCELLED = (
+    "The two channels cancel each other, so the model gets almost no sound. Keep one of them with "
+    '`ffmpeg -i FILE -af "pan=mono|c0=c0" mono.wav`.'
+)
 SAVE_AGAIN = "Save it as WAV, MP3, FLAC, Ogg or M4A."
 
 
@@ -73,6 +78,8 @@ def decode_audio(raw: bytes | Path | str, rate_hz: int) -> Recording:
     if len(invalid := np.flatnonzero(~np.isfinite(samples))):
         samples[invalid] = 0
         faults.damage_s.append(invalid[0] / rate_hz)
+    if timeline.mix_energy < MIN_MIX_POWER * timeline.difference_energy:
+        faults.others.append(CANCELLED)
     return Recording(samples, [*dict.fromkeys(faults.describe())])
 
 
@@ -111,6 +118,7 @@ class _Timeline:
     def __init__(self, rate_hz: int) -> None:
         self.end_s = 0.0
         self.has_sound = False
+        self.mix_energy = self.difference_energy = 0.0  # of the frames with two channels
         self._rate_hz = rate_hz
         self._content = bytearray()
         self._resampler: Any = None
@@ -125,6 +133,8 @@ class _Timeline:
             self._resampler = av.AudioResampler("flt", "mono", self._rate_hz)
             self._format = found
         self._advance(frame.samples / frame.sample_rate)
+        if frame.layout.nb_channels == 2 and frame.format.name not in ("s64", "s64p"):
+            self._compare_channels(frame)  # PyAV has no array for 64-bit integers.
         frame.pts = None
         self._resample(frame)
         self.has_sound = True
@@ -142,6 +152,13 @@ class _Timeline:
     def _advance(self, seconds: float) -> None:
         self.end_s += seconds
         _check_duration(self.end_s)
+
+    def _compare_channels(self, frame: Any) -> None:
+        values = frame.to_ndarray().astype(np.float64)
+        if values.size and np.isfinite(values).all():
+            left, right = values if frame.format.is_planar else values.reshape(-1, 2).T
+            self.mix_energy += frame.samples * np.var(left + right)
+            self.difference_energy += frame.samples * np.var(left - right)
 
     def _resample(self, frame: Any) -> None:
         for part in self._resampler.resample(frame):
