@@ -215,6 +215,7 @@ def test_short_constant_and_ended_series_get_forecasts():
     ("columns", "changes", "message"),
     [
         (SHOPS, {}, "line 102 occurs twice.*--series"),
+        ({"t": 1950 + N // 2}, {}, "line 3 occurs twice.*join it with the year"),
         ({"t": N}, {}, "no such dates"),
         ({"t": 202001 + N}, {}, "no such dates"),
         ({"t": [*WEEKS[:99], "2021-W53"]}, {}, "line 101, where a week such as 2024-W05"),

@@ -8,6 +8,7 @@ methods.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Literal
 
@@ -80,11 +81,16 @@ class History:
         order_R = np.lexsort([self.steps_R, *keys[::-1]])
         is_new = np.diff([0 * order_R, *(each[order_R] for each in keys)]).any(axis=0)
         if len(repeats := order_R[1:][~is_new & (np.diff(self.steps_R[order_R]) == 0)]):
+            hint = (
+                "If another column holds the quarter or the month, join it with the year, as in "
+                "2024Q1 or 2024-01."
+                if re.fullmatch(r"\d{4}", table.cells(time)[int(repeats.min())].strip())
+                else "If the clocks were changed, train on times with their offsets from UTC."
+            )
             raise JobError(
                 f"The date {locate(table, time, repeats.min())} occurs twice in one series. If "
                 "a column tells several series apart, train with --series COLUMN. Otherwise, "
-                "combine the rows of each date. If the clocks were changed, train on times with "
-                "their offsets from UTC."
+                f"combine the rows of each date. {hint}"
             )
         self.series = np.split(order_R, np.flatnonzero(is_new) + 1)
         known = [self.steps_R[rows[self._has_label_R[rows]]] for rows in self.series]
