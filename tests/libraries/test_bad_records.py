@@ -15,6 +15,7 @@ from coterie.data.features.table_encoding import input_specs
 from coterie.data.files import data_file, pieces
 from coterie.data.files.data_file import DataFile
 from coterie.data.samples.arrays import TensorSpec
+from coterie.data.tables import arrow_csv, csv_table
 from coterie.errors import JobError
 from coterie.serving.batch.ids import IdColumn
 from coterie.serving.batch.messages import ModelInfo, Part
@@ -189,3 +190,23 @@ def test_missing_predictions_have_the_type_of_others(read, names):
         for logit in (np.nan, 1.0)
     )
     assert (missing["prediction"].to_pylist(), missing.schema) == ([None], found.schema)
+
+
+def test_the_text_in_a_list_is_not_taken_for_its_id(read):
+    column = ColumnSpec(name="text", type="text")
+    model = ModelInfo("model", (input_specs([column]),), ("output",), ("text",), (column,))
+    Path("a.jsonl").write_text('{"id": 7, "text": "a"}\n["b"]\n')
+    spool = read("a.jsonl", model=model, ids="id")
+    assert [*spool.labels(0, 2)[ID]] == [7, None]
+    assert "line 2, where an object is needed" in spool.errors[1]
+
+
+def test_a_huge_cell_is_not_read_whole_to_choose_the_separator(monkeypatch):
+    monkeypatch.setattr(csv_table, "MAX_PREVIEW_CHARS", 1000)
+    content = b'id,text\n1,"' + b"a line\n" * 100_000 + b'"\n'
+    assert len(arrow_csv.head_of(content, ["text"])) < 2 * arrow_csv.HEAD_BYTES
+
+
+def test_half_an_emoji_is_named(read):
+    write_with("a.jsonl", rb"half \ud83d")
+    assert r"broken character '\ud83d' in line 6, field text" in read("a.jsonl").errors[5]

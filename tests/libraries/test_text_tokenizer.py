@@ -109,3 +109,8 @@ def test_a_huge_text_without_a_break_is_refused(monkeypatch):
 @pytest.mark.parametrize(("side", "kept"), [("right", "河流经"), ("left", "过磨坊")])
 def test_a_text_is_truncated_to_a_number_of_tokens(side, kept):
     assert TextTokenizer(library("wordpiece", side)).truncate("河流经过磨坊", 3) == kept
+
+
+def test_half_an_emoji_is_named():
+    with pytest.raises(JobError, match=r"broken character '\\ud83d'"):
+        TextTokenizer(trained("wordpiece")).encode([["ab", "ab \ud83d"]], LIMIT)

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Any
 
+from coterie.data.samples.json_samples import check_characters
 from coterie.errors import JobError
 
 CHARS_PER_TOKEN = 8  # Most texts have fewer, so the first window is usually enough.
@@ -192,5 +193,11 @@ class TextTokenizer:
 
     def _call(self, *texts: str | list[str], **options: Any) -> Any:
         named = dict(zip(self._keys, texts, strict=False))
-        with self._lock:
-            return self._tokenizer(**named, verbose=False, **options)
+        try:
+            with self._lock:
+                return self._tokenizer(**named, verbose=False, **options)
+        except TypeError:  # The tokenizer blames the type of a text that is not valid Unicode.
+            for column in texts:
+                for text in [column] if isinstance(column, str) else column:
+                    check_characters(str(text))
+            raise

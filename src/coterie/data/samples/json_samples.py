@@ -49,8 +49,8 @@ class JsonSamples:
         values = _check_column(content, specs[0], places)
         return [values], len(values) if self.lines else None
 
-    def rows(self, names: Sequence[str]) -> list[Sequence[Any]]:
-        """Return the named fields of each record, which is an object or a list in that order."""
+    def rows(self, names: Sequence[str], by_position: bool = True) -> list[Sequence[Any]]:
+        """Return the named fields of each record. With `by_position`, it may be a list of them."""
         content = self.content
         if isinstance(content, dict):
             content = content.get("instances", content)
@@ -59,6 +59,7 @@ class JsonSamples:
             if all(isinstance(values, list) for values in fields):
                 _check_lengths(names, fields)
                 content = [list(row) for row in zip(*fields, strict=True)]
+                by_position = True
             else:
                 content = [content]
         if not isinstance(content, list) or not content:
@@ -70,7 +71,7 @@ class JsonSamples:
         remedy = "Add it, with null for a missing value."
         return [
             record
-            if isinstance(record, list) and len(record) == len(names)
+            if by_position and isinstance(record, list) and len(record) == len(names)
             else _fields(record, names, place, remedy)
             for record, place in zip(content, places, strict=True)
         ]
@@ -266,20 +267,23 @@ def _shape(value: Any) -> list[int]:
 def _as_text(value: Any, place: str) -> Any:
     if isinstance(value, list):
         return [_as_text(item, place) for item in value]
-    if not isinstance(value, str) or _has_surrogates(value):
+    if not isinstance(value, str):
         raise JobError(
             f"The file has {quoted_json(value)} in {place}, where a text is needed. Correct "
             "the value."
         )
+    check_characters(value, f" in {place}")
     return value
 
 
-def _has_surrogates(text: str) -> bool:
+def check_characters(text: str, where: str = "") -> None:
+    """Raise JobError for a lone surrogate, which JSON can write but a tokenizer cannot read."""
     try:
         text.encode()
-    except UnicodeEncodeError:
-        return True
-    return False
+    except UnicodeEncodeError as error:
+        raise JobError(
+            f"The text contains the broken character {text[error.start]!a}{where}. Remove it."
+        ) from None
 
 
 def _as_numbers(value: Any, place: str) -> Any:

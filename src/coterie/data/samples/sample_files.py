@@ -304,7 +304,7 @@ class FileReader:
 def json_column(file: DataFile, column: str) -> list[Any]:
     """Return a field of each JSON record, or raise JobError unless it holds single values."""
     found = file.parse("JSON", lambda text: parse_json(text, file.suffix == ".jsonl"))
-    rows = [[as_id(cell)] for (cell,) in found.rows([column])]
+    rows = [[as_id(cell)] for (cell,) in found.rows([column], by_position=False)]
     json_cells(JsonSamples(rows, found.lines), [column])
     return [cell for (cell,) in rows]
 

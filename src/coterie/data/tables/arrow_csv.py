@@ -70,7 +70,10 @@ def head_of(content: bytes, wanted: Sequence[str]) -> str | None:
             return None
         num_lines = sum(bool(line.strip()) and line[0] != "#" for line in head.split("\n"))
         previews = (each.preview(num_extra=1) for each in CsvText.candidates(head, wanted))
-        if end == len(content) or min(num_lines, *map(len, previews)) > needed:
+        is_full = len(head) > 2 * csv_table.MAX_PREVIEW_CHARS  # No preview would read more.
+        if end == len(content) or (
+            num_lines > needed and (is_full or min(map(len, previews)) > needed)
+        ):
             return head
         size *= 4
 

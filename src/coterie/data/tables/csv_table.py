@@ -69,7 +69,7 @@ class Record:
     @property
     def is_empty(self) -> bool:
         """Whether all cells are blank."""
-        return not "".join(self.cells).strip()
+        return not any(map(str.strip, self.cells))
 
 
 @dataclass(frozen=True)
