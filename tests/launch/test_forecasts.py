@@ -76,6 +76,12 @@ def test_unsorted_dates_with_gaps_are_continued(dates, season):
     assert np.isfinite(inputs).all()
 
 
+@pytest.mark.parametrize("dates", [MONTHS, MONTHS + 2 * N, MONTHS.astype("M8[D]") - 1])
+def test_a_step_of_months_has_no_weekday(dates):
+    write(t=dates, y=SALES)
+    assert fit().columns[0].parts == ["month"]
+
+
 def in_berlin(hours):
     """Return the time this many hours after 2024-10-24, three days before a clock change."""
     time = datetime(2024, 10, 24, tzinfo=UTC) + timedelta(hours=int(hours))

@@ -85,6 +85,8 @@ def fit_forecast(
     columns[0].pop("years", None)  # The lags follow a trend, which bins cannot continue.
     num_years = np.ptp(times_s[train]) / YEAR_S
     parts = [p for p in columns[0].get("parts", ()) if num_years >= MIN_YEARS.get(p, 0)]
+    if forecast.unit in ("month", "month_end"):  # The day on which a month begins means nothing.
+        parts = [part for part in parts if part == "month"]
     columns[0]["parts"] = parts or ["hour"]
     for column in columns:
         if column["name"] in series and reasons.pop(column["name"], ""):
