@@ -269,11 +269,13 @@ def test_the_queue_says_when_the_files_of_a_finished_job_were_set_aside(make_poo
     pool = make_pool("own")
     pool.submit("plain", 2)
     pool.submit("script", 2)
-    (pool.folder / "runs/script/script-files/set-aside").mkdir(parents=True)
+    (folder := pool.folder / "runs/script/script-files/set-aside/laptop").mkdir(parents=True)
+    (folder / "best.pt").touch()
     pool.drain()
     assert set(states(pool).values()) == {"done"}
     assert not pool.entry("plain").reason
     assert "set-aside" in pool.entry("script").reason
+    assert "best.pt" in pool.entry("script").reason
 
 
 def test_the_dashboard_names_the_project_and_the_machine_of_an_ended_job(make_pool):

@@ -74,7 +74,7 @@ OPTION_SECTIONS = {
         "Federated learning": "data yes edge",
     },
     "submit": {
-        EVERYDAY: "priority name after min-devices max-devices resumable",
+        EVERYDAY: "priority name after min-devices max-devices resumable time-limit",
         "Other machines": "on input env secret remember",
         "Sweeps": "sweep trials best score-file",
     },

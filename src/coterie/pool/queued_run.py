@@ -17,7 +17,6 @@ from coterie.machine.processes.child_process import EXIT_INTERRUPTED
 from coterie.pool.queue import Entry
 from coterie.pool.run_claim import renew_claim
 from coterie.pool.submission import in_pool
-from coterie.runs.checkpoints.checkpoint import newest_checkpoint
 from coterie.runs.folder.find_run import EVENTS_FILE, reserve_folder
 from coterie.runs.folder.overview import delete_run, overview_of
 from coterie.runs.folder.run_folder import (
@@ -28,7 +27,8 @@ from coterie.runs.folder.run_folder import (
 )
 from coterie.runs.folder.run_lock import check_unused
 from coterie.runs.limits import INTERRUPTED
-from coterie.runs.log.event_log import EventLog, StoredEvents, count_events
+from coterie.runs.log.event_log import StoredEvents, count_events
+from coterie.runs.recorder import RunRecorder
 from coterie.workspaces.tree import JOB_MARK
 
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
@@ -61,9 +61,8 @@ def _record_interruption(folder: Path) -> None:
     """End the log of a run that was stopped between two coordinators, as after a pause."""
     with suppress(CoterieError, OSError):
         if overview_of(folder).state == "cut short":
-            with EventLog(folder / EVENTS_FILE) as log:
-                is_saved = newest_checkpoint(folder) is not None
-                log.write("stopped", reason=INTERRUPTED, ok=False, resumable=is_saved)
+            with RunRecorder(folder) as run:
+                run.finish(INTERRUPTED)
 
 
 def _run_folder(entry: Entry) -> Path:
