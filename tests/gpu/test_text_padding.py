@@ -82,7 +82,7 @@ def passes(monkeypatch):
 
 def learner_of(name):
     source = Source.find(name, "runs")
-    task = from_spec(source.name, source.spec, source.root)
+    task = from_spec(source.name, source.named_spec, source.root)
     return ModelLearner(LearnerSetup(task, lambda each: torch.optim.SGD(each, 0.01), device="cuda"))
 
 
