@@ -120,7 +120,7 @@ class FolderScan:
             self._has_free_child = True
 
     def run_program(self, run: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Note for how long a call waits for a program."""
+        """Call `run` and record its time span, in which new files count as the subprocess's."""
         if not (self._waits or self._num_waiting):
             self._missing = {each.name for each in self._missing_records()}
         began_ns = timestamp_ns() - FILE_TIME_ERROR_NS

@@ -75,7 +75,7 @@ def with_stored_base(spec: Spec, run: Path) -> Spec:
 
 
 def check_base_files(spec: object, root: str, run: Path) -> None:
-    """Raise JobError if the folder of a task's base model no longer agrees with the run's copy."""
+    """Raise JobError if a local base model's configuration or tokenizer has changed."""
     name = base_name(spec)
     if not (name and (stored := stored_base_files(run))):
         return

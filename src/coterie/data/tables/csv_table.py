@@ -173,7 +173,7 @@ def _split_lines(text: str) -> list[str]:
 
 
 def preview_lines(lines: Iterable[str]) -> Iterator[str]:
-    """Yield the first lines, up to a size that is quick to parse with every separator."""
+    """Yield the first `MAX_PREVIEW_CHARS` characters, line by line. The last line may be cut."""
     num_left = MAX_PREVIEW_CHARS
     for line in lines:
         yield line[:num_left]

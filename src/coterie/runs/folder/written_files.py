@@ -235,7 +235,7 @@ class WrittenFiles:
             file.write(b".")
 
     def num_changes(self) -> int:
-        """Return how often `count_change` has been called in any process."""
+        """Return the number of file changes that the run's processes have counted here."""
         return int(stamp_of(self.folder / CHANGES_FILE).partition(" ")[0] or 0)
 
     def is_watched(self, name: str) -> bool:

@@ -12,7 +12,7 @@ MIN_REFUSED_BYTES = 1 << 16  # A shorter prompt is quick to tokenize.
 
 
 def check_size(prompt: object, context_tokens: int) -> None:
-    """Raise `ContextExceeded` if a text, or the texts in a conversation, cannot fit a context."""
+    """Raise `ContextExceeded` if a prompt has far too many bytes for the context window."""
     max_bytes = max(MIN_REFUSED_BYTES, context_tokens * MAX_BYTES_PER_TOKEN)
     num_bytes = 0
     waiting = [prompt]

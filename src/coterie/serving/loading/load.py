@@ -194,7 +194,7 @@ class TrainedModel:
     policy_task: ReinforcementTask | None = None  # set if the module is a policy
 
     def check_processor(self) -> None:
-        """Raise JobError if the user's code loads a model whose tokenizer has changed since."""
+        """Raise JobError if the tokenizer of the user's own model has changed since training."""
         recorded = self.signature.processor_files
         name = tokenizer_name(self.module)
         if recorded and name and not base_name(self.source.spec):

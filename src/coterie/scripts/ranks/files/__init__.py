@@ -1,1 +1,1 @@
-"""Gives the ranks of several machines one folder at each barrier."""
+"""Exchanges the files that ranks on different machines have written, at each barrier."""

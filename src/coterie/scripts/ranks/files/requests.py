@@ -39,7 +39,7 @@ class FileRequestServer(socketserver.ThreadingTCPServer):
         threading.Thread(target=self.serve_forever, name="rank files", daemon=True).start()
 
     def close(self) -> None:
-        """Stop listening."""
+        """Stop accepting requests from the ranks, and close the socket."""
         self.shutdown()
         self.server_close()
 

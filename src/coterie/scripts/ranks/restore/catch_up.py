@@ -304,7 +304,7 @@ class CatchUp:
         return own.first_digest != self._previous.first_digest
 
     def _warn_of_other_batches(self, source: LoaderPass) -> None:
-        """Warn of a difference that is seen, or else of a cause of one that may begin later."""
+        """Warn if the batches differ from those before the restart, or may differ later on."""
         target = self._target
         if source.first_digest != target.first_digest or self._has_other_previous_pass():
             self._link.warn(OTHER_DATA_WARNING)

@@ -55,7 +55,7 @@ async def embed(parameters: EmbeddingParameters, model: ServedModel, predict: Pr
 
 
 def _with_max_tokens(model: Any, max_tokens: int) -> Any:
-    """Return a model that reads at most this many tokens, including its prompt and markers."""
+    """Return a model that truncates to `max_tokens`, including its prompt and special tokens."""
     own = model.preprocessing
     (num_added,) = own.lengths({model.inputs[0].name: np.array([""], object)})
     if max_tokens <= num_added:
