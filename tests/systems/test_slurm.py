@@ -1,0 +1,134 @@
+"""Generated batch scripts give the local result under real Slurm daemons. Run `make test-slurm`."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from coterie.runs.log.event_log import read
+from tests.support.cluster_workloads import (
+    MODEL,
+    TRAININGS,
+    assert_no_sample_is_lost,
+    assert_same_result,
+    working_agents,
+    write_project,
+)
+from tests.systems.slurm_cluster import slurm_cluster, wait_for
+
+FOLDER = os.environ.get("SLURM_FOLDER")
+AGENTS = {"node1-0", "node2-0"}
+NUM_EPOCHS = 40
+LONG_JOB = (
+    "small.yaml",
+    "--nodes=2",
+    "--memory=1Gi",
+    *TRAININGS["job"].options,
+    f"--set=until={{epochs: {NUM_EPOCHS}}}",
+    "--set=task.train={call: 'shop:from_disk', with: {ms_per_sample: 2}}",
+    "--set=checkpoint_every_s=2",
+)
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.long,
+    pytest.mark.skipif(not FOLDER, reason="needs the programs of tests/systems/slurm.sh"),
+]
+
+
+@pytest.fixture
+def project(tmp_path):
+    return write_project(tmp_path / "项目 one")
+
+
+@pytest.fixture
+def slurm(tmp_path, project):
+    with slurm_cluster(Path(FOLDER), tmp_path / "cluster") as cluster:
+        cluster.login.subfolder = str(project)
+        yield cluster
+    for log in project.glob("*.log"):
+        print(log.read_text(encoding="utf-8"))
+
+
+def events(run, kind):
+    if not (run / "events.jsonl").exists():
+        return []
+    return [event for event in read(run / "events.jsonl") if event["kind"] == kind]
+
+
+def await_training(run):
+    wait_for(lambda: {event["member"] for event in events(run, "work")} == AGENTS)
+    wait_for(lambda: events(run, "checkpoint"))
+
+
+def assert_complete(run):
+    assert events(run, "summary")[-1]["epochs"] == NUM_EPOCHS
+    assert_no_sample_is_lost(run)
+
+
+@pytest.mark.parametrize("kind", TRAININGS)
+def test_a_training_gives_the_local_result(slurm, project, tmp_path, kind):
+    training = TRAININGS[kind]
+    job = slurm.submit(training.source, "--nodes=2", *training.options)
+    assert slurm.await_end(job) == "COMPLETED"
+    run = project / "runs" / training.name
+    assert working_agents(run) == AGENTS
+    expected = training.run_locally(write_project(tmp_path / "local"))
+    assert_same_result(training.result(run, project), expected)
+
+
+def test_a_server_is_refused(slurm):
+    assert "coterie serve" in slurm.login.run("deploy", "slurm", MODEL, exit_code=2)
+
+
+def test_training_continues_without_a_lost_node(slurm, project):
+    job = slurm.submit(*LONG_JOB)
+    run = project / "runs/small"
+    await_training(run)
+    slurm.nodes["node2"].power_off()
+    assert slurm.await_end(job) == "COMPLETED"
+    assert slurm.fields(job)["Restarts"] == "0"
+    assert events(run, "summary")[-1]["kills_survived"] == 1
+    assert_complete(run)
+
+
+def test_a_job_resumes_after_the_node_of_its_coordinator_was_lost(slurm, project):
+    job = slurm.submit(*LONG_JOB)
+    run = project / "runs/small"
+    await_training(run)
+    slurm.nodes["node1"].power_off()
+    wait_for(lambda: slurm.fields(job)["Restarts"] == "1")
+    slurm.power_on("node1")
+    assert slurm.await_end(job) == "COMPLETED"
+    assert events(run, "run")[-1]["resumed_from"]
+    assert_complete(run)
+
+
+def test_a_job_resumes_after_its_time_limit(slurm, project):
+    job = slurm.submit(*LONG_JOB)
+    run = project / "runs/small"
+    await_training(run)
+    slurm.run(f"scancel --batch --signal=USR1 {job}")
+    assert slurm.await_end(job) == "COMPLETED"
+    assert slurm.fields(job)["Restarts"] == "1"
+    assert_complete(run)
+
+
+def test_real_ranks_give_the_local_result_after_a_node_was_lost(slurm, project, tmp_path):
+    training = TRAININGS["ddp"]
+    write_project(project, NUM_EPOCHS)
+    job = slurm.submit(training.source, "--nodes=2", "--memory=1Gi")
+    run = project / "runs/ddp"
+    wait_for(lambda: events(run, "checkpoint"))
+    slurm.nodes["node2"].power_off()
+    assert slurm.await_end(job) == "COMPLETED"
+    assert working_agents(run) == {"node1-0"}
+    expected = training.run_locally(write_project(tmp_path / "local", NUM_EPOCHS))
+    assert_same_result(training.result(run, project), expected)
+
+
+def test_a_failing_script_fails_its_job(slurm, project):
+    (project / "broken.py").write_text("open('missing.csv')\n")
+    job = slurm.submit("broken.py", "--nodes=2", "--memory=1Gi")
+    assert slurm.await_end(job) == "FAILED"
+    assert "missing.csv" in (project / f"broken-{job}.log").read_text(encoding="utf-8")
