@@ -17,13 +17,14 @@ from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
 from coterie.launch.options import checked_options
 from coterie.machine.processes.child_process import start_process
+from coterie.machine.processes.python_command import module_command
 from coterie.pool import control
 from coterie.pool.overview import job_row
 from coterie.pool.queue import Entry, Queue, priority_of
 from coterie.pool.sweeps.results import ranking
 from coterie.pool.waiting import mark_reported, wait_for
 
-COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "submit", "--json")
+COMMAND = module_command("coterie.cli", "submit", "--json")
 Priority = Literal["low", "normal", "high"]
 
 

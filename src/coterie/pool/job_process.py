@@ -15,7 +15,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -28,12 +27,11 @@ from coterie.errors import CoterieError, TrainingError
 from coterie.launch.inference.batch_settings import SCORES_FILE
 from coterie.launch.start.early_imports import can_fork
 from coterie.machine.network.addresses import format_host_port, split_host_port
-from coterie.machine.processes.child_process import EXIT_INTERRUPTED, last_log_line, start_process
+from coterie.machine.processes.child_process import EXIT_INTERRUPTED, last_log_line
 from coterie.machine.processes.fork_client import (
     ForkedProcess,
     ForkServer,
     ModuleCommand,
-    is_own_python,
 )
 from coterie.machine.processes.signals import send_signal
 from coterie.pool.queue import STOPPED_EARLY, Entry, Queue, State, StopCause
@@ -58,20 +56,6 @@ PORT_FILE = "port"
 MAX_CRASHES = 5  # in a row, without progress in between
 
 
-@dataclass(frozen=True)
-class _Command(ModuleCommand):
-    folder: str
-    python: str
-
-    def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
-        command = [self.python, "-P", "-m", *self.arguments]
-        with self.log.open("ab") as output:
-            streams = {"stdin": stdin, "stdout": output, "stderr": output}
-            return start_process(
-                command, True, (), False, cwd=self.folder, env=self.environment, **streams
-            )
-
-
 @contextmanager
 def fork_server() -> Iterator[ForkServer | None]:
     """Run a server from which jobs are forked, if that is possible. They outlive it."""
@@ -79,9 +63,7 @@ def fork_server() -> Iterator[ForkServer | None]:
         server = None
         if can_fork():
             with suppress(OSError):  # A sandbox may forbid the server's kind of socket.
-                starting = ForkServer.start(
-                    "coterie.pool.preload", flags=["-P"], environment=os.environ
-                )
+                starting = ForkServer.start("coterie.pool.preload", environment=os.environ)
                 server = stack.enter_context(starting)
         yield server
 
@@ -120,8 +102,8 @@ def start(
         python, variables = (
             (plan.python, plan.variables()) if plan else (sys.executable, os.environ)
         )
-        command = _Command(words, variables, folder / OUTPUT_FILE, project, python)
-        return command.start(server if Path(project).is_dir() and is_own_python(python) else None)
+        log = folder / OUTPUT_FILE
+        return ModuleCommand(words, variables, log, python, project, is_detached=True).start(server)
     except (OSError, CoterieError) as error:
         _fail(queue, queue.get(entry.id), f"Cannot start the job: {error}")
         return None

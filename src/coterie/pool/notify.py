@@ -18,6 +18,7 @@ from pathlib import Path
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import CoterieError
 from coterie.machine.processes.child_process import kill_group, last_log_line, start_process
+from coterie.machine.processes.python_command import module_command
 from coterie.pool.queue import Queue, Submission
 from coterie.runs.log.event_text import printable
 
@@ -41,7 +42,7 @@ def notifying(queue: Queue, command: str) -> Iterator[None]:
                     if not command:
                         connection.execute("DELETE FROM ends WHERE id = ?", [end])
                     elif end not in running and len(running) < MAX_PROCESSES:
-                        words = [sys.executable, "-P", "-m", __name__, str(queue.folder), str(end)]
+                        words = module_command(__name__, str(queue.folder), str(end))
                         running[end] = start_process(
                             [*words, command], True, stdin=subprocess.DEVNULL
                         )

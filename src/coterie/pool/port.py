@@ -10,7 +10,6 @@ import secrets
 import shlex
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -33,6 +32,7 @@ from coterie.machine.network.addresses import (
 )
 from coterie.machine.network.interfaces import reachable_endpoint
 from coterie.machine.processes.child_process import last_log_line, start_process
+from coterie.machine.processes.python_command import module_command
 from coterie.pool.decision.eligibility import Site
 from coterie.pool.hosts.records import Hosts
 from coterie.pool.versions import differs
@@ -52,7 +52,7 @@ from coterie.transport.pairing.tls import PinnedKeys
 
 DEFAULT_LISTEN = f"*:{INVITING_PORT}"
 BIND_TIMEOUT_S = 2.0  # A pool that has just been killed may still have the port.
-OWN_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.lending.own_machine")
+OWN_COMMAND = module_command("coterie.launch.lending.own_machine")
 OWN_FOLDER = "machine"
 OWN_LOG = "machine.log"
 NAMES_FILE = "device-names.json"

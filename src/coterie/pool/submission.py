@@ -5,7 +5,6 @@ from __future__ import annotations
 import glob
 import os
 import shutil
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -26,6 +25,7 @@ from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import JobError
 from coterie.launch.jobs.open_job import can_ship
 from coterie.launch.start.choose_trainer import check_launch
+from coterie.machine.processes.python_command import module_command
 from coterie.pool.consent import Consent
 from coterie.pool.freezing import Frozen, code_files, freeze, freeze_environment
 from coterie.pool.queue import Queue, Submission
@@ -124,7 +124,7 @@ def submit_at_home(name: str, request: Request, queue: Queue) -> Submission:
     """Queue a command of Coterie that needs one device of the machine that has its model."""
     if queue.is_on_ray():
         raise JobError(f"A pool on Ray cannot run this `{request.words[0]}`. Run it directly.")
-    job = command_job([sys.executable, "-P", "-m", "coterie.cli", *request.words], [])
+    job = command_job(module_command("coterie.cli", *request.words), [])
     at_home = replace(request, is_command=True, obstacle="Its model is here.")
     return submit_training(job.model_copy(update={"name": name}), at_home)
 

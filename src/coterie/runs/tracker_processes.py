@@ -16,11 +16,12 @@ from typing import Any
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.machine.console.shell_commands import shell_words
 from coterie.machine.processes.child_process import start_process
+from coterie.machine.processes.python_command import module_command
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import EventCallback, printable, texts_of
 
 # -P keeps a user's file such as mlflow.py from shadowing a package.
-COMMAND = (sys.executable, "-P", "-m", "coterie.monitor.trackers")
+COMMAND = module_command("coterie.monitor.trackers")
 RETRY_S = 30.0
 MAX_RETRY_S = 600.0
 QUIET_WAIT_S = 5.0  # at the end, a longer wait is announced

@@ -7,7 +7,6 @@ was never trained.
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -20,6 +19,7 @@ import psutil
 from coterie.machine.files.open_files import flush_open_files
 from coterie.machine.processes.child_process import EXIT_RELAUNCH, RELAUNCH_KEY_VARIABLE
 from coterie.machine.processes.process_replacement import RestartableCommand
+from coterie.machine.processes.python_command import module_command
 from coterie.transport.connection.locator import addresses_environment
 from coterie.transport.control.channel import ControlClient, identity_environment
 from coterie.transport.control.keys import JoinKey
@@ -32,7 +32,7 @@ class JoinCommand:
     """A `coterie join` command, with the environment, folder and output that it started with."""
 
     def __init__(self, arguments: Sequence[str], key: Path | JoinKey) -> None:
-        words = [sys.executable, "-P", "-m", "coterie.cli", "join", *arguments]
+        words = module_command("coterie.cli", "join", *arguments)
         if isinstance(key, Path):
             self._command = RestartableCommand([*words, "--key", str(key)], {})
         else:

@@ -54,7 +54,7 @@ class PoolSettings:
     root: Path = Path()
     service: str = "agent"
     device: str = ""  # of the local agents
-    command: Sequence[str] = AGENT_COMMAND  # gets a name, and calls `run_local_agent`
+    command: Sequence[str] = tuple(AGENT_COMMAND)  # gets a name, and calls `run_local_agent`
     log_folder: Path | None = None  # for the output of local agents
     needs_all: bool = True  # whether the pool waits for all local agents, or only for the first
     speeds: Sequence[float] | None = None

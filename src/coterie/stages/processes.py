@@ -6,31 +6,32 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.compute.devices import gpu_environment, visible_gpus
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.processes.child_process import (
+    ProcessHandle,
     RestartCounter,
     describe_exit,
-    signed_exit_code,
-    start_async_process,
+    start_process,
 )
 from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.python_command import module_command
 from coterie.machine.processes.standby import Standby
 from coterie.transport.control.keys import JoinKey
 
 MAX_PAUSE_S = 30.0  # the longest delay before a restart
-STANDBY_POLL_S = 0.05
-# With -P, files in the user's folder cannot shadow installed modules.
-AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.processes.stage_agent")
+EXIT_POLL_S = 0.05
+AGENT_COMMAND = module_command("coterie.launch.processes.stage_agent")
 STAGE_MODULES = (
     "coterie.stages.measure",
     "coterie.stages.training.stage",
@@ -170,9 +171,7 @@ def _begin_standby(command: ReplicaCommand) -> Standby | None:
 async def _watch(standby: Standby) -> int:
     """Wait for the exit code of a process that has begun, and kill it if this task is cancelled."""
     try:
-        while (exit_code := standby.process.poll()) is None:
-            await asyncio.sleep(STANDBY_POLL_S)
-        return int(exit_code)
+        return await _exit_code(standby.process)
     finally:
         standby.close()
 
@@ -181,21 +180,30 @@ async def _run(command: ReplicaCommand) -> int:
     """Run a replica until it exits, and kill it if this task is cancelled."""
     with ExitStack() as stack:
         log = stack.enter_context(command.log.open("ab")) if command.log else None
-        process = await start_async_process(
+        process = start_process(
             command.arguments,
-            stdin=asyncio.subprocess.PIPE,
+            is_detached=True,
+            stdin=subprocess.PIPE,
             stdout=log,
             stderr=log,
             env={**os.environ, **command.environment},
         )
     assert process.stdin is not None
     try:
-        with suppress(OSError):  # it has ended already
-            process.stdin.write(command.standard_input)
-            await process.stdin.drain()
-            process.stdin.close()
-        return signed_exit_code(await process.wait())
+        await asyncio.to_thread(_send_input, process.stdin, command.standard_input)
+        return await _exit_code(process)
     finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+        process.kill()
+        await _exit_code(process)
+
+
+def _send_input(pipe: IO[bytes], data: bytes) -> None:
+    with suppress(OSError), pipe:  # The process may have ended already.
+        pipe.write(data)
+
+
+async def _exit_code(process: ProcessHandle) -> int:
+    # On Windows, the event loop that can watch ZeroMQ's sockets cannot watch processes.
+    while (exit_code := process.poll()) is None:
+        await asyncio.sleep(EXIT_POLL_S)
+    return exit_code

@@ -88,7 +88,7 @@ def test_exit_codes_input_and_signals_work_as_for_a_child(forks):
         reader.stdin.write(b"7")
     assert exit_code(reader) == 7
     wait_for(lambda: sleeper.pid != NO_PID)
-    assert psutil.Process(sleeper.pid).cmdline()[1:4] == ["-m", "child", "time.sleep(120)"]
+    assert psutil.Process(sleeper.pid).cmdline()[1:5] == ["-P", "-m", "child", "time.sleep(120)"]
     for pid in (forks.server.pid, sleeper.pid):
         os.kill(pid, signal.SIGTERM)
     assert exit_code(sleeper) == -signal.SIGTERM

@@ -31,6 +31,7 @@ from coterie.machine.host.lent_agents import follow_lender
 from coterie.machine.limits.resources import granted_cores
 from coterie.machine.network.addresses import address_towards, parse_join_address
 from coterie.machine.processes.child_process import RELAUNCH_KEY_VARIABLE
+from coterie.machine.processes.python_command import allow_imports_from_working_folder
 
 if TYPE_CHECKING:
     from coterie.config.guest_data import GuestDataFile
@@ -343,7 +344,9 @@ def _join_as_agent(
     arguments = [endpoint, f"--name={agent_name}", f"--beside={beside}", *options.agent_arguments()]
     command = JoinCommand(arguments, join_key)
     files = None
-    if not int(pid):
+    if int(pid):
+        allow_imports_from_working_folder()
+    else:
         command.prepare()
         files = RunFiles(endpoint, join_key, agent_name, options.root, options.runs)
     allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
@@ -376,6 +379,7 @@ def stand_by(
     """Build the task and wait as a spare agent that can replace a failed one."""
     with command_output(as_json=False):
         watch = _watch_parent(beside)
+        allow_imports_from_working_folder()
         import_torch(AGENT_MODULE)
         from coterie.launch.processes import agent_process as agent
         from coterie.machine.limits.throttle import DutyCycle

@@ -32,6 +32,10 @@ from coterie.launch.inference.settings import DRAFT_NEEDS_LANGUAGE_MODEL
 from coterie.machine.host.keep_awake import has_requests, keep_awake
 from coterie.machine.network.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.network.interfaces import reachable_endpoint
+from coterie.machine.processes.python_command import (
+    allow_imports_from_working_folder,
+    module_command,
+)
 from coterie.runs.folder.find_run import is_run
 
 if TYPE_CHECKING:
@@ -227,6 +231,7 @@ def replica(
         from coterie.serving.http.access import Access
         from coterie.serving.replicas.replica import Replica
 
+        allow_imports_from_working_folder()
         with _application(source, options, runs, Access()) as app:
             run_local_agent(replica_name, {"replica": partial(Replica, app=app)})
 
@@ -264,7 +269,7 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
     options = session.options
     if options.listen and options.use:
         raise JobError(unsupported("serve/joining", f"--use {options.use[0]}"))
-    command = [sys.executable, "-m", "coterie.cli", "replica", *session.sources]
+    command = module_command("coterie.cli", "replica", *session.sources)
     command += _arguments(options, session.runs)
     invitation = invite(session, source, "replicas")
     name = joined(session.names)
@@ -384,7 +389,7 @@ def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     outline = Outline.open(named, options.model, options.use_keys)
     outline.check_stages(options.num_stages or 1)
     settings = StageSettings(outline, options.num_stages, bool(invitation), options.limits)
-    command = [sys.executable, "-m", "coterie.cli", "stage", session.source]
+    command = module_command("coterie.cli", "stage", session.source)
     command += [f"--runs={session.runs}", f"--model={options.model}"]
     names = [f"{OWN_AGENTS}{index}" for index in range(options.num_local)]
     offer = {"model": named.name, "task": source.task}
@@ -412,6 +417,7 @@ def stage(
         from coterie.serving.stages.outline import build_untrained
         from coterie.serving.stages.stage import PredictionStage
 
+        allow_imports_from_working_folder()
         # `--model` names code, so it comes from the command line and never from a connection.
         build = partial(build_untrained, sources.Source.find(source, runs), options.model)
         run_local_agent(name, {"predict": partial(PredictionStage, build=build)})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +14,7 @@ import psutil
 from coterie.errors import JobError
 from coterie.machine.console.shell_commands import shell_words
 from coterie.machine.processes.process_replacement import run_instead
+from coterie.machine.processes.python_command import module_command
 from coterie.machine.processes.signals import send_signal
 from coterie.runs.folder.find_run import SERVER_FILE
 from coterie.runs.folder.requests import send_request, take_request
@@ -61,7 +61,7 @@ def resume_run(folder: Path, runs: Path, as_json: bool) -> int:
         words = _training_words(folder, runs)
     if as_json:
         words.insert(1, "--json")
-    return run_instead([sys.executable, "-P", "-m", "coterie.cli", *words], os.environ)
+    return run_instead(module_command("coterie.cli", *words), os.environ)
 
 
 def _training_words(folder: Path, runs: Path) -> list[str]:

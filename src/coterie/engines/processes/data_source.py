@@ -10,7 +10,6 @@ import itertools
 import os
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -26,7 +25,6 @@ from coterie.machine.processes.child_process import (
     RestartCounter,
     describe_exit,
     kill_and_wait,
-    start_process,
 )
 from coterie.machine.processes.fork_client import (
     ForkedProcess,
@@ -112,11 +110,7 @@ class DataSourceProcess:
         requests: Any
         responses: Any
         if self._fork_server is None:
-            with log_path.open("ab") as log:
-                command = [sys.executable, "-m", *words]
-                popen = start_process(
-                    command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
-                )
+            popen = ModuleCommand(words, env, log_path).spawn(subprocess.PIPE, subprocess.PIPE)
             requests, responses = popen.stdin, popen.stdout
         else:  # A forked process prints to its log, so it responds through its input.
             ours, theirs = socket.socketpair()

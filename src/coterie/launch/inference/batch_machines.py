@@ -26,6 +26,7 @@ from coterie.launch.jobs.open_job import can_ship
 from coterie.machine.compute.devices import visible_gpus
 from coterie.machine.compute.memory_limit import agent_memory_bytes
 from coterie.machine.network.interfaces import reachable_endpoint
+from coterie.machine.processes.python_command import module_command
 from coterie.monitor.error_lines import printable_lines
 from coterie.runs.log import events
 from coterie.runs.recorder import RunRecorder
@@ -46,7 +47,7 @@ from coterie.transport.control.keys import JoinKey
 from coterie.transport.pairing.inviter import Inviter
 from coterie.transport.pairing.server import PairingServer
 
-AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.inference.batch_agent")
+AGENT_COMMAND = module_command("coterie.launch.inference.batch_agent")
 OWN_REPLICAS = "replica-"
 
 

@@ -11,7 +11,6 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,12 +19,11 @@ from coterie.launch.lending import background
 from coterie.launch.start.early_imports import Workload, can_fork
 from coterie.machine.compute.devices import may_use_gpu
 from coterie.machine.host.lent_agents import CLEAN_UP_S, LOAN_VARIABLE, Family, Loan, forget
-from coterie.machine.processes.child_process import last_log_line, start_process
+from coterie.machine.processes.child_process import last_log_line
 from coterie.machine.processes.fork_client import (
     ForkServer,
     ModuleCommand,
     agent_environment,
-    is_own_python,
 )
 from coterie.machine.processes.signals import send_signal
 
@@ -51,7 +49,7 @@ class ForkServers(ExitStack):
             self.callback(self._running.pop, workload)
             with suppress(OSError):  # A sandbox may forbid the server's kind of socket.
                 module = "coterie.launch.processes.preload"
-                server = ForkServer.start(module, workload, "", flags=["-P"])
+                server = ForkServer.start(module, workload, "")
                 self._running[workload] = self.enter_context(server)
         return self._running.get(workload)
 
@@ -63,24 +61,6 @@ class Interpreter(NamedTuple):
     variables: Mapping[str, str]
     # With this file, the processes that it leaves running are awaited instead of ended.
     awaited_file: Path | None = None
-
-
-@dataclass(frozen=True)
-class _Command(ModuleCommand):
-    python: str
-
-    def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
-        with self.log.open("ab") as log:
-            return _spawn(self.python, self.arguments, self.environment, stdout=log, stderr=log)
-
-
-def _spawn(
-    python: str, arguments: Sequence[str], environment: Mapping[str, str], **outputs: object
-) -> subprocess.Popen[bytes]:
-    # With -P, files in the working folder cannot shadow installed modules.
-    command = [python, "-P", "-m", *arguments]
-    options = {"env": environment, "stdin": subprocess.DEVNULL, **outputs}
-    return start_process(command, True, (), False, **options)
 
 
 class LentProcess:
@@ -111,12 +91,10 @@ class LentProcess:
         python, base, self._awaited_file = interpreter
         self._keeper: subprocess.Popen[bytes] | None = None  # of the processes that it has left
         self._exited_s = math.inf
-        server = server if is_own_python(python) else None
-        self._process = (
-            _Command(arguments, {**base, **variables}, log, python).start(server)
-            if log
-            else _spawn(python, arguments, {**os.environ, **variables})
-        )
+        if log is None:
+            base = os.environ
+        command = ModuleCommand(arguments, {**base, **variables}, log, python, is_detached=True)
+        self._process = command.start(server)
         self.pid = self._process.pid
 
     def pids(self) -> list[int]:
@@ -176,10 +154,10 @@ class LentProcess:
         background.record_awaited(path, members)
         if not self.is_leaving:
             arguments = [background.__name__, str(self.pid), str(path)]
-            nothing = dict.fromkeys(("stdout", "stderr"), subprocess.DEVNULL)
             variables = {**os.environ, LOAN_VARIABLE: self._loan.mark}
             with suppress(OSError):
-                self._keeper = _spawn(sys.executable, arguments, variables, **nothing)
+                command = ModuleCommand(arguments, variables, Path(os.devnull), is_detached=True)
+                self._keeper = command.spawn()
         return self._keeper is not None
 
     def _find_family(self) -> Family:

@@ -12,6 +12,7 @@ from coterie.errors import EXIT_FAILED, EXIT_TERMINATED, JobError, quoted
 from coterie.launch.lending.background import AWAITED_VARIABLE
 from coterie.launch.lending.lent_process import MAX_LEAVE_S, Interpreter, LentProcess
 from coterie.machine.processes.fork_client import agent_environment
+from coterie.machine.processes.python_command import module_command
 from coterie.workspaces.inside import EXIT_CANNOT_RUN
 from coterie.workspaces.visit import EXIT_FILE, OUTPUT_FILE, Setup, Visit
 
@@ -120,7 +121,7 @@ class VisitingProcess:
         variables = agent_environment(setup.variables)
         awaited_file = self._awaited_file if self._is_script else None
         if SECRETS_VARIABLE in setup.variables:
-            arguments = [COMMAND_MODULE, "", setup.python, "-P", "-m", *arguments]
+            arguments = [COMMAND_MODULE, "", *module_command(*arguments, python=setup.python)]
             options["server"] = None
             variables |= awaited
             awaited_file = None  # Only the wrapper can hide the secrets in command lines.

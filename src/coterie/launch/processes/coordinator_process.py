@@ -63,6 +63,7 @@ from coterie.machine.processes.child_process import (
 )
 from coterie.machine.processes.fork_client import ForkServer
 from coterie.machine.processes.parent_process import ProcessWatchdog, die_with_parent
+from coterie.machine.processes.python_command import allow_imports_from_working_folder
 from coterie.machine.processes.signals import drain, receive_signals, wake_on_signals
 from coterie.monitor.knowledge_report import save_graph
 from coterie.runs.checkpoints import checkpoint
@@ -641,6 +642,7 @@ def main(
 def run_as_process() -> NoReturn:
     """Run the coordinator with this process's arguments, and exit."""
     announce_own_exit()
+    allow_imports_from_working_folder()
     receive_signals()
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     gc.freeze()  # Collecting the imported modules would delay the exit.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -15,11 +14,12 @@ from coterie.machine.processes.child_process import (
     shell_exit_code,
     start_process,
 )
+from coterie.machine.processes.python_command import module_command
 from coterie.transport.connection.locator import addresses_environment
 from coterie.transport.control.admission import MAX_NAME_LENGTH
 from coterie.transport.control.keys import JoinKey
 
-JOIN_COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "join")
+JOIN_COMMAND = module_command("coterie.cli", "join")
 
 
 def agent_names(name: str, num_gpus: int) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import tempfile
 import time
 from collections.abc import Generator, Mapping, Sequence
@@ -17,8 +16,9 @@ from coterie.machine.processes.child_process import (
     kill_with_descendants,
     start_process,
 )
+from coterie.machine.processes.python_command import module_command
 
-COMMAND = (sys.executable, "-P", "-m", "coterie.launch.self_test.checks")
+COMMAND = module_command("coterie.launch.self_test.checks")
 MAX_CHECK_S = 1800.0  # Waiting for a GPU that hangs uses the CPU, so silence cannot be measured.
 POLL_S = 0.1
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from coterie.machine.processes.fork_client import ForkServer
+from coterie.machine.processes.python_command import module_command
 from coterie.machine.processes.standby import Standby, can_stand_by
 
 if TYPE_CHECKING:
@@ -21,8 +22,7 @@ if TYPE_CHECKING:
 
 FORK_VARIABLE = "COTERIE_FORK"
 Workload = Literal["script", "task", "language_model", "pretrained", "job_file"]
-# With -P, files in the user's folder cannot shadow the libraries that a model needs.
-SPLIT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.split.split_process")
+SPLIT_COMMAND = module_command("coterie.launch.split.split_process")
 PRETRAINED_NAMES = ("transformers:AutoTokenizer", "transformers:PreTrainedModel")
 WORKLOAD_NAMES = {
     "pretrained": PRETRAINED_NAMES,

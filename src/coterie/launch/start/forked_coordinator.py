@@ -13,9 +13,10 @@ from contextvars import ContextVar
 from coterie.launch.start.early_imports import can_fork
 from coterie.machine.host.lent_agents import follow_umask
 from coterie.machine.processes.fork_safety import fork_hazard, set_command_line
+from coterie.machine.processes.python_command import module_command
 from coterie.machine.processes.standby import Standby, receive_arguments
 
-COMMAND = (sys.executable, "-m", "coterie.launch.processes.coordinator_process")
+COMMAND = module_command("coterie.launch.processes.coordinator_process")
 
 _standby: ContextVar[Standby | None] = ContextVar("forked_coordinator", default=None)
 
@@ -43,8 +44,7 @@ def _coordinate() -> None:
     from coterie.launch.processes.coordinator_process import run_as_process
 
     receive_arguments()  # The file that comes with them holds the lock of the run folder.
-    os.chdir(folder := sys.argv.pop(1))
-    sys.path.insert(0, folder)  # as under `python -m`
+    os.chdir(sys.argv.pop(1))
     follow_umask()
     with suppress(OSError):
         set_command_line([*COMMAND, *sys.argv[1:]])

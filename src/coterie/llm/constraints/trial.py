@@ -26,11 +26,12 @@ def compile_error(grammar: str) -> str:
     import llguidance
 
     from coterie.machine.limits import file_limit
+    from coterie.machine.processes.python_command import isolated_command
 
     packages = str(Path(llguidance.__file__).parents[1])
     try:
         done = subprocess.run(
-            [sys.executable, "-I", "-S", __file__, packages, file_limit.__file__],
+            isolated_command(__file__, packages, file_limit.__file__),
             input=grammar.encode(),
             capture_output=True,
             timeout=MAX_WAIT_S,

@@ -17,6 +17,7 @@ from typing import Any
 
 from coterie.config.named_code import THIS_PROCESS
 from coterie.errors import JobError
+from coterie.machine.processes.python_command import code_command
 
 _FIND_PACKAGE = (
     "import importlib.util, os, sys; sys.path.append(os.getcwd()); "
@@ -108,7 +109,7 @@ def _import_path(function: object) -> str:
 
 def _is_found_by_others(package: str) -> bool:
     """Ask a new interpreter for a package, because this one may have extended `sys.path`."""
-    command = [sys.executable, "-P", "-c", _FIND_PACKAGE, package]
+    command = code_command(_FIND_PACKAGE, package)
     found = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True).stdout
     own = getattr(sys.modules.get(package), "__file__", None)
     return found.strip().decode(errors="replace") == ascii(own)

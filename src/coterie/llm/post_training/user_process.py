@@ -24,6 +24,7 @@ from coterie.machine.console.standard_streams import take_input, take_output
 from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
 from coterie.machine.processes.fork_safety import call_in_forked_children
 from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.python_command import module_command
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tracebacks import where_thread_stands
 
@@ -140,7 +141,7 @@ class UserProcess(UserChannel):
         num_threads: int = 1,
     ) -> None:
         self._process = start_process(
-            [sys.executable, "-P", "-m", __name__, str(os.getpid())],
+            module_command(__name__, str(os.getpid())),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             is_detached=True,  # Ctrl-C lets the run finish its step.

@@ -22,6 +22,7 @@ from itertools import takewhile
 
 from coterie.machine.limits import resources
 from coterie.machine.limits.resources import Gpu, requested_device
+from coterie.machine.processes.python_command import module_command
 
 ANSWER_VARIABLE = "COTERIE_FOUND_DEVICES"
 # ROCm prefers its own variable, and both count among the GPUs that ROCR_VISIBLE_DEVICES leaves.
@@ -30,7 +31,7 @@ HIP_VARIABLE = "HIP_VISIBLE_DEVICES"
 HIDING_VARIABLES = (CUDA_VARIABLE, HIP_VARIABLE, "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 AMD_TOOLS = ("amd-smi", "rocm-smi")
 NVIDIA_FILES = ("/dev/nvidiactl", "/dev/nvhost-gpu", "/usr/lib/wsl/lib/libcuda.so")
-QUERY_COMMAND = (sys.executable, "-P", "-m", "coterie.machine.compute.device_query")
+QUERY_COMMAND = module_command("coterie.machine.compute.device_query")
 QUERY_TIMEOUT_S = 300.0  # The first import from a network file system can take minutes.
 INSTALL_PAGE = "https://pytorch.org/get-started/locally/"
 

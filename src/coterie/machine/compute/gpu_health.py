@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -16,9 +15,10 @@ from dataclasses import dataclass
 from coterie.errors import EXIT_FAILED
 from coterie.machine.compute.devices import QUERY_TIMEOUT_S
 from coterie.machine.processes.child_process import describe_exit
+from coterie.machine.processes.python_command import module_command
 
 LENT_GPU_VARIABLE = "COTERIE_LENT_GPU"  # the type of the device that a lent process has received
-PROBE_COMMAND = (sys.executable, "-P", "-m", "coterie.machine.compute.device_failure")
+PROBE_COMMAND = module_command("coterie.machine.compute.device_failure")
 RECHECK_S = 600.0
 OUT_OF_USE = "out of use"  # This begins the reason for which a pool does not get such a GPU.
 

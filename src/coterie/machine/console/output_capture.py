@@ -14,6 +14,7 @@ from typing import Any
 
 from coterie.machine.console import output_relay
 from coterie.machine.console.output_relay import CHUNK_BYTES, write_all
+from coterie.machine.processes.python_command import isolated_command
 
 NATIVE = "native"  # the stream of C code and child processes
 Receive = Callable[[str, bytes], None]
@@ -101,7 +102,7 @@ class _NativeOutput:
         self._pipe_stat = os.fstat(self._write_end)
         self._is_closing = False
         self._has_ended = threading.Event()
-        command = [sys.executable, "-I", "-S", output_relay.__file__]
+        command = isolated_command(output_relay.__file__)
         relay = subprocess.Popen(
             command, stdin=read_end, stdout=subprocess.PIPE, start_new_session=True
         )

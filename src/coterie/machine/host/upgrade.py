@@ -11,6 +11,7 @@ from typing import NoReturn
 
 import coterie
 from coterie.machine.processes.process_replacement import run_instead
+from coterie.machine.processes.python_command import module_command
 
 
 def is_replaced() -> bool:
@@ -24,7 +25,7 @@ def is_replaced() -> bool:
 
 def can_restart() -> bool:
     """Return whether the installed version starts."""
-    command = [sys.executable, "-P", "-m", "coterie.cli", "--version"]
+    command = module_command("coterie.cli", "--version")
     with suppress(OSError):
         result = subprocess.run(command, capture_output=True)
         return not result.returncode and b"unknown" not in result.stdout

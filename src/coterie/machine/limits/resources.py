@@ -22,6 +22,7 @@ from pathlib import Path, PurePosixPath
 import psutil
 
 from coterie.errors import CoterieError
+from coterie.machine.processes.python_command import isolated_command
 
 ROOT = Path("/")
 DEVICE_VARIABLE = "COTERIE_DEVICE"
@@ -238,7 +239,7 @@ def achieved_cores(seconds: float = 0.3) -> float:
     >>> achieved_cores(seconds=0.01) > 0
     True
     """
-    command = [sys.executable, "-I", "-S", "-c", _SPIN_SCRIPT, str(seconds)]
+    command = isolated_command("-c", _SPIN_SCRIPT, str(seconds))
     with ExitStack() as stack:
         spinners = [stack.enter_context(_start_spinner(command)) for _ in range(affinity_cores())]
         for spinner in spinners:

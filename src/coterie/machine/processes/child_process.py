@@ -18,15 +18,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import psutil
 
 from coterie.machine.processes.parent_process import die_with_parent, is_alive
 from coterie.machine.processes.signals import SIGABRT, SIGKILL, SIGSEGV, send_signal
-
-if TYPE_CHECKING:
-    import asyncio
 
 EXIT_DONE, EXIT_INTERRUPTED = 0, 130  # others are in coterie.errors
 EXIT_MODEL_LOST = 3  # of a coordinator whose run goes on from a checkpoint, or from its start
@@ -62,9 +59,10 @@ def start_process(
         stops_with_parent: Whether it receives SIGTERM when this process dies, on Linux.
         options: Further arguments of `subprocess.Popen`.
     """
-    command, options = _for_this_system(command, is_detached, options)
     if sys.platform == "win32":
+        command, options = _for_windows(command, is_detached, options)
         return _WindowsProcess(command, **options)
+    options["start_new_session"] = is_detached
     if stops_with_parent and sys.platform == "linux":
         options["preexec_fn"] = partial(die_with_parent, os.getpid(), signal.SIGTERM)
     start = partial(subprocess.Popen, command, pass_fds=inherited, **options)
@@ -96,22 +94,6 @@ def _start_in_lasting_thread(start: Callable[[], subprocess.Popen[Any]]) -> subp
     if isinstance(outcome := outcomes.get(), BaseException):
         raise outcome
     return outcome
-
-
-async def start_async_process(command: Sequence[str], **options: Any) -> asyncio.subprocess.Process:
-    """Start a detached child for the running event loop. Its exit code needs `signed_exit_code`."""
-    import asyncio
-
-    command, options = _for_this_system(command, True, options)
-    return await asyncio.create_subprocess_exec(*command, **options)
-
-
-def _for_this_system(
-    command: Sequence[str], is_detached: bool, options: dict[str, Any]
-) -> tuple[Sequence[str], dict[str, Any]]:
-    if sys.platform == "win32":
-        return _for_windows(command, is_detached, options)
-    return command, {**options, "start_new_session": is_detached}
 
 
 def _for_windows(

@@ -9,12 +9,13 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
 from coterie.machine.processes.child_process import NO_PID, AdoptedProcess, start_process
+from coterie.machine.processes.python_command import module_command
 
 # torch looks up the name of each address that it connects to; a slow DNS would delay each group.
 FAST_DNS_ENV = {"RES_OPTIONS": "timeout:1 attempts:1"}
@@ -36,23 +37,42 @@ def is_own_python(python: str) -> bool:
 
 @dataclass(frozen=True)
 class ModuleCommand:
-    """The command `python -m ARGUMENTS`, whose output is appended to a log."""
+    """The command `python -m ARGUMENTS`, which a fork server may run for a faster start.
+
+    A forked child has the server's working folder and process group, and changes them itself.
+    """
 
     arguments: Sequence[str]
     environment: Mapping[str, str]
-    log: Path
+    log: Path | None = None  # Without a log, the child prints to this terminal, and is not forked.
+    python: str = sys.executable
+    folder: str | None = None
+    is_detached: bool = False
 
     def start(
         self, server: ForkServer | None, stdin: int = subprocess.DEVNULL
     ) -> subprocess.Popen[bytes] | ForkedProcess:
         """Start the command without waiting. `stdin` is `DEVNULL`, `PIPE` or a descriptor."""
-        return self.spawn(stdin) if server is None else ForkedProcess(self, server, stdin)
+        if server is None or self.log is None or not is_own_python(self.python):
+            return self.spawn(stdin)
+        if self.folder is not None and not Path(self.folder).is_dir():
+            return self.spawn(stdin)  # This raises the error here, and not in the child.
+        return ForkedProcess(self, server, stdin)
 
-    def spawn(self, stdin: int) -> subprocess.Popen[bytes]:
-        """Start the command in a new interpreter."""
-        words = [sys.executable, "-m", *self.arguments]
-        with self.log.open("ab") as log:
-            return start_process(words, env=self.environment, stdin=stdin, stdout=log, stderr=log)
+    def spawn(
+        self, stdin: int = subprocess.DEVNULL, stdout: int | None = None
+    ) -> subprocess.Popen[bytes]:
+        """Start the command in a new interpreter. Its output is appended to the log by default."""
+        with self.log.open("ab") if self.log else nullcontext() as log:
+            return start_process(
+                module_command(*self.arguments, python=self.python),
+                self.is_detached,
+                cwd=self.folder,
+                env=self.environment,
+                stdin=stdin,
+                stdout=log if stdout is None else stdout,
+                stderr=log,
+            )
 
 
 @dataclass(frozen=True)
@@ -68,13 +88,11 @@ class ForkServer:
         cls,
         module: str,
         *arguments: str,
-        flags: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
     ) -> Iterator[ForkServer]:
         """Run a module that calls `fork_server.serve`, until the block ends."""
         requests, theirs = _socket_pair()
-        words = [sys.executable, *flags, "-m", module]
-        words += [str(theirs.fileno()), str(os.getpid()), *arguments]
+        words = module_command(module, str(theirs.fileno()), str(os.getpid()), *arguments)
         with theirs:
             popen = start_process(
                 [*words, " " * COMMAND_LINE_BYTES],
@@ -109,6 +127,7 @@ class ForkedProcess:
     """
 
     def __init__(self, command: ModuleCommand, server: ForkServer, stdin: int) -> None:
+        assert command.log is not None
         self._command = command
         self._process: subprocess.Popen[bytes] | AdoptedProcess | None = None
         self._exit_code: int | None = None

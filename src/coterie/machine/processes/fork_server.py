@@ -27,6 +27,7 @@ from coterie.machine.processes.fork_safety import (
     stop_thread_pools,
 )
 from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.python_command import module_command
 from coterie.machine.processes.signals import drain, wake_on_signals
 
 MAX_REQUEST_BYTES = 1 << 20
@@ -141,7 +142,8 @@ def _become(request: _Request, initial_environment: Mapping[str, str]) -> None:
     """Turn this child into the requested process, or raise OSError."""
     _change_environment(initial_environment, request.environment)
     set_up_debug_log()
-    sys.argv, sys.orig_argv = request.arguments, [sys.executable, "-m", *request.arguments]
+    sys.argv = request.arguments
+    sys.orig_argv = module_command(*request.arguments)
     set_command_line(sys.orig_argv)  # A restarted coordinator recognises its agents by it.
     for target, source in enumerate((request.stdin_fd, request.log_fd, request.log_fd)):
         os.dup2(source, target)

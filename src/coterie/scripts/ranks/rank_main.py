@@ -34,6 +34,7 @@ from coterie.machine.dependencies.torch_internals import never_compiled
 from coterie.machine.files.open_files import flush_open_files
 from coterie.machine.processes.fork_safety import protect_forked_children
 from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.python_command import allow_imports_from_working_folder
 from coterie.machine.processes.signals import send_signal
 from coterie.runs.folder.written_files import WrittenFiles, key_of
 from coterie.scripts.adapters.reported_metrics import metrics_receiver, watch_metrics
@@ -198,7 +199,7 @@ def _fetching(job: Job, access: RunAccess, link: AgentLink) -> Iterator[None]:
 
 def _execute(job: Job) -> None:
     assert job.script is not None
-    sys.path.append(os.getcwd())  # as for scripts with shared batches
+    allow_imports_from_working_folder()
     become_script(path := job.script.locate(job.root), job.script.args)
     run_main(path)
 

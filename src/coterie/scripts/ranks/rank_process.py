@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -18,6 +17,7 @@ from pydantic import TypeAdapter
 from coterie.errors import EXIT_FAILED
 from coterie.machine.compute.devices import gpu_environment
 from coterie.machine.processes.child_process import exit_code_if_silent, kill_group, start_process
+from coterie.machine.processes.python_command import module_command
 from coterie.machine.processes.signals import SIGABRT
 from coterie.runs.folder.written_files import WORKSPACE_VARIABLE
 from coterie.scripts.ranks.contract import RankSetup
@@ -25,9 +25,8 @@ from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.transport.control.messages import ScriptOutput
 from coterie.transport.control.rank_messages import RankExit, RankSlot
 
-# With -P, files in the user's folder cannot shadow the modules that Coterie imports.
-RANK_COMMAND = (sys.executable, "-u", "-P", "-m", "coterie.scripts.ranks")
-RELAY_COMMAND = (sys.executable, "-P", "-m", "coterie.machine.console.output_relay")
+RANK_COMMAND = module_command("coterie.scripts.ranks", is_unbuffered=True)
+RELAY_COMMAND = module_command("coterie.machine.console.output_relay")
 READ_BYTES = 1 << 16
 DRAIN_S = 5.0  # A daemon that the script has started may keep its output open.
 FAILED_EXIT_S = 10.0  # A rank that has raised may wait for the other ranks while it exits.

@@ -18,6 +18,7 @@ from typing import Any
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.processes.child_process import describe_exit, kill_group, start_process
 from coterie.machine.processes.parent_process import die_with_parent
+from coterie.machine.processes.python_command import code_command
 from coterie.tasks.environments.spaces import MASK
 
 KEY_BYTES = 32
@@ -34,7 +35,7 @@ class Worker:
 
     def __init__(self) -> None:
         code = f"import sys; sys.path[:] = sys.argv[2:]; from {__name__} import serve; serve()"
-        command = [sys.executable, "-c", code, str(os.getpid()), *map(str, sys.path)]
+        command = code_command(code, str(os.getpid()), *map(str, sys.path))
         pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.process = start_process(command, is_detached=True, **pipes)
         assert self.process.stdin is not None
