@@ -990,6 +990,18 @@ _CLUSTERS = _group(
     ),
 )
 
+_SLURM = _group(
+    "slurm",
+    "Deployments on Slurm",
+    lambda job: False,
+    Restriction(
+        "serving",
+        "serving a model",
+        "A batch job has a time limit, and no lasting address for clients.",
+        "Use `coterie deploy kubernetes`, or run `coterie serve` in an allocation.",
+    ),
+)
+
 _NAMED_BLOCKS = _group(
     "blocks",
     "Federated jobs and jobs with several tasks",
@@ -1126,7 +1138,15 @@ RESTRICTIONS: dict[str, Restriction] = {
         *(*_ONE_MODEL, *_SPLITS, *_POST_TRAINING),
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
-        *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS, *_NAMED_BLOCKS),
+        *(
+            *_PLACED_TASKS,
+            *_DETERMINISTIC,
+            *_OPTIMIZERS,
+            *_PIPELINES,
+            *_CLUSTERS,
+            *_SLURM,
+            *_NAMED_BLOCKS,
+        ),
         *_SERVERS,
     )
 }

@@ -5,7 +5,6 @@ from __future__ import annotations
 from coterie.config.job import Job, parse_job
 from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
-from coterie.deploy.needs import Needs, StageNeeds
 from coterie.errors import JobError
 from coterie.sync.parser import parse
 
@@ -29,18 +28,6 @@ def min_agents(job: Job) -> int:
     if job.strategy != "auto":
         return parse(job.strategy).min_members
     return getattr(job.task, "stages", None) or 1
-
-
-def count_awaited(job: Job, needs: Needs, num_agents: int) -> int:
-    """Return the number of agents that each start waits for. A deterministic run needs all."""
-    if isinstance(needs, StageNeeds):
-        return needs.num_stages
-    return num_agents if job.deterministic else min_agents(job)
-
-
-def memory_limit_bytes(needs: Needs) -> int | None:
-    """Return the `--memory` of a stage, which would otherwise plan with more than it requested."""
-    return needs.limit_bytes if isinstance(needs, StageNeeds) else None
 
 
 def cluster_job(

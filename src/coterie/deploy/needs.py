@@ -20,6 +20,7 @@ FACTORS = {
 HEADROOM = 1.25
 # Memory is rounded up to this, so that a new measurement rarely changes a file.
 STEP_BYTES = 128 * MIB
+TORCH_BYTES = 256 * MIB  # of a process that has only imported torch
 COORDINATOR_BYTES = 512 * MIB  # with a parameter server, which loads torch
 CUDA_BYTES = 2 * GIB  # assumed, for its libraries in main memory
 STATE_BYTES = 24  # per parameter, for Adam, an outer optimizer and a residual
@@ -64,26 +65,10 @@ class Needs:
         >>> Needs.from_use(420 * MIB, 1, 0, "measured").describe()
         'memory 640Mi, cores 1 (measured)'
         """
-        return cls(_rounded(used_bytes * HEADROOM), cores, model_bytes, basis)
+        return cls(rounded(used_bytes * HEADROOM), cores, model_bytes, basis)
 
     def describe(self) -> str:
         return f"memory {format_bytes(self.memory_bytes)}, cores {self.cores} ({self.basis})"
-
-    def checkpoint_bytes(self, num_agents: int) -> int:
-        """Estimate the size of the weights plus the state of every agent.
-
-        If the model's size is unknown, an agent's state is assumed to be half of its memory.
-        """
-        state_bytes = self.model_bytes // 4 * STATE_BYTES or self.memory_bytes // 2
-        return self.model_bytes + num_agents * state_bytes
-
-    def coordinator_bytes(self, num_agents: int) -> int:
-        """Estimate the coordinator's memory, which holds a checkpoint while saving."""
-        return _rounded(COORDINATOR_BYTES + self.checkpoint_bytes(num_agents))
-
-    def volume_bytes(self, num_agents: int, num_kept: int) -> int:
-        """Estimate the volume for logs and `num_kept` + 1 checkpoints of twice the agents."""
-        return _rounded(GIB + (num_kept + 1) * self.checkpoint_bytes(2 * num_agents), GIB)
 
 
 @dataclass(frozen=True)
@@ -94,17 +79,6 @@ class StageNeeds(Needs):
     state_bytes: int  # of a checkpoint
     coordinating_bytes: int
     limit_bytes: int | None = None  # within which the planner keeps each agent
-
-    def checkpoint_bytes(self, num_agents: int) -> int:
-        return self.state_bytes
-
-    def coordinator_bytes(self, num_agents: int) -> int:
-        """Return the memory of the coordinator, which streams checkpoints to disk."""
-        return _rounded(self.coordinating_bytes)
-
-    def volume_bytes(self, num_agents: int, num_kept: int) -> int:
-        """Estimate the volume, which also holds two snapshots and the best weights."""
-        return super().volume_bytes(num_agents, num_kept + 3)
 
 
 def needs_of_run(events: Iterable[Event], name: str) -> Needs | None:
@@ -133,5 +107,7 @@ def needs_of_run(events: Iterable[Event], name: str) -> Needs | None:
     return Needs.from_use(used_bytes, cores, 4 * num_parameters, f"measured in the run {name}")
 
 
-def _rounded(num_bytes: float, step_bytes: int = STEP_BYTES) -> int:
+def rounded(num_bytes: float, step_bytes: int = STEP_BYTES) -> int:
+    """Round a size up to a multiple of `step_bytes`, or to whole GiB if it is large."""
+    step_bytes = GIB if num_bytes > 8 * GIB else step_bytes
     return math.ceil(num_bytes / step_bytes) * step_bytes

@@ -9,15 +9,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from coterie.config.job import Job, dump_job
+from coterie.config.job import Job
 from coterie.config.support import unsupported
-from coterie.deploy.cluster_job import (
-    cluster_job,
-    count_agents,
-    count_awaited,
-    memory_limit_bytes,
-)
-from coterie.deploy.needs import MIB, Needs
+from coterie.deploy.cluster_job import count_agents
+from coterie.deploy.needs import MIB, format_bytes
+from coterie.deploy.plan import Plan
 from coterie.errors import JobError
 
 SCRIPT_FILE = "train.sbatch"
@@ -39,6 +35,18 @@ class Allocation:
         wanted = self.nodes and self.nodes * per_node
         return per_node * math.ceil(count_agents(job, wanted) / per_node)
 
+    def node_bytes(self, plan: Plan) -> int:
+        """Return the memory of a node. Slurm gives all nodes what the coordinator's node needs."""
+        return max(1, self.gpus) * plan.needs.memory_bytes + plan.coordinator_bytes.value
+
+    def describe(self, plan: Plan) -> str:
+        """Say what each node must have, and why."""
+        return (
+            f"Nodes: {plan.num_agents // max(1, self.gpus)}, each with "
+            f"{format_bytes(self.node_bytes(plan))} of memory for its agents and the coordinator, "
+            "because Slurm allocates the same amount on every node."
+        )
+
 
 @dataclass(frozen=True)
 class Places:
@@ -49,15 +57,13 @@ class Places:
     runs: Path
 
 
-def slurm_files(job: Job, needs: Needs, allocation: Allocation, places: Places) -> dict[str, str]:
+def slurm_files(plan: Plan, allocation: Allocation, places: Places) -> dict[str, str]:
     """Return the batch script and its job file, by name."""
+    job = plan.job
     if job.federation is not None:
         raise JobError(unsupported("federation/cluster"))
-    num_agents = allocation.num_agents(job)
-    limit_bytes = memory_limit_bytes(needs)
-    num_nodes = num_agents // max(1, allocation.gpus)
-    directives = [f"--job-name={job.name}", *_directives(needs, allocation, num_nodes)]
-    variables = {**vars(places), "code": job.root, "memory_bytes": limit_bytes or ""}
+    directives = [f"--job-name={job.name}", *_directives(plan, allocation)]
+    variables = {**vars(places), "code": job.root, "memory_bytes": plan.limit_bytes or ""}
     lines = [
         "#!/bin/bash",
         *(f"#SBATCH {each}" for each in directives),
@@ -65,16 +71,14 @@ def slurm_files(job: Job, needs: Needs, allocation: Allocation, places: Places) 
         *(f"{name}={_quoted(str(value))}" for name, value in variables.items()),
         Path(__file__).with_name("slurm_body.sh").read_text(),
     ]
-    num_awaited = count_awaited(job, needs, num_agents)
-    job_text = dump_job(cluster_job(job, job.root, num_awaited, memory_bytes=limit_bytes))
-    return {SCRIPT_FILE: "\n".join(lines), "job.yaml": job_text}
+    return {SCRIPT_FILE: "\n".join(lines), "job.yaml": plan.job_text(job.root)}
 
 
-def _directives(needs: Needs, allocation: Allocation, num_nodes: int) -> Iterator[str]:
+def _directives(plan: Plan, allocation: Allocation) -> Iterator[str]:
     per_node = max(1, allocation.gpus)
-    memory_bytes = per_node * needs.memory_bytes + needs.coordinator_bytes(num_nodes * per_node)
-    yield from (f"--nodes={num_nodes}", f"--ntasks-per-node={per_node}")
-    yield from (f"--cpus-per-task={needs.cores}", f"--mem={math.ceil(memory_bytes / MIB)}M")
+    memory_bytes = allocation.node_bytes(plan)
+    yield from (f"--nodes={plan.num_agents // per_node}", f"--ntasks-per-node={per_node}")
+    yield from (f"--cpus-per-task={plan.needs.cores}", f"--mem={math.ceil(memory_bytes / MIB)}M")
     if allocation.gpus:
         yield f"--gpus-per-node={allocation.gpus}"
     yield from (f"--time={allocation.minutes}", f"--signal=B:USR1@{SAVE_S}")

@@ -11,6 +11,7 @@ from typing import Annotated
 import typer
 
 from coterie.cli.deployment.deploy_options import (
+    JOB_SUFFIXES,
     DeployOptions,
     KubernetesOptions,
     OutFolder,
@@ -19,7 +20,7 @@ from coterie.cli.deployment.deploy_options import (
 from coterie.cli.help_screen import Command, Group
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import AsJson, command_output
-from coterie.errors import EXIT_FAILED
+from coterie.errors import EXIT_FAILED, JobError
 
 CHECK_PACKAGES = ("kubernetes_validate", "celpy", "orjson", "prometheus_client")
 
@@ -146,15 +147,22 @@ def slurm(
     coterie deploy slurm job.yaml --nodes 2 --gpus 4
     """
     with command_output(as_json) as write_output:
+        from coterie.config.support import unsupported
         from coterie.deploy.output_folder import write_folder
+        from coterie.deploy.plan import Choice
         from coterie.deploy.slurm import SCRIPT_FILE, Allocation, Places, slurm_files
         from coterie.launch.protect_inputs import check_outputs
 
+        is_weights = path.is_dir() or path.suffix in (".safetensors", ".gguf")
+        if is_weights or not (path.exists() or path.suffix in JOB_SUFFIXES):
+            raise JobError(unsupported("slurm/serving", f"{path} is not a job file or a script"))
         job = options.load_job(path, args or ())
         allocation = Allocation(options.nodes, options.gpus, options.minutes, options.sbatch or ())
-        needs = options.training_needs(job, allocation.num_agents(job), options.gpus > 0)
+        num_agents = allocation.num_agents(job)
+        awaited = Choice(num_agents, "because Slurm starts them together")
+        plan = options.plan(job, num_agents, options.gpus > 0, awaited)
         places = Places(sys.executable, out.resolve(), options.runs.resolve())
-        files = slurm_files(job, needs, allocation, places)
+        files = slurm_files(plan, allocation, places)
         if options.force:  # Without it, only generated files are replaced.
             check_outputs([out / name for name in files], [path])
         write_folder(out, lambda keys: files, (), options.force)
@@ -162,7 +170,8 @@ def slurm(
         resumed = "already exists and will be resumed. For a new run, add --set name=NAME"
         state = resumed if run.exists() else "is new"
         lines = [
-            f"Resources of an agent: {needs.describe()}.",
+            *plan.describe(),
+            allocation.describe(plan),
             f"Every node must be able to read {places.folder}, {job.root} and {places.python}.",
             f"The run {run} {state}.",
             f"Submit it with: sbatch {shlex.quote(str(out / SCRIPT_FILE))}",

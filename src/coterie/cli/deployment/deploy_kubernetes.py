@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from coterie import __version__
-from coterie.cli.deployment.deploy_options import KubernetesOptions
+from coterie.cli.deployment.deploy_options import JOB_SUFFIXES, KubernetesOptions
 from coterie.config.data_names import is_on_hub
 from coterie.config.data_paths import data_paths, model_paths
 from coterie.config.job import Job
@@ -28,14 +28,13 @@ from coterie.deploy.kubernetes.settings import Origin, Settings, to_name
 from coterie.deploy.kubernetes.training import Training, runs_claim
 from coterie.deploy.needs import Needs
 from coterie.deploy.output_folder import Files, write_folder
+from coterie.deploy.plan import Choice
 from coterie.errors import JobError
 from coterie.launch.protect_inputs import check_outputs
 from coterie.machine.network.addresses import parse_join_address
 from coterie.runs.checkpoints.stored_weights import model_files, normalize_step
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.serving.loading.source import Source
-
-JOB_SUFFIXES = (".yaml", ".yml", ".py")
 
 
 class _DataDoesNotFitError(JobError):
@@ -58,14 +57,16 @@ def write_deployment(
         name = found.name
         job, root = found.job, _code_folder(found, options)
         work = _serving_of_run(found, options)
-        needs = partial(options.needs, partial(_measure, source, options), options.gpu)
+        needs = options.needs(partial(_measure, source, options), options.gpu)
         if work.weights.kind == "image":
             contexts.append(_weights_context(found, work))
     else:
-        name, root, needs = job.name, job.root, partial(options.job_needs, job, options.gpu)
+        name = job.name
+        root = job.root
         work = _serving_of_job(job, options) if options.serve else _training(job, options)
-        if isinstance(work, Training):
-            needs = partial(options.training_needs, job, work.num_agents, options.gpu)
+        needs = (
+            work.plan.needs if isinstance(work, Training) else options.job_needs(job, options.gpu)
+        )
     if options.code == "image":
         contexts.append(_code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
     sources = read_modules(Path(root), [options.model.partition(":")[0]] * bool(options.model))
@@ -90,7 +91,7 @@ def write_deployment(
 
 
 def _settings(
-    options: KubernetesOptions, sources: Mapping[str, str | bytes], find_needs: Callable[[], Needs]
+    options: KubernetesOptions, sources: Mapping[str, str | bytes], needs: Needs
 ) -> Settings:
     return Settings(
         name=options.name,
@@ -106,7 +107,7 @@ def _settings(
         storage_class=options.storage_class,
         shared_volume=options.shared_volume,
         priority_class=options.priority_class,
-        needs=find_needs(),  # This is last because it takes seconds.
+        needs=needs,
     )
 
 
@@ -116,11 +117,13 @@ def _origins(options: KubernetesOptions) -> tuple[str, ...]:
 
 
 def _training(job: Job, options: KubernetesOptions) -> Training:
-    training = partial(Training, job, dashboard=options.dashboard)
+    training = partial(Training, dashboard=options.dashboard)
     if job.federation is None:
         if options.using == "kubeedge":
             raise JobError(unsupported("agents/kubeedge"))
-        return training(count_agents(job, options.agents), keep_cluster=options.keep_cluster)
+        awaited = Choice(options.wait, "as given") if options.wait else None
+        plan = options.plan(job, count_agents(job, options.agents), options.gpu, awaited)
+        return training(plan, keep_cluster=options.keep_cluster)
     if options.using == "kuberay":
         raise JobError(unsupported("federation/cluster"))
     if options.address:
@@ -128,7 +131,7 @@ def _training(job: Job, options: KubernetesOptions) -> Training:
     from coterie.federation.terms import Terms
 
     return training(
-        job.federation.num_guests,
+        options.plan(job, job.federation.num_guests, options.gpu, None),
         address=options.address,
         guest_job=Terms.of(job).job_at(job.root),
         guest_data=options.guest_data or Training.guest_data,

@@ -17,7 +17,9 @@ from coterie.errors import CoterieError, JobError, quoted
 if TYPE_CHECKING:
     from coterie.config.job import Job
     from coterie.deploy.needs import Needs
+    from coterie.deploy.plan import Choice, Plan
 
+JOB_SUFFIXES = (".yaml", ".yml", ".py")
 MIN_MEMORY_MIB = 256  # torch alone takes about as much
 OutFolder = Annotated[
     Path, typer.Option("--out", metavar="DIR", help="The folder to write the files to.")
@@ -67,6 +69,14 @@ class DeployOptions:
             help="The number of cores of each agent or server. By default it is measured.",
         ),
     ] = None
+    checkpoint_size: Annotated[
+        str,
+        typer.Option(
+            metavar="2Gi",
+            help="Training: the size of one checkpoint, which determines the coordinator's memory "
+            "and the disk space. By default it is estimated.",
+        ),
+    ] = ""
     force: Annotated[
         bool, typer.Option("--force", help="Overwrite generated files that you have edited.")
     ] = False
@@ -77,6 +87,15 @@ class DeployOptions:
         from coterie.cli.training.train import load_job_or_script
 
         return load_job_or_script(path, args, self.overrides or ())
+
+    def plan(self, job: Job, num_agents: int, on_gpu: bool, awaited: Choice | None) -> Plan:
+        """Estimate what a training needs, and plan its deployment."""
+        from coterie.deploy.plan import plan_training
+
+        size = self.checkpoint_size
+        checkpoint_bytes = _parse_size(size, "--checkpoint-size", min_mib=1) if size else None
+        needs = self.training_needs(job, num_agents, on_gpu)
+        return plan_training(job, needs, num_agents, awaited, checkpoint_bytes)
 
     def training_needs(self, job: Job, num_agents: int, on_gpu: bool) -> Needs:
         """Estimate the resources of each agent, which holds the whole model or a shard of it."""
@@ -110,14 +129,10 @@ class DeployOptions:
 
     def needs(self, measure: Callable[[], Needs], on_gpu: bool) -> Needs:
         """Return the resources that the options give, or measure them if `--memory` is missing."""
-        from coterie.deploy.needs import CUDA_BYTES, MIB, Needs, parse_quantity
+        from coterie.deploy.needs import CUDA_BYTES, Needs
 
         if self.memory:
-            if (num_bytes := int(parse_quantity(self.memory))) < MIN_MEMORY_MIB * MIB:
-                raise JobError(
-                    f"--memory must be at least {MIN_MEMORY_MIB}Mi, but it is {self.memory}. "
-                    "Include the unit, as in 512Mi or 4Gi."
-                )
+            num_bytes = _parse_size(self.memory, "--memory", MIN_MEMORY_MIB)
             return Needs(num_bytes, self.cpus or 1, 0, "as given")
         try:
             found = measure()
@@ -127,6 +142,17 @@ class DeployOptions:
             ) from error
         memory_bytes = found.memory_bytes + CUDA_BYTES * on_gpu
         return replace(found, memory_bytes=memory_bytes, cores=self.cpus or found.cores)
+
+
+def _parse_size(text: str, flag: str, min_mib: int) -> int:
+    from coterie.deploy.needs import MIB, parse_quantity
+
+    if (num_bytes := int(parse_quantity(text))) < min_mib * MIB:
+        raise JobError(
+            f"{flag} must be at least {min_mib}Mi, but it is {text}. Include the unit, as in 512Mi "
+            "or 4Gi."
+        )
+    return num_bytes
 
 
 def _needs_of_newest_run(job: Job, runs: Path) -> Needs | None:
@@ -215,6 +241,15 @@ class KubernetesOptions(DeployOptions):
             min=1,
             help="Training: the number of agents to start with. Defaults to the job's number, "
             "or 2.",
+        ),
+    ] = None
+    wait: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Training: start or resume once this many agents have joined. By default, a "
+            "script waits for all of them, and a job for as few as it needs.",
         ),
     ] = None
     storage_class: Annotated[
@@ -325,8 +360,8 @@ class KubernetesOptions(DeployOptions):
         for names, applies, case in (
             ("serve overrides", is_job, "a job"),
             ("shared_volume", is_job or self.weights.startswith("volume:"), "a run on a volume"),
-            ("storage_class dashboard", trains, "training"),
-            ("agents", trains and not has_guests, "training by agents"),
+            ("storage_class dashboard checkpoint_size", trains, "training"),
+            ("agents wait", trains and not has_guests, "training by agents"),
             ("keep_cluster", trains and self.using == "kuberay", "training on KubeRay"),
             ("address", trains and has_guests, "a federation"),
             ("guest_data", trains and at_edge, "training on KubeEdge"),

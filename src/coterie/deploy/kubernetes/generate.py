@@ -129,7 +129,6 @@ def _common_facts(settings: Settings) -> Iterator[str]:
         yield "Nodes: a claim for --code or --data keeps the pods on the nodes that can mount it."
     if settings.priority_class:
         yield f"Priority: the PriorityClass {settings.priority_class} has to exist."
-    yield f"Resources for the model, in each pod: {settings.needs.describe()}."
     yield "Keys: keep keys/ and secret.yaml secret. Git ignores them."
     if settings.using == "kuberay":
         yield (
@@ -166,6 +165,7 @@ def _build_commands(settings: Settings, contexts: Sequence[BuildContext]) -> Ite
 
 
 def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
+    yield from training.plan.describe()
     yield (
         f"Run folder: {at.RUNS}/{training.job.name} on the claim {runs_claim(settings.name)}. A "
         "restarted coordinator resumes from it. `kubectl delete -k` also deletes it."
@@ -221,11 +221,11 @@ def _training_commands(settings: Settings, training: Training, kubectl: str) -> 
         yield f"{kubectl} port-forward deployment/{name}-dashboard {at.DASHBOARD_PORT}"
     if not federation and not settings.using:
         scale = f"{kubectl} scale deployment/{name}-agent --replicas"
-        yield f"{scale} {2 * training.num_agents}  # New agents join the run automatically."
         yield f"{scale} 0  # Do this after the run, or the agents wait for another one."
 
 
 def _serving_facts(settings: Settings, serving: Serving) -> Iterator[str]:
+    yield f"Replicas: each has {settings.needs.describe()}."
     yield f"Weights: {_describe(settings, serving.weights, serving.folder)} (--weights)."
     if serving.is_mirrored:
         yield (

@@ -26,9 +26,9 @@ def ray_training_objects(
     settings: Settings, training: Training, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
     """Run the coordinator on the head, with the volume, and an agent on each worker."""
-    num = training.num_agents
-    num_awaited = training.num_awaited(settings)
-    head_bytes = settings.needs.coordinator_bytes(num)
+    num = training.plan.num_agents
+    num_awaited = training.plan.num_awaited.value
+    head_bytes = training.plan.coordinator_bytes.value
     head = _head(settings, coordinator_mounts(settings, training), head_bytes)
     cluster = _cluster(
         settings,

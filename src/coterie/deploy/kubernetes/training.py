@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from coterie.config.job import Job, dump_job
-from coterie.deploy.cluster_job import cluster_job, count_awaited, memory_limit_bytes
+from coterie.config.job import Job
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.kubernetes import mounts, objects, pods
 from coterie.deploy.kubernetes.settings import Settings
 from coterie.deploy.manifest_yaml import Fields
 from coterie.deploy.needs import MIB, format_bytes
+from coterie.deploy.plan import Plan
 from coterie.errors import EXIT_REFUSED
 
 EDGE_NODE = "node-role.kubernetes.io/edge"
@@ -38,10 +38,9 @@ FAILURE_RULES = [
 
 @dataclass(frozen=True)
 class Training:
-    """The job to train, and the number of agents."""
+    """The plan of a training, and the choices that only Kubernetes has."""
 
-    job: Job
-    num_agents: int
+    plan: Plan
     address: str = ""  # HOST:PORT at which guests outside the cluster reach the coordinator
     dashboard: bool = False
     keep_cluster: bool = False  # whether to keep the Ray cluster after the run
@@ -49,9 +48,9 @@ class Training:
     guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
     data_problem: str = ""  # why the pods do not get the job's data
 
-    def num_awaited(self, settings: Settings) -> int:
-        """Return the number of agents that each start waits for."""
-        return count_awaited(self.job, settings.needs, self.num_agents)
+    @property
+    def job(self) -> Job:
+        return self.plan.job
 
 
 def training_objects(
@@ -66,13 +65,13 @@ def training_objects(
         **run_objects(settings, training),
         "network": [_service(settings, training.address), policy],
         "coordinator": [_coordinator(settings, training)],
-        "agents": [] if has_guests else [_agents(settings, training.num_agents)],
+        "agents": [] if has_guests else [_agents(settings, training.plan)],
     }
 
 
 def run_objects(settings: Settings, training: Training) -> objects.ObjectFiles:
     """Return the job's ConfigMaps, the volume and the dashboard."""
-    num_bytes = settings.needs.volume_bytes(training.num_agents, training.job.keep_checkpoints)
+    num_bytes = training.plan.volume_bytes.value
     claim = {
         "accessModes": ["ReadWriteMany" if settings.shared_volume else "ReadWriteOnce"],
         "storageClassName": settings.storage_class or None,
@@ -98,11 +97,7 @@ def coordinator_mounts(settings: Settings, training: Training) -> list[mounts.Mo
 
 
 def _job_files(settings: Settings, training: Training) -> dict[str, str]:
-    on_ray = settings.using == "kuberay"
-    num_awaited = training.num_awaited(settings)
-    limit_bytes = memory_limit_bytes(settings.needs)
-    job = cluster_job(training.job, at.CODE, num_awaited, on_ray, limit_bytes)
-    return {"job.yaml": dump_job(job)}
+    return {"job.yaml": training.plan.job_text(at.CODE, on_ray=settings.using == "kuberay")}
 
 
 def _runs_mount(settings: Settings) -> mounts.Mount:
@@ -120,14 +115,14 @@ def _service(settings: Settings, address: str) -> Fields:
 
 
 def _coordinator(settings: Settings, training: Training) -> Fields:
-    needs = settings.needs
+    plan = training.plan
     has_guests = training.job.federation is not None
-    args = ["up", at.JOB_FILE, "--wait", training.num_awaited(settings), "--listen", LISTEN]
-    resources = pods.resources(needs.coordinator_bytes(training.num_agents), 0.5)
-    if has_guests:  # The owner evaluates the model, and holds an update from each guest.
+    args = ["up", at.JOB_FILE, "--wait", plan.num_awaited.value, "--listen", LISTEN]
+    resources = pods.resources(
+        plan.coordinator_bytes.value, plan.needs.cores if has_guests else 0.5
+    )
+    if has_guests:
         args = ["federate", at.JOB_FILE, "--set", f"listen={LISTEN}"]
-        update_bytes = 2 * training.num_agents * needs.model_bytes
-        resources = pods.resources(needs.memory_bytes + update_bytes, needs.cores)
     container = pods.container(
         settings,
         "coordinator",
@@ -155,14 +150,14 @@ def _coordinator(settings: Settings, training: Training) -> Fields:
     return objects.make_object(settings, "Job", "coordinator", spec=spec)
 
 
-def _agents(settings: Settings, num_agents: int) -> Fields:
+def _agents(settings: Settings, plan: Plan) -> Fields:
     args = [
         *("join", f"{settings.name}:{at.COORDINATOR_PORT}", "--key", f"{at.KEYS}/join.key"),
         *("--root", at.CODE, "--threads", settings.needs.cores, "--wait"),
         *("--allow", "*"),  # as for all agents that a run's owner starts
     ]
-    if limit_bytes := memory_limit_bytes(settings.needs):
-        args += ["--memory", limit_bytes]
+    if plan.limit_bytes:
+        args += ["--memory", plan.limit_bytes]
     container = pods.container(settings, "agent", args, livenessProbe=LIVENESS)
     folders = [*mounts.code_and_data(settings), mounts.keys_mount(settings, "join.key")]
     template = pods.pod_template(
@@ -175,7 +170,7 @@ def _agents(settings: Settings, num_agents: int) -> Fields:
     # Agents of two versions cannot train together, and new pods would wait for the old ones' GPUs.
     strategy = {"type": "Recreate"}
     return objects.workload(
-        settings, "Deployment", template, replicas=num_agents, strategy=strategy
+        settings, "Deployment", template, replicas=plan.num_agents, strategy=strategy
     )
 
 
