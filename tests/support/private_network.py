@@ -118,14 +118,20 @@ class Host:
         """Make a folder appear empty on this host."""
         self.shell(f"mount -t tmpfs none {shlex.quote(str(folder))}")
 
-    def power_off(self) -> None:
-        """Kill the host's commands and all their descendants. New commands can be started."""
+    def processes(self) -> Iterator[psutil.Process]:
+        """Yield the host's commands and all their descendants."""
         namespace = Path(f"/proc/{self.pid}/ns/net").readlink()
         assert namespace != Path("/proc/self/ns/net").readlink()
         for pid in set(psutil.pids()) - {self.pid}:
             with suppress(OSError, psutil.NoSuchProcess):
                 if Path(f"/proc/{pid}/ns/net").readlink() == namespace:
-                    psutil.Process(pid).kill()
+                    yield psutil.Process(pid)
+
+    def power_off(self) -> None:
+        """Kill the host's commands and all their descendants. New commands can be started."""
+        for process in self.processes():
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
         for command in self.commands:
             command.process.kill()
             command.process.wait()

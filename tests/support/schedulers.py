@@ -26,6 +26,7 @@ wait
 SCONTROL = '#!/bin/bash\necho "$*" >> "$0.log"\necho "JobState=${JOB_STATE:-RUNNING}"\n'
 # Stands in for `coterie up` and `coterie join`, which take a moment to save after SIGTERM.
 PYTHON = """#!/bin/bash
+shift  # -P
 declare -A codes=([up]=130 [join]=143)
 trap 'sleep 0.1; touch "$0.$3.saved"; exit "${codes[$3]}"' TERM
 echo "$PPID" > "$0.$3.new" && mv "$0.$3.new" "$0.$3.parent"

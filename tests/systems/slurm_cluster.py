@@ -3,9 +3,11 @@
 import re
 import shlex
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+import psutil
 
 from tests.support.private_network import TIMEOUT_S, Host, private_network
 
@@ -52,6 +54,7 @@ class SlurmCluster:
     programs: Path
     login: Host
     nodes: dict[str, Host]
+    peak_bytes: int = 0  # the most resident memory that `await_end` has seen on one node
 
     def run(self, line):
         """Run a command on the login host, and return its output."""
@@ -74,8 +77,22 @@ class SlurmCluster:
 
     def await_end(self, job):
         """Wait until a job has ended, and return its state."""
-        wait_for(lambda: self.fields(job)["JobState"] not in ACTIVE_STATES)
+
+        def has_ended():
+            self.peak_bytes = max(self.peak_bytes, *map(_resident_bytes, self.nodes.values()))
+            return self.fields(job)["JobState"] not in ACTIVE_STATES
+
+        wait_for(has_ended)
         return self.fields(job)["JobState"]
+
+
+def _resident_bytes(node):
+    total_bytes = 0
+    for process in node.processes():
+        with suppress(psutil.NoSuchProcess):
+            if not process.name().startswith("slurm"):
+                total_bytes += process.memory_info().rss
+    return total_bytes
 
 
 def wait_for(condition):

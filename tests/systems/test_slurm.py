@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from coterie.deploy.needs import parse_quantity
 from coterie.runs.log.event_log import read
 from tests.support.cluster_workloads import (
     MODEL,
@@ -28,6 +29,12 @@ LONG_JOB = (
     "--set=task.train={call: 'shop:from_disk', with: {ms_per_sample: 2}}",
     "--set=checkpoint_every_s=2",
 )
+LOOKING_SCRIPT = """
+import os, torch
+torch.distributed.init_process_group("gloo")
+with open(f"seen-{torch.distributed.get_rank()}.txt", "w") as file:
+    print([*map(os.getenv, ["LR", "SLURM_PROCID", "SLURM_NTASKS"])], hash("label"), file=file)
+"""
 
 pytestmark = [
     pytest.mark.processes,
@@ -67,14 +74,19 @@ def assert_complete(run):
 
 
 @pytest.mark.parametrize("kind", TRAININGS)
-def test_a_training_gives_the_local_result(slurm, project, tmp_path, kind):
+def test_a_training_gives_the_local_result(slurm, project, kind):
     training = TRAININGS[kind]
-    job = slurm.submit(training.source, "--nodes=2", *training.options)
+    expected = training.run_locally(project)  # `deploy` takes the memory from this run.
+    for name in training.outputs:
+        (project / name).unlink()
+    job = slurm.submit(training.source, "--nodes=2", "--set=name=again", *training.options)
     assert slurm.await_end(job) == "COMPLETED"
-    run = project / "runs" / training.name
+    run = project / "runs/again"
     assert working_agents(run) == AGENTS
-    expected = training.run_locally(write_project(tmp_path / "local"))
     assert_same_result(training.result(run, project), expected)
+    requested_bytes = parse_quantity(slurm.fields(job)["MinMemoryNode"] + "i")
+    print(f"The request is {requested_bytes / slurm.peak_bytes:.2f} times the peak.")
+    assert slurm.peak_bytes < requested_bytes <= 2 * slurm.peak_bytes
 
 
 def test_a_server_is_refused(slurm):
@@ -132,3 +144,15 @@ def test_a_failing_script_fails_its_job(slurm, project):
     job = slurm.submit("broken.py", "--nodes=2", "--memory=1Gi")
     assert slurm.await_end(job) == "FAILED"
     assert "missing.csv" in (project / f"broken-{job}.log").read_text(encoding="utf-8")
+
+
+def test_a_script_sees_the_folder_and_variables_of_a_local_run(slurm, project):
+    (project / "secrets.py").write_text("API_KEY = 'example'\n")
+    (project / "tools").mkdir()
+    (project / "tools/look.py").write_text(LOOKING_SCRIPT)
+    slurm.login.env["LR"] = "0.01"
+    job = slurm.submit("tools/look.py", "--nodes=2", "--memory=1Gi")
+    assert slurm.await_end(job) == "COMPLETED"
+    first, second = ((project / f"seen-{rank}.txt").read_text() for rank in range(2))
+    assert first == second
+    assert first.startswith("['0.01', None, None]")

@@ -55,6 +55,7 @@ class Places:
     python: str
     folder: Path  # holds the job file and the keys
     runs: Path
+    working_folder: Path  # against which the job resolves relative paths
 
 
 def slurm_files(plan: Plan, allocation: Allocation, places: Places) -> dict[str, str]:

@@ -4,7 +4,8 @@ job=${SLURM_JOB_ID:?This script must run as a Slurm job. Submit it with sbatch.}
 # To use another network, such as InfiniBand, set COTERIE_HOST to this node's address in it.
 host=${COTERIE_HOST:-$(scontrol show node "$SLURMD_NODENAME" | sed -n 's/.*NodeAddr=\([^ ]*\).*/\1/p')}
 port=${COTERIE_PORT:-$((20000 + job % 10000))}
-cd "$code" || exit 2
+cd "$working_folder" || exit 2
+export PYTHONHASHSEED=${PYTHONHASHSEED:-0} # A set of labels then has one order on all agents.
 
 # Each task runs one agent on its own GPU. An agent that crashes is restarted, unless it was refused.
 # shellcheck disable=SC2317  # srun calls it
@@ -13,10 +14,13 @@ agent() {
   if ((${#gpus[@]} > 1)); then
     export CUDA_VISIBLE_DEVICES=${gpus[SLURM_LOCALID % ${#gpus[@]}]}
   fi
+  agent_name=$SLURMD_NODENAME-$SLURM_LOCALID
+  # Lightning, Accelerate and many scripts would take these for their own rank and world size.
+  unset SLURM_{PROCID,LOCALID,NODEID,GTIDS,NPROCS,NTASKS,NTASKS_PER_NODE} "${!PMI_@}" "${!PMIX_@}"
   # Forward SIGTERM and wait: Slurm may signal only this shell, and kills the agent once it exits.
   trap 'kill -TERM "$!" 2>/dev/null; while kill -0 "$!" 2>/dev/null; do wait; done; exit 143' TERM
   for _ in 1 2 3 4; do
-    "$@" --name "$SLURMD_NODENAME-$SLURM_LOCALID" &
+    "$@" --name "$agent_name" &
     wait "$!"
     status=$?
     if ((status == 0 || status == 2 || status == 143)); then break; fi
@@ -24,7 +28,7 @@ agent() {
   return "$status"
 }
 
-"$python" -m coterie.cli up "$folder/job.yaml" --listen "${COTERIE_HOST:-0.0.0.0}:$port" \
+"$python" -P -m coterie.cli up "$folder/job.yaml" --listen "${COTERIE_HOST:-0.0.0.0}:$port" \
   --keys "$folder/keys" --runs "$runs" --continue &
 coordinator=$!
 
@@ -39,7 +43,7 @@ trap 'stop slurm' TERM # Slurm ends the job, and decides itself whether to reque
 # Neither a lost node nor a failed task ends the other agents.
 srun --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 --label \
   --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c "$(declare -f agent); agent \"\$@\"" agent \
-  "$python" -m coterie.cli join "$host:$port" --key "$folder/keys/join.key" --root "$code" \
+  "$python" -P -m coterie.cli join "$host:$port" --key "$folder/keys/join.key" --root "$code" \
   --threads "$SLURM_CPUS_PER_TASK" --allow '*' --wait ${memory_bytes:+"--memory=$memory_bytes"} &
 agents=$!
 

@@ -161,7 +161,7 @@ def slurm(
         num_agents = allocation.num_agents(job)
         awaited = Choice(num_agents, "because Slurm starts them together")
         plan = options.plan(job, num_agents, options.gpus > 0, awaited)
-        places = Places(sys.executable, out.resolve(), options.runs.resolve())
+        places = Places(sys.executable, out.resolve(), options.runs.resolve(), Path.cwd())
         files = slurm_files(plan, allocation, places)
         if options.force:  # Without it, only generated files are replaced.
             check_outputs([out / name for name in files], [path])
@@ -174,6 +174,9 @@ def slurm(
             allocation.describe(plan),
             f"Every node must be able to read {places.folder}, {job.root} and {places.python}.",
             f"The run {run} {state}.",
+            f"The job writes its own files in {places.working_folder}, and gets the environment "
+            "variables that are set when you submit it.",
+            f"Check it with: coterie deploy check {shlex.quote(str(out))}",
             f"Submit it with: sbatch {shlex.quote(str(out / SCRIPT_FILE))}",
         ]
         write_output({"folder": str(out), "files": list(files)}, lines)
