@@ -11,7 +11,7 @@ def write(folder, *names, force=False):
 def test_keys_are_kept_and_secret(tmp_path):
     assert write(tmp_path, "secret.yaml") == write(tmp_path, "secret.yaml")
     assert (tmp_path / "secret.yaml").stat().st_mode & 0o077 == 0
-    assert (tmp_path / ".gitignore").read_text().split() == ["/keys/", "/secret.yaml"]
+    assert (tmp_path / ".gitignore").read_text().split() == ["/keys/", "/secret.yaml", "/results/"]
 
 
 def test_what_was_changed_is_neither_replaced_nor_removed(tmp_path):

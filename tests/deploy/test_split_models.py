@@ -34,7 +34,7 @@ def test_the_instructions_name_what_a_language_model_needs(tmp_path, path, is_ou
     job.write_text(f"name: run\ntask: {task}\n{rest}")
     manifests_of(job, tmp_path / "out", "--code=image", "--memory=1Gi")
     text = (tmp_path / "out/README.md").read_text()
-    assert "EXTRAS=llm" in text
+    assert "transformers" in (tmp_path / "out/image/requirements.txt").read_text()
     assert (f"`task.train` names {path}" in text) == is_outside
 
 

@@ -68,6 +68,11 @@ def generate(folder, source, options=""):
     return {f"{each.kind}/{each.name}": each for each in manifests}
 
 
+def printed_steps(folder):
+    """Return the blocks of commands in a deployment's README."""
+    return re.findall(r"(?m)(?:^    .*\n)+", (folder / "README.md").read_text("utf-8"))
+
+
 @cache
 def program():
     return this_program(typer.main.get_command(app))

@@ -113,14 +113,15 @@ def install_command(package: str, extra: str = "") -> str:
     name, usual_extra = EXTRAS.get(package, (package, ""))
     extra = extra or usual_extra
     wanted = {name: name}
-    for each in _requirements_of(extra):
+    for each in requirements_of(extra):
         is_missing = each.extras or not any(importlib.metadata.distributions(name=each.name))
         if each.name == name or (is_missing and extra not in INDEPENDENT_EXTRAS):
             wanted[each.name] = f'"{each}"'  # cmd.exe does not accept single quotes.
     return f"pip install {' '.join(wanted.values())}"
 
 
-def _requirements_of(extra: str) -> Iterator[Requirement]:
+def requirements_of(extra: str) -> Iterator[Requirement]:
+    """Yield the packages of one of Coterie's extras."""
     from packaging.requirements import Requirement
 
     with suppress(importlib.metadata.PackageNotFoundError):
@@ -130,7 +131,7 @@ def _requirements_of(extra: str) -> Iterator[Requirement]:
             each.marker = None
             if each.name == "coterie":
                 for included in sorted(each.extras):
-                    yield from _requirements_of(included)
+                    yield from requirements_of(included)
             else:
                 yield each
 

@@ -13,8 +13,9 @@ from coterie.transport.control.keys import write_secret
 
 KEYS_FOLDER = "keys"
 SECRET_FILE = "secret.yaml"
+RESULTS_FOLDER = "results"
 RECORD_FILE = ".written.json"
-IGNORED = {".gitignore": f"/{KEYS_FOLDER}/\n/{SECRET_FILE}\n"}
+IGNORED = {".gitignore": f"/{KEYS_FOLDER}/\n/{SECRET_FILE}\n/{RESULTS_FOLDER}/\n"}
 
 Files = Mapping[str, str]  # texts by path
 

@@ -130,7 +130,7 @@ def may_have_real_ranks(job: Job) -> bool:
 
 def _awaited(job: Job, num_agents: int, least: int) -> Choice:
     if may_have_real_ranks(job):
-        return Choice(num_agents, "because real ranks are placed at the start")
+        return Choice(num_agents, "because a script may have real ranks, which start together")
     if job.deterministic:
         return Choice(num_agents, "because it is deterministic")
     if job.agents.use_all:

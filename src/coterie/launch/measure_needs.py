@@ -120,8 +120,8 @@ def useful_cores(seconds_on: Callable[[int], float], max_cores: int) -> int:
 def _learners(job: Job) -> Iterator[ModelLearner]:
     if job.task is None or job.optimizer is None:
         raise JobError(
-            "The needs of a script can only be taken from an earlier run. Run the script on at "
-            "least two agents first."
+            "The memory of a script is known only after a run in which at least two agents have "
+            "shared its batches."
         )
     if not isinstance(job.task, SeparateSpec):
         yield ModelLearner(setup_for_task(job, job.name, job.task, job.optimizer, "cpu"))

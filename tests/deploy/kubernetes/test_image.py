@@ -2,13 +2,15 @@ import json
 import re
 import shutil
 
+import pytest
+
 from coterie.serving.loading.source import Source
-from tests.support.deployments import RUN, generate
+from tests.support.deployments import JOB, RUN, generate
 
 
 def copies(out):
     lines = re.findall(
-        r"^COPY \S+ \S+ (.*)", (out / "image/Containerfile").read_text(), re.MULTILINE
+        r"^COPY \S+ --chown\S+ (.*)", (out / "image/Containerfile").read_text(), re.MULTILINE
     )
     return {target: sources for *sources, target in map(json.loads, lines)}
 
@@ -35,3 +37,43 @@ def test_an_image_gets_of_a_run_only_what_serving_needs(tmp_path):
     assert len(list(tmp_path.rglob("*.safetensors"))) == 1
     copied = Source.find(tmp_path / "models/digits")
     assert copied.weights("latest").version == Source.find(RUN).weights("latest").version
+
+
+@pytest.mark.parametrize("on_gpu", [True, False])
+def test_pytorch_suits_the_device(tmp_path, on_gpu):
+    (pod,) = generate(tmp_path, JOB, "--gpu" * on_gpu)["Deployment/digits-agent"].pods
+    assert ("/whl/cpu" in (tmp_path / "image/Containerfile").read_text()) != on_gpu
+    assert pod.containers[0]["image"].endswith("-cuda") == on_gpu
+    assert (
+        {"name": "COTERIE_DEVICE", "value": "cuda"} in pod.containers[0].get("env", ())
+    ) == on_gpu
+
+
+@pytest.mark.parametrize(
+    ("case", "package"),
+    [("training", "scikit-learn=="), ("serving", "uvicorn=="), ("ray-job", "ray[data,serve]")],
+)
+def test_an_image_has_the_packages_of_the_code_and_the_options(deployment, case, package):
+    assert package in (deployment(case)[0] / "image/requirements.txt").read_text()
+
+
+def test_the_links_of_the_hubs_cache_become_files(tmp_path):
+    for name in ("blobs", "model"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "blobs/12ab").write_text("{}")
+    (tmp_path / "model/config.json").symlink_to("../blobs/12ab")
+    generate(out := tmp_path / "out", tmp_path / "model")
+    assert copies(out) == {"/models/model/config.json": ["12ab"]}
+    assert f"={tmp_path / 'blobs'} " in (out / "README.md").read_text()
+    assert "transformers" in (out / "image/requirements.txt").read_text()
+
+
+def test_links_bring_no_other_files_into_an_image_of_the_code(tmp_path):
+    (folder := tmp_path / "project/data").mkdir(parents=True)
+    for name in ("other.txt", "project/.env", "project/train.py"):
+        (tmp_path / name).touch()
+    for name, target in {"a": "../../other.txt", "b": "../.env", "c": "../train.py"}.items():
+        (folder / name).symlink_to(target)
+    generate(out := tmp_path / "out", folder.with_name("train.py"), "--code image")
+    assert copies(out) == {"/app/": ["train.py"], "/app/data/c": ["train.py"]}
+    assert f"({folder / 'a'}, {folder / 'b'})" in (out / "README.md").read_text()

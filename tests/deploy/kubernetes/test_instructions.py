@@ -4,7 +4,7 @@ import pytest
 @pytest.mark.parametrize(
     ("case", "facts"),
     [
-        ("training", ["digits_task.py", "without a pull secret", "scale deployment/digits-agent"]),
+        ("training", ["digits_task.py", "loaded on every node", "scale deployment/digits-agent"]),
         ("training-store", ["Secret registry", "claim home", "s3://sets/digits", "Secret store"]),
         ("serving", ["--build-context=weights=", "metrics-server", "prometheus-adapter"]),
         ("edge-training", ["coterie/guest=north", "192.0.2.7:30700"]),

@@ -64,7 +64,8 @@ def kubernetes(
 def check(
     ctx: typer.Context,
     path: Annotated[
-        Path, typer.Argument(metavar="DIR", help="A folder of manifests, or a single file.")
+        Path,
+        typer.Argument(metavar="DIR", help="A folder that `deploy` has written, or a single file."),
     ],
     version: Annotated[
         str,
@@ -81,18 +82,36 @@ def check(
             help="A file or folder with custom resource definitions. Can be repeated.",
         ),
     ] = None,
+    nodes: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="The output of `kubectl get nodes -o yaml` or `scontrol show nodes`, to check "
+            "that the requests fit on those nodes.",
+        ),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Check the schemas, references and commands of Kubernetes manifests, without a cluster."""
+    """Check Kubernetes manifests or a Slurm batch script, without a cluster.
+
+    This finds runs that would leave devices unused or never start. For Kubernetes, it also checks
+    schemas, references and commands.
+    """
     with command_output(as_json) as write_output:
         from coterie.config.installed import require_package
+        from coterie.deploy.check.report import check_folder, check_slurm
+        from coterie.deploy.slurm import SCRIPT_FILE
 
-        for package in CHECK_PACKAGES:
-            require_package(package, "coterie deploy check")
-        from coterie.cli.deployment.deploy_commands import this_program
-        from coterie.deploy.check.report import check_folder
+        script = path if path.suffix == ".sbatch" else path / SCRIPT_FILE
+        if script.is_file():
+            report = check_slurm(script, nodes)
+        else:
+            for package in CHECK_PACKAGES:
+                require_package(package, "coterie deploy check")
+            from coterie.cli.deployment.deploy_commands import this_program
 
-        report = check_folder(path, this_program(ctx.find_root().command), version, crds or ())
+            program = this_program(ctx.find_root().command)
+            report = check_folder(path, program, version, crds or (), nodes)
         write_output(asdict(report), report.describe())
         raise typer.Exit(EXIT_FAILED if report.problems else 0)
 

@@ -10,19 +10,28 @@ from functools import partial
 from pathlib import Path
 
 from coterie import __version__
+from coterie.cli.deployment.deploy_image import (
+    code_context,
+    local_base,
+    model_extras,
+    weights_contexts,
+)
 from coterie.cli.deployment.deploy_options import JOB_SUFFIXES, KubernetesOptions
 from coterie.config.data_names import is_on_hub
 from coterie.config.data_paths import data_paths, model_paths
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.user_code import read_modules, read_sources
 from coterie.deploy.cluster_job import count_agents
 from coterie.deploy.kubernetes.conventions import CODE, DATA, MODELS, RUNS
+from coterie.deploy.kubernetes.environment import find_environment
 from coterie.deploy.kubernetes.generate import generate
-from coterie.deploy.kubernetes.image import BuildContext, public_paths
+from coterie.deploy.kubernetes.image import Image
 from coterie.deploy.kubernetes.mounts import MAX_DATA_BYTES
+from coterie.deploy.kubernetes.placement import parse_node_selector, parse_toleration
 from coterie.deploy.kubernetes.serving import Serving
 from coterie.deploy.kubernetes.settings import Origin, Settings, to_name
 from coterie.deploy.kubernetes.training import Training, runs_claim
@@ -32,8 +41,7 @@ from coterie.deploy.plan import Choice
 from coterie.errors import JobError
 from coterie.launch.protect_inputs import check_outputs
 from coterie.machine.network.addresses import parse_join_address
-from coterie.runs.checkpoints.stored_weights import model_files, normalize_step
-from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.checkpoints.stored_weights import normalize_step
 from coterie.serving.loading.source import Source
 
 
@@ -52,6 +60,7 @@ def write_deployment(
     options.check(is_job=job is not None, has_guests=bool(guests))
     work: Training | Serving
     contexts = []
+    extras = _extras(options, is_server=job is None or options.serve)
     if job is None:
         found = Source.find(source, options.runs)
         name = found.name
@@ -59,7 +68,10 @@ def write_deployment(
         work = _serving_of_run(found, options)
         needs = options.needs(partial(_measure, source, options), options.gpu)
         if work.weights.kind == "image":
-            contexts.append(_weights_context(found, work))
+            contexts += weights_contexts(found, work)
+        elif options.code == "files":
+            work = replace(work, missing_base=str(local_base(found) or ""))
+        extras += model_extras(found, options.use or ())
     else:
         name = job.name
         root = job.root
@@ -68,21 +80,23 @@ def write_deployment(
             work.plan.needs if isinstance(work, Training) else options.job_needs(job, options.gpu)
         )
     if options.code == "image":
-        contexts.append(_code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
+        contexts.append(code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
     sources = read_modules(Path(root), [options.model.partition(":")[0]] * bool(options.model))
     sources |= read_sources(job.model_copy(update={"root": root})) if job else {}
     name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
-    image = options.image or f"localhost/{name if contexts else 'coterie'}:{__version__}"
+    tag = f"{__version__}-cuda" if options.gpu else __version__
+    image_name = options.image or f"localhost/{name if contexts else 'coterie'}:{tag}"
     data: dict[str, bytes] = {}
     if isinstance(work, Training) and options.code == "files":
         try:
             data = _read_data(work.job)
         except _DataDoesNotFitError as error:  # The user's image may have the data, under any name.
             work = replace(work, data_problem=str(error))
-    settings = _settings(replace(options, name=name, image=image), {**sources, **data}, needs)
+    settings = _settings(replace(options, name=name, image=image_name), {**sources, **data}, needs)
+    image = Image(find_environment(job, Path(root), sources, extras, options.gpu), contexts)
 
     def make_files(keys: Files) -> Files:
-        files = generate(settings, work, contexts, keys)
+        files = generate(settings, work, image, keys)
         if options.force:  # Without it, only generated files are replaced.
             check_outputs([out / name for name in files], [Path(source)])
         return files
@@ -107,6 +121,9 @@ def _settings(
         storage_class=options.storage_class,
         shared_volume=options.shared_volume,
         priority_class=options.priority_class,
+        tolerations=[*map(parse_toleration, options.toleration or ())],
+        node_selector=parse_node_selector(options.node_selector or ()),
+        secrets=options.secret or (),
         needs=needs,
     )
 
@@ -173,6 +190,9 @@ def _serving_of_job(job: Job, options: KubernetesOptions) -> Serving:
         raise JobError(unsupported("deploy/serve"))
     claim = runs_claim(to_name(options.name or job.name))
     serving = Serving(job.name, Origin("volume", claim), RUNS, f"{RUNS}/{job.name}")
+    base = job.task.model if isinstance(job.task, LanguageModelSpec) else ""
+    if base and options.code == "files" and Path(job.root, base).is_dir():
+        serving = replace(serving, missing_base=base)
     return _with_options(replace(serving, training_claim=claim), options, can_mirror=True)
 
 
@@ -208,29 +228,14 @@ def _with_options(serving: Serving, options: KubernetesOptions, can_mirror: bool
     )
 
 
-def _code_context(root: Path, out: Path, runs: Path) -> BuildContext:
-    if out == root:
-        raise JobError(
-            "--out is the folder with your code, so the keys would end up in the image. Choose "
-            "another --out."
-        )
-    try:
-        return BuildContext("code", root, public_paths(root, (out, runs)), CODE)
-    except OSError as error:
-        raise JobError(
-            f"Cannot read the folder with your code: {error}. Make that file readable, or move it."
-        ) from None
-
-
-def _weights_context(found: Source, serving: Serving) -> BuildContext:
-    found = replace(found, path=found.path.absolute())
-    folder = found.path
-    if folder.is_file():
-        return BuildContext("weights", folder.parent, [folder], serving.folder)
-    if not found.is_run:
-        return BuildContext("weights", folder, public_paths(folder), serving.folder)
-    paths = [*model_files(folder, found.weights(serving.step)), folder / EVENTS_FILE]
-    return BuildContext("weights", folder, paths, serving.folder)
+def _extras(options: KubernetesOptions, is_server: bool) -> list[str]:
+    needed = {
+        "serve": is_server or options.using == "kubeedge",
+        "dashboard": options.dashboard,
+        "grpc": options.grpc,
+        "ray": options.using == "kuberay",
+    }
+    return [extra for extra, is_needed in needed.items() if is_needed]
 
 
 def _code_folder(found: Source, options: KubernetesOptions) -> str:

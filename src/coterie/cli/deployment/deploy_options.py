@@ -201,7 +201,7 @@ class KubernetesOptions(DeployOptions):
         str,
         typer.Option(
             metavar="IMAGE",
-            help="The container image. It must be Coterie's image, or be built on it.",
+            help="The name of the image to build, or of an existing image with Coterie.",
         ),
     ] = ""
     pull_secret: Annotated[
@@ -233,6 +233,28 @@ class KubernetesOptions(DeployOptions):
         str,
         typer.Option(metavar="NAME", help="An existing PriorityClass for all of these pods."),
     ] = ""
+    toleration: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY[=VALUE][:EFFECT]",
+            help="A taint that all pods tolerate. Can be repeated.",
+        ),
+    ] = None
+    node_selector: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="LABEL=VALUE",
+            help="A label that the nodes of all pods must have. Can be repeated.",
+        ),
+    ] = None
+    secret: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="An existing Secret whose keys become environment variables, such as `HF_TOKEN`. "
+            "Can be repeated.",
+        ),
+    ] = None
 
     agents: Annotated[
         int | None,
@@ -338,7 +360,7 @@ class KubernetesOptions(DeployOptions):
         bool,
         typer.Option(
             "--grpc",
-            help="Serving: also serve gRPC on port 8001. The image needs the extra `grpc`.",
+            help="Serving: also serve gRPC on port 8001.",
         ),
     ] = False
     scale_on_requests: Annotated[
@@ -354,6 +376,12 @@ class KubernetesOptions(DeployOptions):
         for name, (pattern, words) in FORMS.items():
             if (value := getattr(self, name)) and not re.fullmatch(pattern, value, re.ASCII):
                 raise JobError(f"{_flag(name)} must be {words}, but it is {value!r}.")
+        if not all(re.fullmatch(_NAME[0], each) for each in self.secret or ()):
+            # The message omits the value, which may be the token itself.
+            raise JobError(
+                f"--secret must be {_NAME[1]}. Create the Secret with `kubectl create secret "
+                "generic NAME --from-env-file FILE`, and pass its name."
+            )
         trains = is_job and not self.serve
         at_edge = self.using == "kubeedge"
         has_store = any("://" in each for each in (self.code, self.data, self.weights))
@@ -372,6 +400,7 @@ class KubernetesOptions(DeployOptions):
                 not (trains or at_edge or self.using == "kuberay"),
                 "serving on plain Kubernetes",
             ),
+            ("toleration node_selector secret", not at_edge, "plain Kubernetes and KubeRay"),
             ("store_secret", has_store, "an object store"),
         ):
             for name in names.split():

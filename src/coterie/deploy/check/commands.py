@@ -9,13 +9,24 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 
-from coterie.config.job import parse_job
+from coterie.config.job import Job, parse_job
 from coterie.config.overrides import with_overrides
 from coterie.config.yaml_io import read_yaml
-from coterie.deploy.check.manifests import Manifest, Pod, Problem, mappings_in, ports_of, unknown
+from coterie.deploy.check.manifests import (
+    Manifest,
+    Pod,
+    Problem,
+    mappings_in,
+    ports_of,
+    unknown,
+    value_at,
+)
 from coterie.deploy.check.references import VARIABLE, Namespace, stored_values
+from coterie.deploy.check.scheduling import count_replicas
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.manifest_yaml import Fields
+from coterie.deploy.needs import parse_quantity
+from coterie.deploy.plan import agent_problems
 from coterie.errors import CoterieError, JobError
 from coterie.machine.network.addresses import (
     LOOPBACK_HOSTS,
@@ -97,6 +108,7 @@ class _Container:
                 self._check_job(options)
                 self._check_port(options.get("host", ""), options.get("port", 0))
                 self._check_probes()
+                self._check_gpus(options)
                 yield from self._check_endpoint(options)
         except CoterieError as error:
             yield self.pod.problem(str(error), self.fields)
@@ -161,6 +173,30 @@ class _Container:
             for name in make_key_files(job.federation.names if job.federation else ()):
                 if name.endswith(".key"):
                     self._read(f"{folder}/{name}")
+        self._check_agents(job, options)
+
+    def _check_agents(self, job: Job, options: Fields) -> None:
+        components = {"key": at.COMPONENT, "operator": "In", "values": ["agent", "worker"]}
+        labels = {at.PART_OF: "coterie", at.INSTANCE: self.pod.labels.get(at.INSTANCE)}
+        pods = self.namespace.selected({"matchLabels": labels, "matchExpressions": [components]})
+        if not pods:  # The agents may run elsewhere.
+            return
+        num_agents = 0
+        for pod in pods:
+            agent = pod.spec["containers"][0]
+            uses_all = job.engine.kind == "ray" or "--all-gpus" in agent.get("args", ())
+            num_each = max(1, _num_gpus(agent)) if uses_all else 1
+            num_agents += num_each * count_replicas(pod, self.namespace.manifests)
+        num_awaited = max(job.agents.num_requested or 1, options.get("wait", 1))
+        if problems := " ".join(agent_problems(job, num_agents, num_awaited)):
+            raise JobError(problems)
+
+    def _check_gpus(self, options: Fields) -> None:
+        if options.get("all_gpus") is False and (num_gpus := _num_gpus(self.fields)) > 1:
+            raise JobError(
+                f"The agent leaves all but one of its {num_gpus} GPUs unused. Give each pod one "
+                "GPU, and raise --agents."
+            )
 
     def _check_port(self, host: str, port: int) -> None:
         ports = ports_of([self.fields])
@@ -188,6 +224,10 @@ class _Container:
         ports = [each["port"] for each in service.get("spec.ports", ())] if service else []
         if ports and port not in ports:
             raise JobError(unknown(f"a port of Service/{host}", port, ports))
+
+
+def _num_gpus(container: Fields) -> int:
+    return int(parse_quantity(value_at(container, "resources.limits", {}).get(at.GPU, 0)))
 
 
 def _holds(folder: str, path: str) -> bool:

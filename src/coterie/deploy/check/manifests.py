@@ -15,6 +15,7 @@ from coterie.config.validation import quoted_value, validate
 from coterie.deploy.manifest_yaml import Fields, read_documents
 from coterie.errors import JobError
 
+DEFINITION = "CustomResourceDefinition"
 KUSTOMIZATIONS = ("kustomization.yaml", "kustomization.yml", "Kustomization")
 RENDER = "For other kustomize features, check the output of: kubectl kustomize DIR > all.yaml"
 

@@ -17,13 +17,12 @@ from kubernetes_validate.utils import all_versions, major_minor
 from referencing import Registry
 
 from coterie.config.validation import quoted_value
-from coterie.deploy.check.manifests import Manifest, Problem, unknown, value_at
+from coterie.deploy.check.manifests import DEFINITION, Manifest, Problem, unknown, value_at
 from coterie.deploy.manifest_yaml import Fields
 from coterie.errors import JobError
 from coterie.machine.dependencies.private_names import missing_error
 
 RULES = "x-kubernetes-validations"
-DEFINITION = "CustomResourceDefinition"
 RAY_API = "ray.io/v1"
 ADD_DEFINITIONS = "Correct it, or pass the resource's definition with --crds."
 NAME = {

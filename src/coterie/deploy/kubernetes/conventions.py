@@ -12,11 +12,13 @@ DATA = "/data"
 JOB = "/job"
 KEYS = "/keys"
 MODELS = "/models"
+PROJECT_COPY = "/project"  # where an init container fills the writable copy of CODE
 RUNS = "/runs"
 JOB_FILE = f"{JOB}/job.yaml"
 TOKEN = f"{KEYS}/token"
 MIRROR_TOKEN = "mirror-token"  # Clients must not be able to download the weights.
 
+GPU = "nvidia.com/gpu"
 INSTANCE = "app.kubernetes.io/instance"
 COMPONENT = "app.kubernetes.io/component"
 PART_OF = "app.kubernetes.io/part-of"

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import posixpath
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 
 from coterie.config.data_names import is_on_hub
 from coterie.config.data_paths import data_paths, model_paths
 from coterie.config.job import Job
-from coterie.config.language_model import LanguageModelSpec
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.kubernetes.conventions import EXISTING
-from coterie.deploy.kubernetes.image import BuildContext, containerfile
+from coterie.deploy.kubernetes.image import Image
 from coterie.deploy.kubernetes.kubeedge import (
     GUEST_LABEL,
     edge_serving_objects,
@@ -27,9 +26,13 @@ from coterie.deploy.kubernetes.kuberay import (
 )
 from coterie.deploy.kubernetes.serving import WAITING_METRIC, Serving, serving_objects
 from coterie.deploy.kubernetes.settings import Origin, Settings
-from coterie.deploy.kubernetes.training import Training, runs_claim, training_objects
+from coterie.deploy.kubernetes.training import Training, fetch_pod, runs_claim, training_objects
 from coterie.deploy.manifest_yaml import Fields, write_documents
+from coterie.deploy.output_folder import RESULTS_FOLDER
 
+IMAGE_FOLDER = "image"
+FETCH_FILE = "fetch/pod.yaml"
+START_TIMEOUT = "--timeout=24h"  # Nodes may first have to start or become free.
 INSTRUCTIONS_FILE = "README.md"
 TRAINING = {
     "": training_objects,
@@ -43,7 +46,7 @@ WITH_PODS = ("DaemonSet", "Deployment", "Job", "RayCluster", "RayJob", "RayServi
 def generate(
     settings: Settings,
     work: Training | Serving,
-    contexts: Sequence[BuildContext],
+    image: Image,
     keys: Mapping[str, str],
 ) -> dict[str, str]:
     """Return the manifests, their kustomization and the instructions, by path."""
@@ -63,11 +66,13 @@ def generate(
         "namespace": settings.namespace or None,
         "resources": list(files),
     }
+    if isinstance(work, Training):
+        files[FETCH_FILE] = write_documents([fetch_pod(settings)])
     return {
         **files,
         "kustomization.yaml": write_documents([kustomization]),
-        INSTRUCTIONS_FILE: instructions(settings, work, contexts),
-        **({"image/Containerfile": containerfile(contexts)} if contexts else {}),
+        INSTRUCTIONS_FILE: instructions(settings, work, image),
+        **{f"{IMAGE_FOLDER}/{name}": text for name, text in image.files().items()},
     }
 
 
@@ -75,7 +80,8 @@ def _existing(settings: Settings, work: Training | Serving) -> str:
     """List the claims and secrets that pods refer to and that the user has to provide."""
     origins = [settings.code, settings.data, *([work.weights] if isinstance(work, Serving) else [])]
     claims = {f"PersistentVolumeClaim/{each.name}" for each in origins if each.kind == "volume"}
-    secrets = {f"Secret/{name}" for name in (settings.pull_secret, settings.store_secret) if name}
+    names = (settings.pull_secret, settings.store_secret, *settings.secrets)
+    secrets = {f"Secret/{name}" for name in names if name}
     return ", ".join(sorted(claims | secrets))
 
 
@@ -85,9 +91,7 @@ def _annotated(body: Fields, existing: str) -> Fields:
     return body | {"metadata": body["metadata"] | {"annotations": {EXISTING: existing}}}
 
 
-def instructions(
-    settings: Settings, work: Training | Serving, contexts: Sequence[BuildContext]
-) -> str:
+def instructions(settings: Settings, work: Training | Serving, image: Image) -> str:
     """Return the README as Markdown that is also readable in a terminal."""
     kubectl = "kubectl" + (f" -n {settings.namespace}" if settings.namespace else "")
     if isinstance(work, Training):
@@ -95,17 +99,22 @@ def instructions(
         uses = _training_commands(settings, work, kubectl)
     else:
         facts, uses = _serving_facts(settings, work), _serving_commands(settings, kubectl)
-    commands = [
-        *_build_commands(settings, contexts),
-        "coterie deploy check .",
-        "kubectl apply -k .",
-    ]
-    lines = [
-        *(f"# {settings.name} on Kubernetes", ""),
-        *(f"- {fact}" for fact in (*_common_facts(settings), *facts)),
-        *("", "Run these commands in this folder:", ""),
-        *(f"    {command}" for command in (*commands, *uses)),
-    ]
+    facts_in_order = sorted(
+        [*facts, *_common_facts(settings), *image.describe()], key=lambda f: f.startswith("Warning")
+    )
+    lines = [f"# {settings.name} on Kubernetes", "", *(f"- {fact}" for fact in facts_in_order)]
+    lines += ["", "Run all commands in the folder of the manifests."]
+    build = "Build the image" + ("" if image.contexts else ", unless yours has those packages")
+    steps = {
+        build: _build_commands(settings, image),
+        "Check and apply the manifests": ["coterie deploy check .", "kubectl apply -k .", *uses],
+    }
+    if isinstance(work, Training):
+        steps[f"After the run, copy its files into {RESULTS_FOLDER}/"] = _fetch_commands(
+            settings, work, kubectl
+        )
+    for title, commands in steps.items():
+        lines += ["", f"{title}:", "", *(f"    {command}" for command in commands)]
     return "\n".join(lines) + "\n"
 
 
@@ -113,10 +122,10 @@ def _common_facts(settings: Settings) -> Iterator[str]:
     pull = "without a pull secret (--pull-secret)"
     if settings.pull_secret:
         pull = f"with the Secret {settings.pull_secret}, which has to exist"
-    yield (
-        f"Image: {settings.image} (--image) is pulled {pull}. It must contain the packages that "
-        "your code needs."
-    )
+    if settings.image.startswith("localhost/") and not settings.pull_secret:
+        yield f"Image: {settings.image} must be loaded on every node. Use --image for a registry."
+    else:
+        yield f"Image: {settings.image} (--image) is pulled {pull}."
     yield f"Code: {_describe(settings, settings.code, at.CODE)} (--code)."
     if settings.data.kind == "image":
         yield (
@@ -129,6 +138,11 @@ def _common_facts(settings: Settings) -> Iterator[str]:
         yield "Nodes: a claim for --code or --data keeps the pods on the nodes that can mount it."
     if settings.priority_class:
         yield f"Priority: the PriorityClass {settings.priority_class} has to exist."
+    if settings.secrets:
+        names = ", ".join(settings.secrets)
+        yield f"Variables: the pods get those in these Secrets, which have to exist: {names}."
+    elif settings.using != "kubeedge":
+        yield "Variables: the pods get none from your shell. Use --secret for HF_TOKEN or others."
     yield "Keys: keep keys/ and secret.yaml secret. Git ignores them."
     if settings.using == "kuberay":
         yield (
@@ -157,11 +171,10 @@ def _describe(settings: Settings, origin: Origin, folder: str) -> str:
     return f"in the image, at {folder}"
 
 
-def _build_commands(settings: Settings, contexts: Sequence[BuildContext]) -> Iterator[str]:
-    if options := [f"--build-context={each.name}={each.folder}" for each in contexts]:
-        yield shlex.join(["podman", "build", *options, "-t", settings.image, "image"])
-        if not settings.image.startswith("localhost/"):
-            yield shlex.join(["podman", "push", settings.image])
+def _build_commands(settings: Settings, image: Image) -> Iterator[str]:
+    yield image.build_command(settings.image, IMAGE_FOLDER)
+    if not settings.image.startswith("localhost/"):
+        yield shlex.join(["podman", "push", settings.image])
 
 
 def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
@@ -170,11 +183,13 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
         f"Run folder: {at.RUNS}/{training.job.name} on the claim {runs_claim(settings.name)}. A "
         "restarted coordinator resumes from it. `kubectl delete -k` also deletes it."
     )
-    if isinstance(training.job.task, LanguageModelSpec):
+    if training.files_folder:
         yield (
-            "Packages: Coterie's default image cannot train language models. Build it with "
-            "the build argument EXTRAS=llm,dashboard."
+            f"Script's files: each agent works in its own copy of {at.CODE}, and what the script "
+            f"writes there is collected in {training.files_folder}."
         )
+        if settings.code.kind == "files":
+            yield "Script's inputs: if it reads other files from its folder, pass --code image."
     yield from _path_warnings(training.job)
     if training.data_problem:
         yield f"Warning: the Job fails unless your image has its data. {training.data_problem}"
@@ -213,20 +228,42 @@ def _training_commands(settings: Settings, training: Training, kubectl: str) -> 
     if federation and settings.using == "kubeedge":
         for guest in federation.names:
             yield f"kubectl label node NODE {GUEST_LABEL}={guest_label(guest)}"
-    yield f"{kubectl} logs -f job/{name}{'' if settings.using == 'kuberay' else '-coordinator'}"
-    if not settings.using:
-        pod = f"{at.INSTANCE}={name},{at.COMPONENT}=coordinator"
-        yield f"{kubectl} describe pod -l {pod}  # If the Job has failed, its Message says why."
+    # `kubectl logs` fails until the container exists.
+    wait = f"{kubectl} wait {START_TIMEOUT} --for=jsonpath="
+    if settings.using == "kuberay":
+        yield f"{wait}'{{.status.jobStatus}}' rayjob/{name}"
+        yield f"{kubectl} logs -f job/{name}"
+    else:
+        yield f"{wait}'{{.status.startTime}}' job/{name}-coordinator"
+        pods = f"pod -l job-name={name}-coordinator"
+        yield f"{wait}'{{.status.containerStatuses[0].containerID}}' {pods}"
+        yield f"{kubectl} logs -f job/{name}-coordinator -c coordinator"
     if training.dashboard:
         yield f"{kubectl} port-forward deployment/{name}-dashboard {at.DASHBOARD_PORT}"
-    if not federation and not settings.using:
-        scale = f"{kubectl} scale deployment/{name}-agent --replicas"
-        yield f"{scale} 0  # Do this after the run, or the agents wait for another one."
+
+
+def _fetch_commands(settings: Settings, training: Training, kubectl: str) -> Iterator[str]:
+    name = settings.name
+    if settings.using != "kuberay":
+        yield f"{kubectl} wait --for=condition=Complete job/{name}-coordinator"
+    if not (training.job.federation or settings.using):
+        yield f"{kubectl} scale deployment/{name}-agent --replicas 0"
+    yield f"{kubectl} apply -f {FETCH_FILE}"
+    yield f"{kubectl} wait {START_TIMEOUT} --for=condition=Ready pod/{name}-fetch"
+    for folder in filter(None, (f"{at.RUNS}/{training.job.name}", training.files_folder)):
+        target = f"{RESULTS_FOLDER}/{posixpath.basename(folder)}"
+        yield f"{kubectl} cp {shlex.join([f'{name}-fetch:{folder}', target])}"
+    yield f"{kubectl} delete -f {FETCH_FILE}"
 
 
 def _serving_facts(settings: Settings, serving: Serving) -> Iterator[str]:
     yield f"Replicas: each has {settings.needs.describe()}."
     yield f"Weights: {_describe(settings, serving.weights, serving.folder)} (--weights)."
+    if serving.missing_base:
+        yield (
+            f"Warning: the replicas fail unless they find the base model {serving.missing_base}. "
+            "Pass --code image if it is in the job's folder, or serve a run with --weights image."
+        )
     if serving.is_mirrored:
         yield (
             f"Copies: only the pod {settings.name}-weights mounts that volume. Each replica copies "
@@ -235,14 +272,11 @@ def _serving_facts(settings: Settings, serving: Serving) -> Iterator[str]:
     elif serving.weights.kind == "volume" and not settings.shared_volume:
         yield "Nodes: replicas run only on the nodes that can mount that volume."
     yield (
-        f"Clients: send requests to /v2/models/{serving.model_name}/infer with the token in "
-        "keys/token."
+        f"Clients: send requests to /v2/models/{serving.model_name}/infer, or for a chat model to "
+        "/v1/chat/completions, with the token in keys/token."
     )
     if serving.has_grpc:
-        yield (
-            f"gRPC: connect to port {at.GRPC_PORT}. Coterie's default image cannot serve gRPC, so "
-            "add grpc to its build argument EXTRAS."
-        )
+        yield f"gRPC: connect to port {at.GRPC_PORT}."
     scaling = f"Autoscaling: {serving.min_replicas} to {serving.max_replicas} replicas"
     if settings.using == "kubeedge":
         yield f"Edge nodes: each serves the model on port {at.HTTP_PORT}."
@@ -261,6 +295,8 @@ def _serving_facts(settings: Settings, serving: Serving) -> Iterator[str]:
 
 def _serving_commands(settings: Settings, kubectl: str) -> Iterator[str]:
     if settings.using == "kuberay":
+        yield f"{kubectl} wait {START_TIMEOUT} --for=condition=Ready rayservice/{settings.name}"
         yield f"{kubectl} port-forward service/{settings.name}-serve-svc {PORTS['serve']}"
     elif not settings.using:
+        yield f"{kubectl} wait {START_TIMEOUT} --for=condition=Available deployment/{settings.name}"
         yield f"{kubectl} port-forward service/{settings.name} {at.HTTP_PORT}"

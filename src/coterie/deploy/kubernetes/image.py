@@ -1,20 +1,69 @@
-"""Generates a Containerfile that adds the user's code or weights to the image, but no keys."""
+"""Generates the files of an image with Coterie and the user's code or weights, but no keys."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+import shlex
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
+import coterie
 from coterie.deploy.kubernetes.conventions import USER_ID
+from coterie.deploy.kubernetes.environment import TORCH_INDEX, Environment
 from coterie.deploy.output_folder import RECORD_FILE
 from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_text import join_some
 from coterie.transport.control.key_files import COORDINATOR_KEY_FILE
 
 # These files mark the folders of deployments, runs, keys and virtual environments.
 MARKERS = (RECORD_FILE, EVENTS_FILE, COORDINATOR_KEY_FILE, "pyvenv.cfg")
+ENVIRONMENT = """\
+# To add your files to an existing image of Coterie, pass --build-arg BASE=IMAGE.
+ARG BASE=environment
+ARG PYTHON=python:{python}-slim
+
+FROM ${{PYTHON}} AS environment
+# KubeRay's probes call wget.
+RUN apt-get update \\
+ && apt-get install --yes --no-install-recommends tini wget \\
+ && rm -rf /var/lib/apt/lists/* \\
+ && groupadd --gid {user} coterie \\
+ && useradd --uid {user} --gid {user} --no-create-home --home-dir /tmp coterie \\
+ && install --directory --owner coterie --group coterie /app /keys /runs \\
+ && python3 -m venv /opt/coterie
+ENV PATH=/opt/coterie/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin PIP_NO_CACHE_DIR=1
+ARG PIP_INDEX_URL
+ARG PIP_FIND_LINKS
+ARG PIP_NO_INDEX
+ARG TORCH_INDEX={torch_index}
+RUN pip install --no-deps ${{TORCH_INDEX:+--index-url $TORCH_INDEX}} {torch}
+COPY requirements.txt /source/
+RUN pip install {torch} --requirement /source/requirements.txt
+COPY pyproject.toml /source/
+COPY --from=coterie . /source/coterie/
+RUN pip install /source && rm -rf /source
+ENV HOME=/tmp PYTHONUNBUFFERED=1 COTERIE_HEALTH_FILE=/tmp/coterie-alive
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia/lib64
+USER {user}:{user}
+WORKDIR /app
+ENTRYPOINT ["tini", "--", "coterie"]
+
+FROM ${{BASE}}
+"""
+PROJECT = """\
+# The image gets the same Coterie that has written the manifests.
+[project]
+name = "coterie"
+version = "{version}"
+scripts.coterie = "coterie.cli:main"
+
+[tool.setuptools]
+packages = ["coterie"]
+package-data.coterie = ["**/*"]
+exclude-package-data.coterie = ["*.pyc"]
+"""
 
 
 @dataclass(frozen=True)
@@ -25,6 +74,51 @@ class BuildContext:
     folder: Path
     paths: Sequence[Path]
     target: str
+    rewritten: Mapping[str, str] = field(default_factory=dict)  # replaces these files' texts
+    omitted_links: Sequence[Path] = ()
+
+
+@dataclass(frozen=True)
+class Image:
+    """The packages and the folders that an image contains."""
+
+    environment: Environment
+    contexts: Sequence[BuildContext]
+
+    def describe(self) -> Iterator[str]:
+        """Say what the image installs, and what it lacks."""
+        yield from self.environment.describe()
+        if links := [str(path) for each in self.contexts for path in each.omitted_links]:
+            yield (
+                "Warning: the image lacks the links that lead out of your code "
+                f"({join_some(links, ', ')}). Replace them with copies, or use --data."
+            )
+
+    def files(self) -> dict[str, str]:
+        """Return the Containerfile and the files beside it, by name."""
+        build = self.environment.torch_build
+        start = ENVIRONMENT.format(
+            python=self.environment.python,
+            user=USER_ID,
+            torch=shlex.join(self.environment.torch),
+            torch_index=f"{TORCH_INDEX}/{build}" if build else "",
+        )
+        copies = [line for each in self.contexts for line in _copy_lines(each)]
+        return {
+            "Containerfile": start + "".join(copies),
+            "requirements.txt": "".join(f"{line}\n" for line in self.environment.requirements),
+            "pyproject.toml": PROJECT.format(version=coterie.__version__),
+            **{name: text for each in self.contexts for name, text in each.rewritten.items()},
+        }
+
+    def build_command(self, tag: str, folder: str) -> str:
+        """Return the command that builds the image from its files in `folder`."""
+        folders = {"coterie": Path(coterie.__file__).parent}
+        for context in self.contexts:
+            folders[context.name] = context.folder
+            folders |= {name: path for path, name in _linked_folders(context).items()}
+        options = [f"--build-context={name}={path}" for name, path in folders.items()]
+        return shlex.join(["podman", "build", *options, "-t", tag, folder])
 
 
 def public_paths(folder: Path, excluded: Collection[Path] = ()) -> list[Path]:
@@ -39,21 +133,38 @@ def public_paths(folder: Path, excluded: Collection[Path] = ()) -> list[Path]:
             inner = public_paths(path, excluded)
             will_hold_keys = any(path in each.parents for each in excluded)
             is_whole = set(inner) == set(path.iterdir()) - {path / "__pycache__"}
-            paths += [path] if is_whole and not will_hold_keys else inner
+            has_links = any(each.is_symlink() for each in inner)
+            paths += [path] if is_whole and not (will_hold_keys or has_links) else inner
     return paths
 
 
-def containerfile(contexts: Sequence[BuildContext]) -> str:
-    """Return a Containerfile with a COPY line for each folder."""
-    lines = ["ARG BASE=coterie", "FROM ${BASE}"]
-    for context in contexts:
-        by_folder: dict[Path, list[str]] = {}
-        for path in context.paths:
-            inner = path.relative_to(context.folder)
-            literal = re.sub(r"[*?[]", r"[\g<0>]", inner.as_posix())  # sources are patterns
-            by_folder.setdefault(inner if path.is_dir() else inner.parent, []).append(literal)
-        for folder, sources in by_folder.items():
-            words = [*sources, f"{Path(context.target, folder).as_posix()}/"]
-            quoted = json.dumps([re.sub(r"""[$'"\\]""", r"\\\g<0>", word) for word in words])
-            lines.append(f"COPY --from={context.name} --chown={USER_ID}:{USER_ID} {quoted}")
-    return "\n".join(lines) + "\n"
+def _linked_folders(context: BuildContext) -> dict[Path, str]:
+    """Name the folders to which links lead, as in the Hub's cache. COPY cannot leave a context."""
+    folders = dict.fromkeys(path.resolve().parent for path in context.paths if path.is_symlink())
+    return {folder: f"{context.name}-{number}" for number, folder in enumerate(folders, 1)}
+
+
+def _copy_lines(context: BuildContext) -> Iterator[str]:
+    linked = _linked_folders(context)
+    by_folder: dict[Path, list[str]] = {}
+    for path in context.paths:
+        inner = path.relative_to(context.folder)
+        if path.is_symlink():
+            real = path.resolve()
+            yield _copy_line(
+                linked[real.parent], [real.name], f"{context.target}/{inner.as_posix()}"
+            )
+        else:
+            folder = inner if path.is_dir() else inner.parent
+            by_folder.setdefault(folder, []).append(inner.as_posix())
+    for folder, sources in by_folder.items():
+        yield _copy_line(context.name, sources, f"{Path(context.target, folder).as_posix()}/")
+    if context.rewritten:
+        yield _copy_line("", [*context.rewritten], f"{context.target}/")
+
+
+def _copy_line(context: str, sources: Sequence[str], target: str) -> str:
+    literals = [re.sub(r"[*?[]", r"[\g<0>]", each) for each in sources]  # Sources are patterns.
+    words = [re.sub(r"""[$'"\\]""", r"\\\g<0>", word) for word in (*literals, target)]
+    origin = f"--from={context} " if context else ""
+    return f"COPY {origin}--chown={USER_ID}:{USER_ID} {json.dumps(words)}\n"

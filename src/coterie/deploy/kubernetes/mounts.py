@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from coterie.deploy.kubernetes.conventions import CODE, DATA, KEYS
@@ -30,6 +30,8 @@ class Mount:
     sub_path: str = ""
     download: str = ""  # what rclone copies into it first
     content: str = ""  # A change to this text restarts the pod.
+    # If this is set, the volume starts as a copy of what the image and these mounts have at `path`.
+    copy_of: Sequence[Mount] | None = None
 
 
 def folder_from(origin: Origin, name: str, path: str) -> list[Mount]:

@@ -13,7 +13,7 @@ from coterie.deploy.manifest_yaml import Fields
 ObjectFiles = dict[str, list[Fields]]  # by the name of their file
 
 API_VERSIONS = {
-    **dict.fromkeys(("ConfigMap", "PersistentVolumeClaim", "Secret", "Service"), "v1"),
+    **dict.fromkeys(("ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service"), "v1"),
     **dict.fromkeys(("DaemonSet", "Deployment"), "apps/v1"),
     **dict.fromkeys(("RayCluster", "RayJob", "RayService"), "ray.io/v1"),
     "HorizontalPodAutoscaler": "autoscaling/v2",

@@ -7,12 +7,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from coterie.deploy.kubernetes.conventions import PART_OF, USER_ID
-from coterie.deploy.kubernetes.mounts import Mount
+from coterie.deploy.kubernetes.conventions import CODE, GPU, PART_OF, PROJECT_COPY, USER_ID
+from coterie.deploy.kubernetes.mounts import Mount, code_and_data
 from coterie.deploy.kubernetes.objects import selector
 from coterie.deploy.kubernetes.settings import Settings
 from coterie.deploy.manifest_yaml import Fields
 from coterie.deploy.needs import MIB, format_bytes
+from coterie.machine.limits.resources import DEVICE_VARIABLE
 
 RCLONE_IMAGE = "rclone/rclone:1.73"
 HOSTNAME = "kubernetes.io/hostname"
@@ -26,6 +27,8 @@ POD_SECURITY = {
 TMP = Mount("tmp", "/tmp", {"emptyDir": {}}, is_writable=True)
 # DataLoader workers pass batches through /dev/shm, which has only 64 MB by default.
 SHARED_MEMORY = Mount("shm", "/dev/shm", {"emptyDir": {"medium": "Memory"}}, is_writable=True)
+GPU_TOLERATION = {"key": GPU, "operator": "Exists", "effect": "NoSchedule"}
+RUN_USER_CODE = ("coordinator", "agent", "server", "ray-head", "ray-worker")
 
 
 def resources(memory_bytes: int, cores: float, gpu: bool = False) -> Fields:
@@ -33,7 +36,7 @@ def resources(memory_bytes: int, cores: float, gpu: bool = False) -> Fields:
 
     There is no CPU limit, because a throttled agent delays all others.
     """
-    limits = {"memory": format_bytes(2 * memory_bytes), "nvidia.com/gpu": 1 if gpu else None}
+    limits = {"memory": format_bytes(2 * memory_bytes), GPU: 1 if gpu else None}
     cpu = f"{cores:g}" if cores >= 1 else f"{1000 * cores:g}m"
     return {"requests": {"cpu": cpu, "memory": format_bytes(memory_bytes)}, "limits": limits}
 
@@ -41,14 +44,37 @@ def resources(memory_bytes: int, cores: float, gpu: bool = False) -> Fields:
 def container(settings: Settings, name: str, args: Sequence[object], **fields: Any) -> Fields:
     """Return a container that runs `coterie`, by default with the resources for the model."""
     needs = settings.needs
-    return {
+    secrets = settings.secrets if name in RUN_USER_CODE else ()
+    body = {
         "name": name,
         "image": settings.image,
         "args": [str(word).replace("$", "$$") for word in args] or None,  # $(A) is expanded
         "resources": resources(needs.memory_bytes, needs.cores, settings.gpu),
         "securityContext": {**UNPRIVILEGED, "readOnlyRootFilesystem": True},
+        "envFrom": [{"secretRef": {"name": each}} for each in secrets] or None,
         **fields,
     }
+    if _has_gpu(body):  # An image that cannot use the GPU must fail, and not train on the CPU.
+        body["env"] = [*fields.get("env", ()), {"name": DEVICE_VARIABLE, "value": "cuda"}]
+    return body
+
+
+def tool_container(
+    settings: Settings, name: str, command: Sequence[str], mounts: Sequence[Mount]
+) -> Fields:
+    """Return a small container that runs one of the image's system commands."""
+    fields = {"resources": resources(32 * MIB, 0.01), "volumeMounts": volume_mounts(mounts)}
+    return container(settings, name, [], command=list(command), **fields)
+
+
+def writable_project(settings: Settings) -> list[Mount]:
+    """Return the mounts for a script, which writes into its own copy of the code's folder."""
+    mounts = code_and_data(settings)
+    code = [each for each in mounts if each.path == CODE]
+    others = [each for each in mounts if each.path != CODE]
+    if settings.code.kind == "store":
+        return [replace(code[0], is_writable=True), *others]
+    return [Mount("project", CODE, {"emptyDir": {}}, is_writable=True, copy_of=code), *others]
 
 
 def threads(settings: Settings) -> list[Fields]:
@@ -70,21 +96,29 @@ def pod_template(
     **spec: Any,
 ) -> Fields:
     """Return a pod template whose containers all have `mounts` and a temporary folder."""
-    mounts = _sharing_claims([*mounts, TMP])
+    originals = [each for mount in mounts for each in mount.copy_of or ()]
+    volumes = _sharing_claims([*originals, *mounts, TMP])
+    mounts = volumes[len(originals) :]
     metadata = {"labels": {PART_OF: "coterie", **selector(settings, component)["matchLabels"]}}
-    if content := "".join(mount.content for mount in mounts).encode():
+    if content := "".join(mount.content for mount in volumes).encode():
         metadata["annotations"] = {"coterie/files": hashlib.sha256(content).hexdigest()[:16]}
     downloads = [_download(settings, mount) for mount in mounts if mount.download]
+    copies = [_copy(settings, mount) for mount in mounts if mount.copy_of is not None]
+    tolerations = [*settings.tolerations]
+    if any(map(_has_gpu, containers)):
+        tolerations.append(GPU_TOLERATION)
     spec = {
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         "securityContext": POD_SECURITY,
         "priorityClassName": settings.priority_class or None,
         "imagePullSecrets": [{"name": settings.pull_secret}] if settings.pull_secret else None,
+        "nodeSelector": dict(settings.node_selector) or None,
+        "tolerations": tolerations or None,
         **spec,
-        "initContainers": [*spec.get("initContainers", ()), *downloads] or None,
+        "initContainers": [*spec.get("initContainers", ()), *downloads, *copies] or None,
         "containers": [{**each, "volumeMounts": volume_mounts(mounts)} for each in containers],
-        "volumes": list({m.name: {"name": m.name, **m.volume} for m in mounts}.values()),
+        "volumes": list({m.name: {"name": m.name, **m.volume} for m in volumes}.values()),
     }
     return {"metadata": metadata, "spec": spec}
 
@@ -129,6 +163,22 @@ def _sharing_claims(mounts: Sequence[Mount]) -> list[Mount]:
         else mount
         for mount in mounts
     ]
+
+
+def _has_gpu(body: Fields) -> bool:
+    return bool(body["resources"]["limits"][GPU])
+
+
+def _copy(settings: Settings, mount: Mount) -> Fields:
+    # The files of a ConfigMap are links into folders whose names begin with two dots.
+    links = "--dereference" if settings.code.kind == "files" else "--no-dereference"
+    command = [
+        *("find", mount.path, "-mindepth", "1", "-maxdepth", "1", "-readable", "!", "-name", "..*"),
+        *("-exec", "cp", "--recursive", "--update", links, "--preserve=timestamps"),
+        *(f"--target-directory={PROJECT_COPY}", "{}", "+"),
+    ]
+    mounts = [*(mount.copy_of or ()), replace(mount, path=PROJECT_COPY)]
+    return tool_container(settings, "copy-code", command, mounts)
 
 
 def _download(settings: Settings, mount: Mount) -> Fields:

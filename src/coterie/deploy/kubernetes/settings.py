@@ -5,10 +5,11 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 
+from coterie.deploy.manifest_yaml import Fields
 from coterie.deploy.needs import Needs
 from coterie.errors import JobError
 
@@ -64,6 +65,9 @@ class Settings:
     storage_class: str = ""
     shared_volume: bool = False
     priority_class: str = ""
+    tolerations: Sequence[Fields] = ()
+    node_selector: Mapping[str, str] = field(default_factory=dict)
+    secrets: Sequence[str] = ()  # Their keys become environment variables.
 
 
 def to_name(text: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from coterie.config.job import Job
 from coterie.deploy.kubernetes import conventions as at
@@ -18,6 +18,7 @@ EDGE_NODE = "node-role.kubernetes.io/edge"
 EXIT_SAVED = 130  # after SIGTERM
 SAVE_S = 120  # for the last checkpoint, which needs the agents and the coordinator
 MAX_RESTARTS = 20  # after failures; evictions do not count
+FETCH_S = 86_400  # after which a forgotten pod releases the volume
 NODE_PORTS = range(30_000, 32_768)
 LISTEN = f"0.0.0.0:{at.COORDINATOR_PORT}"
 LIVENESS = {
@@ -51,6 +52,11 @@ class Training:
     @property
     def job(self) -> Job:
         return self.plan.job
+
+    @property
+    def files_folder(self) -> str | None:
+        """The folder on the volume that receives the files which a script writes."""
+        return f"{at.RUNS}/{self.job.name}-files" if self.job.script else None
 
 
 def training_objects(
@@ -96,6 +102,37 @@ def coordinator_mounts(settings: Settings, training: Training) -> list[mounts.Mo
     return [job, *mounts.code_and_data(settings), _runs_mount(settings)]
 
 
+def agent_mounts(settings: Settings, job: Job) -> list[mounts.Mount]:
+    """Return the mounts for an agent's code and data."""
+    return pods.writable_project(settings) if job.script else mounts.code_and_data(settings)
+
+
+def make_files_folder(settings: Settings, training: Training) -> list[Fields]:
+    """Return an init container for a script's folder, which the runtime would create for root."""
+    if training.files_folder is None:
+        return []
+    command = ["mkdir", "--parents", training.files_folder]
+    return [pods.tool_container(settings, "make-folder", command, [_runs_mount(settings)])]
+
+
+def fetch_pod(settings: Settings) -> Fields:
+    """Return a pod that mounts the results, since `kubectl cp` needs a running container."""
+    container = pods.tool_container(settings, "fetch", ["tini", "--", "sleep", str(FETCH_S)], [])
+    folders = [replace(_runs_mount(settings), is_writable=False)]
+    template = pods.pod_template(
+        settings,
+        "fetch",
+        [container],
+        folders,
+        restartPolicy="Never",
+        affinity=_in_the_cloud(settings),
+    )
+    template = pods.near_volume(settings, template, runs_claim(settings.name))
+    pod = objects.make_object(settings, "Pod", "fetch", spec=template["spec"])
+    pod["metadata"] |= {**template["metadata"], "namespace": settings.namespace or None}
+    return pod
+
+
 def _job_files(settings: Settings, training: Training) -> dict[str, str]:
     return {"job.yaml": training.plan.job_text(at.CODE, on_ray=settings.using == "kuberay")}
 
@@ -128,6 +165,7 @@ def _coordinator(settings: Settings, training: Training) -> Fields:
         "coordinator",
         [*args, "--keys", at.KEYS, "--runs", at.RUNS, "--continue"],
         resources=resources,
+        workingDir=training.files_folder,
         env=pods.threads(settings),
         ports=[{"name": "control", "containerPort": at.COORDINATOR_PORT}],
         readinessProbe={"tcpSocket": {"port": "control"}, "periodSeconds": 5},
@@ -138,6 +176,7 @@ def _coordinator(settings: Settings, training: Training) -> Fields:
         "coordinator",
         [container],
         [*coordinator_mounts(settings, training), mounts.keys_mount(settings)],
+        initContainers=make_files_folder(settings, training),
         restartPolicy="Never",  # The Job creates a new pod according to its failure policy.
         terminationGracePeriodSeconds=SAVE_S,
         affinity=_in_the_cloud(settings),
@@ -159,7 +198,7 @@ def _agents(settings: Settings, plan: Plan) -> Fields:
     if plan.limit_bytes:
         args += ["--memory", plan.limit_bytes]
     container = pods.container(settings, "agent", args, livenessProbe=LIVENESS)
-    folders = [*mounts.code_and_data(settings), mounts.keys_mount(settings, "join.key")]
+    folders = [*agent_mounts(settings, plan.job), mounts.keys_mount(settings, "join.key")]
     template = pods.pod_template(
         settings,
         "agent",
