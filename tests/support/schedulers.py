@@ -43,6 +43,7 @@ def submitted(script, tools, srun=SRUN):
         address = {"COTERIE_HOST": "127.0.0.1", "COTERIE_PORT": str(free.getsockname()[1])}
     slurm = {
         "SLURM_JOB_ID": "7",
+        "SLURMD_NODENAME": "a",
         "SLURM_CPUS_PER_TASK": "1",
         "PATH": f"{tools}:{os.environ['PATH']}",
     }

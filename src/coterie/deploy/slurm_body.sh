@@ -4,8 +4,25 @@ job=${SLURM_JOB_ID:?This script must run as a Slurm job. Submit it with sbatch.}
 # To use another network, such as InfiniBand, set COTERIE_HOST to this node's address in it.
 host=${COTERIE_HOST:-$(scontrol show node "$SLURMD_NODENAME" | sed -n 's/.*NodeAddr=\([^ ]*\).*/\1/p')}
 port=${COTERIE_PORT:-$((20000 + job % 10000))}
+first_node=${SLURMD_NODENAME:-}
 cd "$working_folder" || exit 2
 export PYTHONHASHSEED=${PYTHONHASHSEED:-0} # A set of labels then has one order on all agents.
+
+# With --no-kill, a job keeps its other nodes even if the one that runs this script has failed.
+# shellcheck disable=SC2317  # srun calls it
+requeue_after_loss_of() {
+  while sleep 30; do
+    # The port is tried first, so that a healthy job puts no load on Slurm's controller.
+    if timeout 10 bash -c ": </dev/tcp/$host/$port"; then continue; fi
+    if found=$(squeue --noheader --jobs="$job" --nodelist="$1") && [[ -z $found ]]; then
+      if scontrol show job "$job" | grep -q ' Requeue=0'; then
+        scancel "$job"
+      else
+        scontrol requeue "$job"
+      fi
+    fi
+  done
+}
 
 # Each task runs one agent on its own GPU. An agent that crashes is restarted, unless it was refused.
 # shellcheck disable=SC2317  # srun calls it
@@ -14,11 +31,16 @@ agent() {
   if ((${#gpus[@]} > 1)); then
     export CUDA_VISIBLE_DEVICES=${gpus[SLURM_LOCALID % ${#gpus[@]}]}
   fi
+  if [[ $SLURMD_NODENAME != "$first_node" && $SLURM_LOCALID == 0 ]]; then
+    requeue_after_loss_of "$first_node" &>/dev/null &
+    watcher=$!
+    trap 'kill "$watcher"' EXIT
+  fi
   agent_name=$SLURMD_NODENAME-$SLURM_LOCALID
   # Lightning, Accelerate and many scripts would take these for their own rank and world size.
   unset SLURM_{PROCID,LOCALID,NODEID,GTIDS,NPROCS,NTASKS,NTASKS_PER_NODE} "${!PMI_@}" "${!PMIX_@}"
   # Forward SIGTERM and wait: Slurm may signal only this shell, and kills the agent once it exits.
-  trap 'kill -TERM "$!" 2>/dev/null; while kill -0 "$!" 2>/dev/null; do wait; done; exit 143' TERM
+  trap 'kill -TERM "$!" 2>/dev/null; while kill -0 "$!" 2>/dev/null; do wait "$!"; done; exit 143' TERM
   for _ in 1 2 3 4; do
     "$@" --name "$agent_name" &
     wait "$!"
@@ -40,9 +62,10 @@ stop() {
 trap 'stop "${stopped_by:-time-limit}"' USR1
 trap 'stop slurm' TERM # Slurm ends the job, and decides itself whether to requeue it.
 
+definitions="$(declare -p job host port first_node; declare -f requeue_after_loss_of agent)"
 # Neither a lost node nor a failed task ends the other agents.
 srun --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 --label \
-  --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c "$(declare -f agent); agent \"\$@\"" agent \
+  --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c "$definitions; agent \"\$@\"" agent \
   "$python" -P -m coterie.cli join "$host:$port" --key "$folder/keys/join.key" --root "$code" \
   --threads "$SLURM_CPUS_PER_TASK" --allow '*' --wait ${memory_bytes:+"--memory=$memory_bytes"} &
 agents=$!
