@@ -248,11 +248,12 @@ def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("program", ["python", "run"])
-def test_the_example_has_no_note_on_another_machine(site, program):
+@pytest.mark.parametrize("filtering", ["on", "off"])
+def test_the_example_has_no_note_on_another_machine(site, program, filtering):
     site.write({"loop.py": (SOURCES.parent / "examples/04_own_loop.py").read_text(), "a.md": "1"})
     for host in (site.desk, site.laptop):
         host.env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     site.desk.run("submit", "--input", "loop.py", program, "loop.py", "--epochs", "1")
-    site.join()
+    site.join(COTERIE_OBSERVE_WRITES=filtering)
     assert ended(site, "loop") == ("done", "")
     assert [*site.desk.folder.glob("runs/*/best.safetensors")]

@@ -98,6 +98,7 @@ class Started:
     def end(self, is_trial=False, is_best=False, is_done=True):
         if hasattr(self, "remote"):
             self.remote.send("v", is_last=True)
+            self.report(**self.remote.last_findings())
         notes = deliver(self.home, is_trial, is_best, is_done)
         self.home.remove()
         return " ".join(notes)

@@ -112,6 +112,14 @@ def test_a_generator_that_rarely_changes_a_sample_is_noticed(link, is_reseeded):
     assert remote.store.varies != is_reseeded
 
 
+@pytest.mark.parametrize("seed", [None, 3])
+@pytest.mark.parametrize(("module", "name"), [(np.random, "default_rng"), (random, "Random")])
+def test_a_new_generator_for_each_sample_varies_unless_it_is_seeded(link, module, name, seed):
+    remote = link.share(Computed(lambda at: at + (getattr(module, name)(seed).random() < 1e-9)))
+    assert remote[1] == 1
+    assert remote.store.varies == (seed is None)
+
+
 def test_objects_that_cannot_be_sent_need_a_local_copy(link):
     with pytest.raises(JoinError, match=r"missing.npy.*type object, which cannot be sent"):
         link.share(own := [object()])

@@ -22,7 +22,7 @@ from coterie.runs.folder.find_run import JOB_NAME_VARIABLE, reserve_folder
 from coterie.workspaces import notes
 from coterie.workspaces.delivery import show_new_files
 from coterie.workspaces.home import HomeWorkspace
-from coterie.workspaces.messages import STATUS, Findings, Status
+from coterie.workspaces.messages import STATUS, Status
 from coterie.workspaces.observer import Observer
 from coterie.workspaces.packages import Packages
 from tests.support.started_job import Started, project, read, submit, write  # noqa: F401
@@ -222,7 +222,7 @@ def observe(tmp_path, monkeypatch):
     def observe(*words, has_listener=True, required=()):
         folder, workspace = tmp_path / "store/visit", tmp_path / "store/job"
         observer = Observer(folder, workspace, is_at_home=False)
-        with listen_for_writes(observer.on_write) as address:
+        with listen_for_writes(observer.on_write, observer.on_read) as address:
             if has_listener and not address:
                 pytest.skip("Only Linux reports the writes of other processes.")
             location = {"path": str(workspace), "roots": {}, "listener": address * has_listener}
@@ -238,7 +238,7 @@ def observe(tmp_path, monkeypatch):
 
 def test_a_machine_can_turn_the_filter_off(monkeypatch):
     monkeypatch.setenv("COTERIE_OBSERVE_WRITES", "off")
-    with listen_for_writes(print) as address:
+    with listen_for_writes(print, print) as address:
         assert address == ""
 
 
@@ -256,10 +256,9 @@ def test_the_writes_of_any_program_are_observed(observe):
         mkdir -p ~/.cache/torch; echo 1 > ~/.cache/torch/c; echo 1 > /dev/null
         ln -s ~ link; (cd link; echo 1 > c); echo 1 >> log; echo 1 > new; echo 2 >> new
     """
-    assert observe("sh", "-ec", script) == (
-        0,
-        Findings(left_outside=["~/a", "~/b", "~/c"], appended=["log"]),
-    )
+    exit_code, found = observe("sh", "-ec", script)
+    assert (exit_code, found.left_outside, found.appended) == (0, ["~/a", "~/b", "~/c"], ["log"])
+    assert (found.is_incomplete, found.has_hidden_writes) == (False, False)
 
 
 @pytest.mark.processes
@@ -272,7 +271,8 @@ def test_python_is_observed_on_any_system(observe):
     """
     exit_code, found = observe(sys.executable, "-c", code, has_listener=False)
     assert (exit_code, found.variables, found.left_outside) == (0, ["RATE"], ["~/a"])
-    assert (found.absent, found.listed, found.is_incomplete) == (["data", "w.pt"], ["out"], True)
+    absent = [name for name in found.absent if not name.endswith(".py")]
+    assert (absent, found.listed, found.is_incomplete) == (["data", "w.pt"], ["out"], True)
 
 
 @pytest.mark.processes
@@ -336,6 +336,8 @@ def test_a_pth_file_from_another_machine_is_set_aside_only_if_python_could_run_i
     ("record", "is_outdated"),
     [
         (lambda data, starts: hashlib.sha256(data).hexdigest().encode(), True),
+        (lambda data, starts: gzip.compress(hashlib.sha512(data).hexdigest().encode() * 9), True),
+        (lambda data, starts: zipped(struct.pack("<9q", *starts)), True),
         (lambda data, starts: json.dumps(dict(enumerate(starts))).encode(), True),
         (lambda data, starts: struct.pack("<9q", *starts), True),
         (lambda data, starts: pickle.dumps(starts), True),
@@ -367,3 +369,27 @@ def test_temporary_files_that_are_gone_get_no_note(observe, tmp_path, has_listen
     code += "t.TemporaryFile().close(); t.NamedTemporaryFile().close()"
     exit_code, found = observe(sys.executable, "-c", code, str(tmp_path), has_listener=has_listener)
     assert (exit_code, found.left_outside) == (0, [])
+
+
+@pytest.mark.parametrize("is_away", [True, False])
+def test_hard_links_arrive_as_links_and_a_lost_one_is_named(is_away):
+    write(Path(), {"old.pt": "old"})
+    job = Started(submit(inputs=["."]))
+    write(folder := job.enter() if is_away else job.folder, {"1.pt": "new", "copy.pt": "new"})
+    os.link(folder / "1.pt", folder / "best.pt")
+    os.link(folder / "old.pt", folder / "backup.pt")
+    assert not job.end()
+    assert os.path.samefile("1.pt", "best.pt")
+    assert os.path.samefile("old.pt", "backup.pt")
+    assert not os.path.samefile("1.pt", "copy.pt")
+    later = Started(submit())
+    write(later.folder, {"best.pt": "changed"})
+    assert "hard links 1.pt, best.pt are now separate" in later.end()
+
+
+@needs_posix
+@pytest.mark.parametrize("is_away", [True, False])
+def test_a_named_pipe_is_named(is_away):
+    job = Started(submit())
+    os.mkfifo((job.enter() if is_away else job.folder) / "feed")
+    assert "The named pipe feed was not delivered" in job.end()

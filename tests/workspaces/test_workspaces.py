@@ -33,11 +33,11 @@ def test_settings_are_those_of_the_submission_and_data_is_that_of_the_start():
     assert Path("runs/train.code/.env").is_symlink()
 
 
-def test_code_behind_a_link_or_a_relative_path_is_frozen():
+def test_code_behind_a_link_or_in_an_input_is_frozen():
     files = dict.fromkeys(["../linked/a.py", "../named/b.py", "../named/rows.csv"], "old")
     write(Path(), files | {"train.py": "sys.path.append('../named')"})
     Path("lib").symlink_to("../linked")
-    frozen = submit()
+    frozen = submit(inputs=["../named"])
     write(Path(), dict.fromkeys(files, "new"))
     folder = Started(frozen).folder
     names = ["lib/a.py", "../named/b.py", "../named/rows.csv"]
@@ -141,12 +141,10 @@ def test_data_beyond_the_limits_is_linked_and_can_still_be_sent_and_renamed(monk
         ({".env": "1"}, [], ["."], "It might read .env"),
         ({"data/credentials.json": "1"}, [], ["data"], "It might read data/credentials.json"),
         ({"../data/a": "1"}, ["--data=../data"], ["."], "outside the project"),
-        ({"b.py": "Path.home() / 'weights.pt'"}, [], [], "in b.py, it might read other folders"),
         ({".data/a": "1", ".project-root": "1"}, [], ["."], "It might read .data/a."),
         ({"runs/first/.queued": "1"}, ["runs/first/best.pt"], ["."], "might read runs/first"),
         ({}, ["--data=/dev/shm/rows"], ["."], "outside the project"),
         ({}, ["--out", "../new"], ["."], "outside the project"),
-        ({"../data/a": "1", "b.py": "glob('../data/*')"}, [], ["."], "name ../data in b.py"),
     ],
 )
 def test_a_job_stays_at_home_without_what_it_might_read(files, words, inputs, reason):

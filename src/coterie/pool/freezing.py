@@ -9,7 +9,7 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
@@ -24,7 +24,8 @@ from coterie.errors import JobError
 from coterie.pool.consent import Consent, private_folder
 from coterie.pool.queue import Queue
 from coterie.runs.folder.find_run import reserve_folder
-from coterie.workspaces import outside, repository, roles
+from coterie.workspaces import repository, roles
+from coterie.workspaces.arguments import named_paths
 from coterie.workspaces.home import earlier_outputs
 from coterie.workspaces.packages import add_extras, find_packages
 from coterie.workspaces.plan import Kind, Plan, workspaces_folder
@@ -34,6 +35,7 @@ from coterie.workspaces.tree import Tree, is_within, name_of, path_of, scan_proj
 # Beyond these limits, a workspace links to the project's data. Tasks rarely write any files.
 SCRIPT_LIMITS = {"max_files": 50_000, "max_bytes": 8 * 10**9}
 TASK_LIMITS = {"max_files": 1000, "max_bytes": 10**8}
+MAX_LINKED_FILES = 1000
 
 
 @dataclass(frozen=True)
@@ -90,17 +92,16 @@ def freeze(jobs: Sequence[Job], snapshot: Path, consent: Consent, is_command: bo
         local = {*named} - {name_of(root / name) for each in jobs for name in read_sources(each)}
         plan = plan.model_copy(update={"code": [each for each in plan.code if each not in local]})
     outputs = earlier_outputs(plan)
-    text = outside.text_of(files - outputs if job.script else files & {*plan.code})
+    text = _text_of(files - outputs if job.script else files & {*plan.code})
     if job.script and (not is_command or _is_observed(words)):
         plan = plan.model_copy(update={"is_python": True, "outputs": outputs})
     plan = _with_variables(plan, text, words, consent, files)
-    plan = _with_needs(plan, text, words, consent, files - outputs)
+    plan = _with_needs(plan, text, words, consent)
     if job.script:
-        run = name_of(snapshot.with_suffix(""))
-        if runs := plan.shown(outside.named_runs(plan, project, run, " ".join([*words, text]))):
+        if runs := plan.shown(_given_runs(plan, project, name_of(snapshot.with_suffix("")), words)):
             obstacle = f"It might read {runs}. To send a run's files, name them with --input."
             plan = plan.model_copy(update={"obstacle": plan.obstacle or obstacle})
-        beside = outside.code_beside(plan, project, text)
+        beside = _linked_code(plan, project)
         plan = plan.model_copy(update={"roots": _outermost([*plan.roots, *beside])})
         files |= {*beside}
         project |= beside
@@ -162,7 +163,7 @@ def _with_files(
     # A home folder also holds other projects, whose code is not this job's.
     is_project = plan.is_script and not is_within(home, [folder])
     limits = SCRIPT_LIMITS if is_project else TASK_LIMITS
-    settings = [each for each in outside.named_paths(words) if roles.CONFIGURATION.search(each)]
+    settings = [each for each in named_paths(words) if roles.CONFIGURATION.search(each)]
     roots = _outermost([folder, root, *named, *plan.inputs, *settings])
     project = scan_project(roots, limits["max_files"])
     files = [*named, *(frozen_names(project, plan.folder) if is_project else ())]
@@ -195,7 +196,7 @@ def _with_variables(
     if plan.inputs or not plan.is_script:
         needed = required = {n for n in unsent if n in unusual or n in text or n in " ".join(words)}
     if plan.is_python:  # Only the variables that its other programs read cannot be observed.
-        others = outside.text_of(n for n in files if roles.CODE.search(n) and n[-3:] != ".py")
+        others = _text_of(n for n in files if roles.CODE.search(n) and n[-3:] != ".py")
         needed = {name for name in required if name in others}
     values = {"needed_variables": sorted(needed)}
     if plan.is_script:
@@ -205,16 +206,50 @@ def _with_variables(
     return plan.model_copy(update=values)
 
 
-def _with_needs(
-    plan: Plan, text: str, words: Sequence[str], consent: Consent, files: Collection[str]
-) -> Plan:
-    """Add what the job might read outside its workspace. That can only keep it at home."""
+def _text_of(files: Iterable[str]) -> str:
+    """Return the text of code and configuration, without the lines that are only comments."""
+    texts = []
+    for name in files:
+        with suppress(OSError), path_of(name).open(encoding="utf-8", errors="replace") as file:
+            if not (roles.OF_TOOL.search(name) or ".egg-info/" in name):
+                texts.append(re.sub(r"(?m)^[ \t]*#.*", "", file.read(1 << 20)))
+    return "\n".join(texts)
+
+
+def _given_runs(plan: Plan, project: Tree, run: str, words: Sequence[str]) -> list[str]:
+    """Return the other runs that the job's arguments name, but its inputs do not."""
+    runs = f"{run.rpartition('/')[0]}/"
+    given = named_paths(words)
+    return [
+        name
+        for name, item in project.items()
+        if item.kind == "tool" and name.startswith(runs) and name != run
+        if any(is_within(each, [name]) for each in given)
+        if not any(is_within(each, [name]) for each in plan.inputs)
+    ]
+
+
+def _linked_code(plan: Plan, project: Tree) -> Tree:
+    """Return the code in the outside folders to which the project links."""
+    links = (n for n, item in project.items() if item.kind == "link" and not plan.inner_target(n))
+    entries = (p for n in links if any(path_of(n).glob("*.py")) for p in path_of(n).glob("[!.]*"))
+    found = scan_project(map(name_of, entries), MAX_LINKED_FILES)
+    return {name: item for name, item in found.items() if roles.is_code(name, item)}
+
+
+def _with_needs(plan: Plan, text: str, words: Sequence[str], consent: Consent) -> Plan:
+    """Keep a job at home if its arguments or variables name a path outside its workspace."""
+
+    def outside(*arguments: str) -> list[str]:
+        return [name for name in named_paths(arguments) if not is_within(name, plan.roots)]
+
     values: dict[str, Any] = {}
     if plan.is_script:
-        arguments = [*words[plan.kind == "command" :], *consent.variables().values()]
-        values |= outside.needed_paths(plan, arguments, text, files)
+        if names := outside(*words[plan.kind == "command" :], *consent.variables().values()):
+            remedy = "Use a path in the project, or name it with --input."
+            values["obstacle"] = f"It is given {path_of(names[0])}, outside the project. {remedy}"
         for name in consent.secrets:  # The reason above would show its value in the queue.
-            if "obstacle" in outside.needed_paths(plan, [consent.variables()[name]], ""):
+            if outside(consent.variables()[name]):
                 values["obstacle"] = f"{name} is a path on this machine. Name it with --input."
     if re.search(rf"{re.escape(project := str(path_of(plan.roots[0])))}(?![\w.-])", text):
         values["warning"] = (

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import sys
 import threading
@@ -42,9 +41,6 @@ from coterie.workspaces.visit import REPEAT_S, job_variables, repeat_until
 
 INCOMPLETE_FILE = "incomplete.json"  # in a job's folder, for the jobs after it
 CANCEL_S = 20.0  # in which a cancelled script must have begun to save
-LACKS_SOMETHING = re.compile(
-    r"NotFoundError|ImportError|No module named|No such file|code 12[67]|no new privileges"
-)
 BACKGROUND_STOPPED = (
     "Its script has ended, but the processes that it had left running were stopped. If they had "
     "work to finish, submit it again."
@@ -109,7 +105,7 @@ def _finish(queue: Queue, entry: Entry, host: WorkspaceHost, has_succeeded: bool
     home = host.home
 
     def expect_loss() -> None:
-        """Keep a start after a reboot from finding the run finished, and ending as done."""
+        """Store a failure in advance, in case a reboot stops the background processes."""
         is_awaited = any(d["job"] == entry.id and d.get("awaited") for d in queue.devices())
         if is_awaited and has_succeeded and home.plan.kind == "script" and not home.state.result:
             with host.lock:
@@ -160,7 +156,7 @@ def _checked(host: WorkspaceHost, exit_code: int, text: str, problem: str) -> Re
         return exit_code, text
     if exit_code:
         for each in host.last_writers():
-            if not each.is_own and (each.missing or LACKS_SOMETHING.search(text)):
+            if host.may_have_lacked(each):
                 state.obstacle = f"It has failed on {each.name}, which may lack something. {text}"
                 home.save()
                 return EXIT_INTERRUPTED, ""

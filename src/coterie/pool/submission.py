@@ -203,6 +203,8 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
     git = {f"{each}/.git" for each in plan.roots} & frozen.project.keys() - sent.keys()
     if plan.is_script and (others := plan.shown(withheld.keys() - needed | git)):
         lines.append(f"They do not get {others}.")
+    if plan.is_script and not plan.obstacle:
+        lines.append("Coterie cannot see which variables native code reads. Send those with --env.")
     if (job.ranks or 1) > 1:
         lines.append("Ranks on different machines need a barrier to read each other's files.")
     warnings = [

@@ -51,6 +51,10 @@ class Calls(Enum):
     MAKE_FOLDER = ("os:mkdir",)
     STAT = ("os:stat", "os:lstat")
     EXISTS = ("os:path.exists", "os:path.isfile")  # They are native on Windows.
+    CHECK = (
+        *("os:path.exists", "os:path.isfile", "os:path.isdir"),
+        *("pathlib:Path.exists", "pathlib:Path.is_file", "pathlib:Path.is_dir"),
+    )
     LIST_NAMES = ("os:listdir",)
     LIST_ENTRIES = ("os:scandir",)
     RUN_PROGRAM = ("subprocess:run", "subprocess:call", "os:system")  # They wait for its end.

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -29,6 +29,7 @@ from coterie.runs.folder.written_files import (
     RecordStore,
     WrittenFiles,
     folder_of,
+    names_below,
     stamp_of,
     timestamp_ns,
 )
@@ -81,6 +82,7 @@ class FolderScan:
         self._num_waiting = 0
         self._has_free_child = False  # for which the script has not waited
         self._missing: set[str] = set()  # the run's files that were gone before the first wait
+        self._folders: set[str] = set()  # all that the scans have entered
         self._stamps = {each.name: each.stamp for each in self._walk(True, [])}
         self._old = set(self._stamps)  # the files that are older than this scan, or are others'
 
@@ -140,8 +142,10 @@ class FolderScan:
         latest_ns = timestamp_ns() - int(1e9 * min_age_s)
         gone = self._deleted_during(waits, found) if waits else set()
         changed = []
-        has_child = bool(waits) or self._has_free_child
-        for file in self._walk(has_child, found.unscanned):
+        # A barrier must stay cheap, so it searches only changed folders for a child's files.
+        is_quick = skips_open == "children"
+        is_everywhere = bool(waits) or (self._has_free_child and not is_quick)
+        for file in self._walk(is_everywhere, found.unscanned):
             earlier = self._stamps.get(file.name)
             if earlier != file.stamp:
                 is_moved = file.stamp in gone
@@ -156,7 +160,7 @@ class FolderScan:
             return found
         open_paths = _open_paths(skips_open)
         others = self._files.other_runs()
-        is_foreign = cache(self._has_foreign_file)
+        is_foreign = cache(partial(self._has_foreign_file, sorted(self._old)))
         for file in changed:
             if self._files.project / file.name not in open_paths:
                 is_alone = file.is_output and not is_foreign(self._output_of(file.name))
@@ -168,12 +172,12 @@ class FolderScan:
         parents = (each.as_posix() for each in Path(name).parents)
         return next(filter(self._outputs.__contains__, parents), folder_of(name))
 
-    def _has_foreign_file(self, folder: str) -> bool:
+    def _has_foreign_file(self, old: list[str], folder: str) -> bool:
         """Return whether a folder still holds an old file that this run has not written."""
         return any(
             stamp_of(self._files.project / name) and not _is_written(self._files.records.get(name))
-            for name in self._old.copy()
-            if name.startswith(f"{folder}/") and "/." not in name  # such as `.gitkeep`
+            for name in names_below(folder, old)
+            if "/." not in name  # such as `.gitkeep`
         )
 
     def _is_known(self, file: _File) -> bool:
@@ -254,20 +258,23 @@ class FolderScan:
         outputs = self._outputs.copy()
         num_left = {True: MAX_OUTPUT_ENTRIES, False: MAX_OTHER_ENTRIES}
         seen = set()
-        for start in ("", *sorted(outputs, key=outputs.__getitem__, reverse=True)):
-            folders = deque([(start, bool(start))])
+        changed = sorted(filter(self._is_changed, self._folders)) if self._has_free_child else []
+        changed = [*filter(self._may_enter, changed)]
+        for start in ("", *sorted(outputs, key=outputs.__getitem__, reverse=True), *changed):
+            folders = deque([(start, start in outputs)])
             while folders:
                 folder, is_output = folders.popleft()
                 if folder in seen:
                     continue
                 seen.add(folder)
+                self._folders.add(folder)
                 limit = num_left[is_output]
                 if folder:  # One large cache must not hide the other folders.
                     limit = min(limit, MAX_OUTPUT_ENTRIES // 2 if is_output else MAX_FOLDER_ENTRIES)
                 entries = _list(self._files.project / folder, limit + 1)
                 if len(entries) > limit:
                     entries.pop()
-                    is_exposed = is_everywhere or self._files.is_joined
+                    is_exposed = is_everywhere or self._has_free_child or self._files.is_joined
                     if self._is_changed(folder) and (
                         is_output or (is_exposed and not self._is_received(folder, entries))
                     ):
@@ -285,7 +292,7 @@ class FolderScan:
                             folders.append((name, is_output and is_changed))
 
     def _is_changed(self, folder: str) -> bool:
-        stamp = stamp_of(self._files.project / folder)
+        stamp = stamp_of(f"{self._files.project}/{folder}")
         return bool(stamp) and int(stamp.split()[1]) >= self._began_ns
 
     def _is_received(self, folder: str, entries: list[_Entry]) -> bool:

@@ -76,7 +76,7 @@ _watchers: list[WriteWatcher] = []
 
 @contextmanager
 def unwatched(is_ignored: bool = True) -> Iterator[None]:
-    """Keep this thread's own changes from counting as the script's. `False` counts them again."""
+    """Ignore this thread's file accesses within the block, or count them again with `False`."""
     was_ignored, _thread.is_ignored = _thread.is_ignored, is_ignored
     sys.audit("coterie.unwatched", is_ignored)  # A queued job observes the script's reads too.
     try:
@@ -190,6 +190,8 @@ class WriteWatcher:
                 **dict.fromkeys(("subprocess.Popen", "os.posix_spawn"), scan.note_child),
             }
             stack.enter_context(intercept(Policy.RECORD, handlers))
+        if self.uses:
+            stack.enter_context(intercept(Policy.RECORD, {Calls.CHECK: self._check}))
         atexit.register(self.finish)
         _watchers.append(self)
         stack.callback(_watchers.remove, self)
@@ -341,6 +343,16 @@ class WriteWatcher:
         _on_event(self._on_open, file, None, os.O_RDONLY)
         return load(file)
 
+    def _check(self, original: Any, /, *args: Any, **options: Any) -> Any:
+        result = original(*args, **options)
+        if args and self.uses and (not result or self.uses.has_missed):
+            _on_event(self._on_check, args[0])
+        return result
+
+    def _on_check(self, path: object) -> None:
+        if self.uses and self._pid == os.getpid():
+            self.uses.note_checked(self._name_inside(path))
+
     def _open(self, original: Any, file: Any, *args: Any, **options: Any) -> Any:
         if _thread.is_ignored:
             return original(file, *args, **options)
@@ -406,6 +418,8 @@ class WriteWatcher:
             return
         if self._scan:
             self._scan.add_output(name.removesuffix("/"))
+        if self.uses:
+            self.uses.note_present(name.removesuffix("/"))
         if self.uses and (not os.path.lexists(folder) or _is_folder(folder)):
             # Another machine may have renamed a folder that still exists here.
             known = self.files.records.get(name)
@@ -424,6 +438,8 @@ class WriteWatcher:
     def _on_listing(self, path: object) -> None:
         self._on_access(path)
         if self.uses:
+            self._on_check(path)
+            self.uses.note_hidden(self._name_inside(path))
             self.uses.note_listed(self._name_of_output(path))
             if absolute_path("." if path is None else path) == str(self.files.project):
                 self.uses.note_top_listed()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from coterie.errors import JobError
 from coterie.transport.fetch.files import BLOCK_BYTES, link_or_copy
-from coterie.workspaces import folders, tree
+from coterie.workspaces import folders, special_files, tree
 from coterie.workspaces.folders import Changes
 from coterie.workspaces.home import Delivered, HomeWorkspace, moved_name
 from coterie.workspaces.notes import MOVED_TO
@@ -21,7 +21,7 @@ from coterie.workspaces.tree import Item, is_within, parents_of, path_of, stamp_
 REPLACED = ".replaced"
 NOTED_AT_END = (
     *("taken", "not_delivered", "protected", "unseen", "shared", "broken_path"),
-    "unfinished",
+    *("unfinished", "hard_link"),
 )
 Ledger = dict[str, Delivered]
 
@@ -65,6 +65,8 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
         of_trials = [name for name in taken if is_trial and _is_of_sweep(home, name, ledger)]
         for name in (each for each in taken if each not in of_trials):
             _give_up_name(home, name, is_done)
+        entries = tree.scan(home.path)
+        home.note("pipe", special_files.pipes(home.path, entries))
         home.settle_paths(changes)
         home.keep(home.kept)
         if is_best:
@@ -78,6 +80,8 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
                 _record(home, new, item, ledger)
         due = {n: i for n, i in changes.items() if (i or is_done) and not is_within(n, taken)}
         _apply_all(home, due, ledger, is_trial, is_best)
+        groups = [*special_files.hard_links(entries), *home.state.hard_links]
+        _restore_hard_links(home, groups, changes, ledger)
         if not (is_done or is_trial):
             home.note("unfinished", [name for name in due if _has_lost_content(home, name)])
         for name, item in reversed([*changes.items()]) if is_done else ():
@@ -87,6 +91,30 @@ def deliver(home: HomeWorkspace, is_trial: bool, is_best: bool, is_done: bool) -
                 tree.set_mode(path, home.state.modes.get(name, item.mode))
     home.note_broken_paths(changes)
     return home.notes()
+
+
+def _restore_hard_links(
+    home: HomeWorkspace, groups: list[list[str]], changes: Changes, ledger: Ledger
+) -> None:
+    """Link the delivered files that the job has linked, and note the links that are lost."""
+    state = home.state
+    places = {name: moved_name(name, state.moved) for name, item in changes.items() if item}
+    own = {
+        n for n, place in places.items() if place in ledger and ledger[place].job == home.plan.id
+    }
+    for group in groups:
+        names = [name for name in group if name in own or name in state.project]
+        names.sort(key=own.__contains__)
+        for name in own.intersection(names[1:]):
+            source = path_of(places.get(names[0], names[0]))
+            if special_files.link_copies(source, path := path_of(places[name])):
+                ledger[places[name]] = ledger[places[name]]._replace(stamp=stamp_at(path))
+            else:
+                home.note("hard_link", [names[0], name])
+    changed = own.difference(state.merged, *groups)
+    for group in special_files.hard_links(state.project):
+        if changed.intersection(group):
+            home.note("hard_link", group)
 
 
 def _has_lost_content(home: HomeWorkspace, name: str) -> bool:

@@ -37,7 +37,7 @@ class Delivered(NamedTuple):
 
 
 class State(BaseModel):
-    """What lasts from a job's first start until its end."""
+    """The state of a workspace, which is stored from the job's first start until its end."""
 
     project: Tree = {}  # as the job has got it
     initial: Tree = {}  # the workspace before the job ran
@@ -53,6 +53,7 @@ class State(BaseModel):
     moved: dict[str, str] = {}  # the names in the project of the folders whose own were taken
     modes: dict[str, int] = {}  # of the folders that a machine has made read-only
     removed_links: list[str] = []
+    hard_links: list[list[str]] = []  # the groups of names that share a file on another machine
     obstacle: str = ""  # why other machines no longer get the job
     unsent: dict[str, str] = {}  # the stamps of files of which another machine has a newer version
     unseen: list[str] = []  # the files that a machine wrote without having their earlier content

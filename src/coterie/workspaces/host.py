@@ -1,4 +1,4 @@
-"""The side of a job's process, which admits machines to the workspace and awaits their files."""
+"""Admits machines to a job's workspace, and waits for their files."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from coterie.workspaces.intake import Intake
 from coterie.workspaces.lacks import Lacks
 from coterie.workspaces.messages import Application, Findings, Offer, Status
 from coterie.workspaces.offer import WorkspaceOffer
-from coterie.workspaces.tree import Tree, is_within, name_of, scan, stamp_at
+from coterie.workspaces.tree import Tree, is_within, item_at, name_of, scan, stamp_at
 
 POLL_S = 0.05
 SILENCE_S = 10.0  # after which another machine may take over
 RETURN_S = 600.0  # for which a job waits for the machine that has its results
+EXIT_CANNOT_EXECUTE = (126, 127)  # of a shell
 
 
 @dataclass
@@ -48,7 +49,7 @@ class Visitor:
 
 @dataclass
 class WorkspaceHost:
-    """Responds to machines in the threads of a broker."""
+    """Handles the requests of the machines that run a job, in the threads of a fetch broker."""
 
     home: HomeWorkspace
     offer: WorkspaceOffer
@@ -80,6 +81,16 @@ class WorkspaceHost:
         takeover_s = max((each.writes_since_s for each in writers), default=0.0)
         newest_s = max((each.heard_s for each in writers), default=0.0)
         return [each for each in writers if each.heard_s >= max(takeover_s, newest_s - SILENCE_S)]
+
+    def may_have_lacked(self, visitor: Visitor) -> bool:
+        """Return whether a job that has failed on another machine might succeed at home."""
+        if visitor.lacks is None:
+            return False
+        if visitor.missing or visitor.status.exit_code in EXIT_CANNOT_EXECUTE:
+            return True
+        differences = self.home.state.differences
+        is_noted = any(visitor.name in differences.get(kind, ()) for kind in notes.LACKING)
+        return is_noted or visitor.lacks.has_missed_software()
 
     def dismiss(self) -> None:
         """Tell all machines to stop the job's processes, and to kill those that do not exit."""
@@ -142,7 +153,15 @@ class WorkspaceHost:
                 if plan.kind == "command":
                     self.dismiss()
         if (lacks := visitor.lacks) is None:
+            for path in findings.live_code if visitor.is_own else ():
+                if (item := item_at(os.path.expanduser(path))) and item.mtime_ns > plan.frozen_ns:
+                    home.note_words("newer_code", [path])
             return
+        lacks.absent_paths.update(findings.absent_outside)
+        lacks.missing_modules.update(findings.missing_modules)
+        home.state.hard_links += findings.hard_links
+        home.note("pipe", findings.pipes)
+        home.note_words("unobserved", findings.unobserved_packages, machine)
         home.note("outdated_input", findings.outdated, machine)
         home.note_words("left_outside", findings.left_outside, machine)
         is_unobserved = findings.is_incomplete and plan.kind == "command" and not plan.is_python

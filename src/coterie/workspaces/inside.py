@@ -25,7 +25,7 @@ class Location(BaseModel, frozen=True):
     missing: set[str] = set()  # the keys of what a task would find only at home
     is_script: bool = False
     watch_variables: dict[str, str] = {}  # with which the job's processes log what they do
-    listener: str = ""  # the address at which the lender hears of their writes
+    listener: str = ""  # the address at which the lender hears of their system calls
 
     @classmethod
     def current(cls) -> Location | None:
@@ -49,7 +49,8 @@ def observe_job(is_agent: bool) -> None:
     os.environ.update(location.watch_variables)
     folders = [os.path.dirname(sitecustomize.__file__), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
-    if report_writes(location.listener):
+    if report_writes(location.listener, sitecustomize.READS_VARIABLE in os.environ):
+        os.environ[sitecustomize.FILTER_VARIABLE] = "1"
         Path(os.environ[WORKSPACE_VARIABLE], REPORTING_FILE).touch()
     if is_agent:
         sitecustomize.watch()

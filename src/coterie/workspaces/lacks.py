@@ -6,15 +6,21 @@ import os
 import re
 from collections.abc import Iterator
 
-from coterie.runs.folder.written_files import key_of
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.written_files import key_of, stamp_of
 from coterie.workspaces import roles
+from coterie.workspaces.arguments import OF_SYSTEM
 from coterie.workspaces.home import HomeWorkspace
+from coterie.workspaces.interpreter import distributions, probe
 from coterie.workspaces.messages import Admission, Findings
-from coterie.workspaces.outside import OF_SYSTEM
 from coterie.workspaces.tree import is_within, name_of, parents_of, path_of
 
 # Libraries look for programs, drivers and containers there.
-OF_MACHINE = re.compile(r"/(\.|(run|snap|var/(run|lib|cache)|opt/(rocm|cuda|intel))\b)|.*/s?bin/")
+OF_MACHINE = re.compile(
+    r"/(\.|(run|snap|nix|var/(run|lib|cache|db)|opt/(rocm|cuda|intel|homebrew))\b)|.*/s?bin(/|$)"
+    r"|(~|\w:)?/(System|Library|Applications|AppData(?!/Local/Temp)|Windows|Program Files)\b"
+    r"|.*/lib[^/]*\.so[.\d]*$"
+)
 
 
 class Lacks:
@@ -27,20 +33,30 @@ class Lacks:
         self.received = {*admission.entries, *same, home.plan.folder}
         self.received |= {each for name in self.received for each in parents_of(name)}
         self._unsent: dict[str, list[str]] = {}  # by their folders
-        for name, item in home.state.project.items():
-            if item.kind != "tool" and name not in self.received and not _is_of_tool(name):
+        project = home.state.project
+        names = [
+            n for n, i in project.items() if i.kind != "tool" or stamp_of(path_of(n) / EVENTS_FILE)
+        ]
+        names += [n for n in home.state.initial if not is_within(n, home.plan.roots)]
+        for name in names:
+            if name not in self.received and not _is_of_tool(name):
                 self._unsent.setdefault(name.rpartition("/")[0], []).append(name)
+        self.absent_paths: set[str] = set()  # outside the workspace, including the system's
+        self.missing_modules: set[str] = set()
 
     def files(self, findings: Findings) -> set[str]:
-        """Return the names of the project's files that the job has missed."""
-        names = {name for name in (*findings.absent, *findings.started) if self._is_lacking(name)}
-        for folder in (*findings.listed, *findings.started):
-            names.update(self._unsent.get(folder, ()))
-        project = self._home.state.project
-        programs = (n for n in findings.started if n in project and not n.endswith(".py"))
-        if not self._home.plan.inputs and any(roles.is_code(n, project[n]) for n in programs):
-            names.update(*self._unsent.values())  # The reads of a shell script leave no record.
-        return names
+        """Return the names of the files in and around the project that the job has missed."""
+        names = {*filter(self._is_lacking, findings.absent)}
+        return names.union(*(self._unsent.get(folder, ()) for folder in findings.listed))
+
+    def has_missed_software(self) -> bool:
+        """Return whether the user's machine has a program, library or module that was missing."""
+        if any(map(_path_at_home, self.absent_paths)):
+            return True
+        if not self.missing_modules:
+            return False
+        installed = distributions(probe(self._home.plan.python).path).values()
+        return any(each.modules & self.missing_modules for each in installed)
 
     def has_missed_git(self, findings: Findings) -> bool:
         git = f"{self._home.plan.roots[0]}/.git"
@@ -53,8 +69,8 @@ class Lacks:
         plan = self._home.plan
         runs = [name_of(self._home.run), plan.snapshot]
         for path in (*findings.absent_outside, *findings.read_outside):
-            here = os.path.expanduser(path) if path.startswith("~/") else path
-            if not os.path.isabs(here) or here.startswith(("//", "\\")) or not os.path.exists(here):
+            here = _path_at_home(path)
+            if not here or findings.stamps.get(path) == stamp_of(os.path.realpath(here)):
                 continue
             is_ours = is_within(name_of(here), [*plan.roots, name_of(plan.store)])
             is_of_machine = OF_SYSTEM.fullmatch(path) or OF_MACHINE.match(path)
@@ -73,6 +89,13 @@ class Lacks:
         above = next((each for each in parents_of(name) if each in home.state.initial), "")
         is_linked = above and home.state.initial[above].kind == "link"
         return bool(is_linked) and above not in self.received and path_of(name).exists()
+
+
+def _path_at_home(path: str) -> str:
+    """Return the local form of a path that another machine reports, or "" if nothing is there."""
+    here = os.path.expanduser(path) if path.startswith("~/") else path
+    is_local = os.path.isabs(here) and not here.startswith(("//", "\\"))
+    return here if is_local and os.path.exists(here) else ""
 
 
 def _is_of_tool(name: str) -> bool:

@@ -92,7 +92,6 @@ class Terms(Message, frozen=True):
     offered: set[str] = set()
     folders: set[str] = set()  # above either of these
     variables: list[str] = []
-    paths: list[str] = []
 
 
 class Application(Message, frozen=True):
@@ -104,7 +103,6 @@ class Application(Message, frozen=True):
     place: str = ""  # the path that the workspace gets there
     files: dict[str, str] = {}
     variables: dict[str, str] = {}
-    paths: list[str] = []
 
 
 class Admission(Message, frozen=True):
@@ -136,9 +134,11 @@ class Findings(Message, frozen=True):
 
     absent: list[Name] = []  # what it has looked for in vain
     listed: list[Name] = []
-    started: list[Name] = []  # the words in the command lines of its subprocesses
     absent_outside: list[str] = []
-    read_outside: list[str] = []  # in the machine's home folder
+    read_outside: list[str] = []
+    stamps: dict[str, str] = {}  # of the paths in `read_outside`
+    live_code: list[str] = []  # the Python files outside the workspace that it has run at home
+    missing_modules: list[str] = []
     variables: list[str] = []
     # The other fields are known once it has ended.
     appended: list[Name] = []  # and not changed in any other way
@@ -146,6 +146,9 @@ class Findings(Message, frozen=True):
     removed_links: list[Name] = []
     outdated: list[Name] = []  # see `RemoteWorkspace`
     left_outside: list[str] = []
+    hard_links: list[list[Name]] = []  # the groups of names that share a file
+    pipes: list[Name] = []
+    unobserved_packages: list[str] = []  # whose native code may have used any file
     is_incomplete: bool = False  # whether only the writes of Python code were observed
     has_hidden_writes: bool = False  # whether some programs may have written unobserved
     has_git_failed: bool = False

@@ -61,9 +61,18 @@ NOTES = {
         f"Write results into the project, or {AT_HOME}."
     ),
     "unobserved": (
-        "Coterie cannot see on {machine} whether {names} has written outside its workspace, and "
-        f"such files stay there. If the job writes any, {AT_HOME}."
+        "Coterie cannot see on {machine} which files {names} has used. If the job needs files that "
+        f"were not sent, or writes outside the project, {AT_HOME}."
     ),
+    "newer_code": (
+        "It has run {names}, which has changed since the submission. To freeze code outside the "
+        "project, add its folder to PYTHONPATH or name it with --input."
+    ),
+    "hard_link": (
+        "The hard links {names} are now separate files, so a change of one does not reach the "
+        "others. Use symbolic links instead."
+    ),
+    "pipe": "The named pipe {names} was not delivered. Create it in each job that uses it.",
     "broken_link": (
         "It has linked {names} to a path on {machine} that the project cannot have, so that is a "
         f"copy or is missing. Link to files in the project, or {AT_HOME}."
@@ -88,8 +97,8 @@ NOTES = {
         "It has looked for {names}, which {machine} lacked. To send files, name them with --input."
     ),
     "lacked_outside": (
-        "It has looked for {names} on {machine}, which lacks your version. Pass that path as an "
-        f"argument and with --input, or {AT_HOME}."
+        "It has looked for {names} on {machine}, which may lack your version. Pass that path as "
+        f"an argument and with --input, or {AT_HOME}."
     ),
     "variable": (
         "It has read the variable {names}, which differs on {machine}. To send variables, name "
@@ -118,8 +127,9 @@ NOTES = {
 }
 INCOMPLETE = (
     *("not_delivered", "unseen", "moved", "taken", "set_aside", "left_outside"),
-    *("broken_link", "broken_path", "removed_link", "outdated"),
+    *("broken_link", "broken_path", "removed_link", "outdated", "pipe"),
 )
+LACKING = ("lacked", "lacked_outside", "variable", "git", "version", "unobserved")
 Differences = dict[str, dict[str, list[str]]]  # the names for each note and machine
 
 

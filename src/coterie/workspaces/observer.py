@@ -13,9 +13,10 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.machine.files.written_paths import Read
 from coterie.machine.host.identity import config_folder
-from coterie.runs.folder.written_files import key_of
-from coterie.workspaces import tree
+from coterie.runs.folder.written_files import key_of, stamp_of
+from coterie.workspaces import roles, tree
 from coterie.workspaces.inside import REPORTING_FILE
 from coterie.workspaces.messages import Findings, is_valid_name
 from coterie.workspaces.startup import sitecustomize as log
@@ -32,10 +33,15 @@ OF_LIBRARY = re.compile(
     r"|_remote_module_non_scriptable\.py)(/|$)"
 )
 CACHE_VARIABLE = re.compile(r"(HF|TORCH)_HOME|HF_\w+_CACHE|COTERIE_MEASUREMENTS")
+# The native code of Coterie's own dependencies writes only through Python or `NATIVE_WRITERS`.
+OBSERVED_PACKAGES = {
+    *("torch", "numpy", "safetensors", "pydantic_core", "psutil", "yaml", "cryptography"),
+    *("_cffi_backend", "markupsafe", "zmq", "scipy", "chardet", "greenlet", "tornado", "zeroconf"),
+}
 
 
 class Observer:
-    """Reads the log of the job's Python processes, and hears of the writes of all others."""
+    """Reads the log of the job's Python processes, and the seccomp filter's reports."""
 
     def __init__(self, folder: Path, workspace: Path, is_at_home: bool) -> None:
         self._folder = folder
@@ -44,6 +50,9 @@ class Observer:
         self._offset_bytes = 0
         self._has_hidden_writes = False
         self._seen = defaultdict[str, set[str]](set)
+        # The filter's new reads, as a kind of record, a path, and whether the process is Python.
+        self._reads: set[tuple[str, str, bool]] = set()
+        self._opened = defaultdict[str, set[str]](set)  # outside the workspace, by folder
         self._lock = threading.Lock()
         (folder / LOG_FILE).touch()
         self._began_ns = (folder / LOG_FILE).stat().st_mtime_ns - CLOCK_ERROR_NS
@@ -69,8 +78,35 @@ class Observer:
             with self._lock:
                 self._seen[log.kind_of_open(flags)].add(path)
 
-    def news(self) -> Findings:
-        """Return what the job has looked for since the last call."""
+    def on_read(self, path: str, read: Read, pid: int) -> None:
+        """Record a read that the filter reports. The job waits meanwhile, so this must be fast."""
+        if "-packages/" in path or "/__pycache__" in path or OF_SYSTEM.match(path):
+            return
+        if read == "list":
+            kind = log.LISTED
+        elif not os.access(path, os.F_OK):
+            kind = log.ABSENT
+        elif read == "check" or path.startswith(f"{self._workspace}/"):
+            return
+        else:
+            opened = self._opened[os.path.dirname(path)]
+            if path in opened or len(opened) >= log.MAX_READS_IN_FOLDER:
+                return
+            opened.add(path)
+            kind = log.READ
+        is_python = bool(roles.PYTHON.fullmatch(os.readlink(f"/proc/{pid}/exe")))
+        with self._lock:
+            self._reads.add((kind, path, is_python))
+
+    def _new_records(self, is_last: bool) -> defaultdict[str, set[str]]:
+        """Return the new paths and names from the log and the filter, by their kind."""
+        with self._lock:
+            # Python lists its import path before it can log that those listings do not count.
+            early = {
+                (k, p, True) for k, p, is_python in self._reads if is_python and k == log.LISTED
+            }
+            reads = self._reads.copy() if is_last else self._reads - early
+            self._reads -= reads
         data = b""
         with suppress(OSError), (self._folder / LOG_FILE).open("rb") as file:
             file.seek(self._offset_bytes)
@@ -82,19 +118,35 @@ class Observer:
                 if record[1:] not in self._seen[record[:1]]:
                     self._seen[record[:1]].add(record[1:])
                     new[record[:1]].add(record[1:])
+            for kind, path, is_python in reads:
+                if path not in self._seen[kind] and not (
+                    is_python and path in self._seen[log.IGNORED]
+                ):
+                    self._seen[kind].add(path)
+                    new[kind].add(path)
+        return new
+
+    def news(self, is_last: bool = False) -> Findings:
+        """Return what the job has looked for since the last call."""
+        new = self._new_records(is_last)
         read = [path for path in new[log.READ] | new[log.LISTED] if self._is_users(path)]
+        code = new[log.EXECUTED] - self._seen[log.REPLACED] if self._is_at_home else set()
         return Findings(
             absent=self._names(new[log.ABSENT]),
             listed=self._names(new[log.LISTED]),
-            started=self._names(new[log.STARTED]),
             absent_outside=self._outside(new[log.ABSENT]),
             read_outside=self._outside(read),
+            stamps={n: stamp_of(os.path.realpath(p)) for p in read for n in self._outside([p])},
+            live_code=self._outside(
+                p for p in map(os.path.realpath, code) if not self._is_tools(p)
+            ),
+            missing_modules=sorted(filter(str.isidentifier, new[log.MISSING_MODULE])),
             variables=sorted(new[log.VARIABLE]),
         )
 
     def summary(self, missing: Collection[str]) -> Findings:
-        """Return the last news, and what the job has left behind now that it has ended."""
-        news = self.news()
+        """Return the last reads of a job that has ended, and the files that it has left behind."""
+        news = self.news(is_last=True)
         with self._lock:
             seen = defaultdict[str, set[str]](set, {k: {*v} for k, v in self._seen.items()})
         appended = seen[log.APPENDED] - seen[log.REPLACED] - seen[log.WRITTEN]
@@ -107,7 +159,8 @@ class Observer:
             is_incomplete = not (self._folder / REPORTING_FILE).exists()
             if is_incomplete:
                 written |= self._files_in(seen[log.CREATED_FOLDER])
-                self._has_hidden_writes |= bool(seen[log.SUBPROCESS])
+                self._has_hidden_writes |= bool(seen[log.STARTED])
+                values["unobserved_packages"] = sorted(seen[log.NATIVE_PACKAGE] - OBSERVED_PACKAGES)
             values |= {
                 "replaced": [n for n in self._names(seen[log.REPLACED]) if key_of(n) in missing],
                 "left_outside": self._left_outside(written),
@@ -131,17 +184,18 @@ class Observer:
         return sorted(each.replace(os.sep, "/").encode(errors="replace").decode() for each in shown)
 
     def _is_users(self, path: str) -> bool:
-        """Check for a path in the home folder that is older than the job, and is not a tool's."""
-        home, place = Path(os.path.expanduser("~")), Path(path)
-        if self._is_at_home or not place.is_relative_to(home) or self._is_spare(path):
+        """Return whether a path holds data that another machine had before the job began."""
+        if self._is_at_home or self._is_tools(path):
             return False
-        installed = [Path(sys.prefix), Path(sys.base_prefix), Path(__file__).parents[1]]
-        if any(map(place.is_relative_to, installed)):
-            return False
-        is_hidden = any(part.startswith(".") for part in place.relative_to(home).parts)
         with suppress(OSError):
-            return not is_hidden and place.stat().st_ctime_ns < self._began_ns
+            return os.stat(path).st_ctime_ns < self._began_ns
         return False
+
+    def _is_tools(self, path: str) -> bool:
+        """Return whether a path belongs to Python, Coterie, a cache or a program's settings."""
+        installed = (sys.prefix, sys.base_prefix, Path(__file__).parents[2])
+        starts = (os.path.expanduser(f"~{os.sep}."), *(os.path.join(p, "") for p in installed))
+        return os.path.join(path, "").startswith(starts) or self._is_spare(path)
 
     def _is_spare(self, path: str) -> bool:
         caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.fullmatch(name)]

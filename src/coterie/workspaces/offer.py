@@ -63,7 +63,6 @@ class WorkspaceOffer:
             offered={key_of(name) for name, item in sent.items() if item.kind != "folder"},
             folders={*map(key_of, {each for name in sent | withheld for each in parents_of(name)})},
             variables=sorted({*plan.needed_variables, *plan.watched_variables, *plan.passed}),
-            paths=plan.needed_paths,
         )
 
     def for_home(self) -> Admission:
@@ -122,8 +121,6 @@ class WorkspaceOffer:
             return f"It might read {plan.shown(needed)}. {plan.how_to_send}"
         if names := name_files(differing.intersection(plan.needed_variables)):
             return f"It might read {names}. To send variables, name them with --env or --secret."
-        if paths := name_files({*plan.needed_paths} - {*machine.paths}):
-            return f"Its files name {paths}, which that machine lacks."
         if machine.accepts_code:
             return ""
         if plan.kind == "command":

@@ -59,7 +59,6 @@ class Plan(BaseModel, frozen=True):
     unusual_variables: list[str] = []  # those of them that were set for this submission
     is_python: bool = False  # whether the job starts as a Python process that can be observed
     outputs: set[str] = set()  # of earlier jobs when it was submitted, if it is a Python process
-    needed_paths: list[str] = []  # outside the workspace, as the job's files spell them
     warning: str = ""
     obstacle: str = ""  # why no other machine can run it
 

@@ -21,7 +21,7 @@ from coterie.runs.folder.written_files import JOINED_FOLDER, WrittenFiles, key_o
 from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.files import BLOCK_BYTES
 from coterie.transport.fetch.shared_folder import is_code, is_hidden
-from coterie.workspaces import messages, roles, tree
+from coterie.workspaces import messages, roles, special_files, tree
 from coterie.workspaces.messages import Admission, Entry, Offer, Terms, entry_of
 from coterie.workspaces.stored_paths import Relocation, path_in
 from coterie.workspaces.stored_records import StoredRecords
@@ -53,6 +53,7 @@ class RemoteWorkspace:
         self._folder = folder
         self._request = request
         self._sent: tree.Tree = {}
+        self._entries: tree.Tree = {}  # at the last scan
         self._earlier: Mapping[str, tree.Item | None] = {}
         self.unsent: list[str] = []
         self.outdated: list[str] = []  # files with checksums or offsets of a relocated file
@@ -100,7 +101,8 @@ class RemoteWorkspace:
 
     def send(self, visit: str, is_last: bool, has_succeeded: bool = False) -> None:
         """Send the changes. While the job runs, a file waits until it has stopped changing."""
-        changes = tree.changes(self._sent, tree.scan(self.path))
+        self._entries = tree.scan(self.path)
+        changes = tree.changes(self._sent, self._entries)
         if self._folder in changes:
             raise JobError("Its workspace was deleted while it ran. Submit it again.")
         for folder in (self.path / self._folder / JOINED_FOLDER).glob("*"):
@@ -121,6 +123,15 @@ class RemoteWorkspace:
                 raise JobError("A file has changed while it was being sent.")
         self._sent = {name: item for name, item in {**self._sent, **due}.items() if item}
         self.unsent = [name for name in self.unsent if name not in due]
+
+    def last_findings(self) -> dict[str, object]:
+        """Return the fields of `Findings` for what the sent files do not show."""
+        entries = {n: item for n, item in self._entries.items() if messages.is_valid_name(n)}
+        return {
+            "outdated": self.outdated,
+            "hard_links": special_files.hard_links(entries),
+            "pipes": special_files.pipes(self.path, entries),
+        }
 
     def _sent_by_agent(self, folder: Path, has_succeeded: bool) -> Iterator[str]:
         """Yield the files that a script's agent exchanges itself, as it knows which are whole."""

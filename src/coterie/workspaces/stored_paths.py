@@ -2,33 +2,21 @@
 
 from __future__ import annotations
 
-import bz2
-import gzip
 import json
-import lzma
 import os
 import re
 import shutil
-import zipfile
-import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
 
 from coterie.machine.files.atomic_file import atomic_write
+from coterie.workspaces.compressed import CHUNK_BYTES, UNREADABLE, read_chunks, unpack
 from coterie.workspaces.stored_records import StoredRecords
 
-CHUNK_BYTES = 1 << 20
 OVERLAP_BYTES = 1 << 13  # which is more than any path has
 CONTROL_CHARACTER = re.compile(rb"[\x00-\x06\x0e-\x1a\x1c-\x1f]")
 NAME_CHARACTER = rb"[\w.\x80-\xff-]"
-COMPRESSIONS: dict[bytes, Callable[[Path], Any]] = {
-    b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
-    b"\xfd7zXZ": lzma.open,
-}
-UNREADABLE = (OSError, EOFError, RuntimeError, ValueError, zipfile.BadZipFile, zlib.error)
 
 
 def path_in(place: str, name: str) -> str:
@@ -60,7 +48,7 @@ class Relocation:
         if not self._paths or path.is_symlink() or not path.is_file() or is_binary(path):
             return outdated
         with path.open("rb") as file:
-            if not _has_any(_chunks(file), self._paths):
+            if not _has_any(read_chunks(file), self._paths):
                 return outdated
         with atomic_write(path) as partial:
             if self._rewrite(path, partial):
@@ -102,31 +90,11 @@ def mentions(path: Path, words: Collection[str]) -> bool:
     # NumPy stores text as UTF-32, and Windows programs as UTF-16.
     forms = [word.encode(code) for word in words for code in ("utf-8", "utf-16-le", "utf-32-le")]
     with path.open("rb") as file:
-        if _has_any(_chunks(file), forms):
+        if _has_any(read_chunks(file), forms):
             return True
-    with suppress(*UNREADABLE, lzma.LZMAError):
-        return _has_any(_unpacked(path), forms)
+    with suppress(*UNREADABLE):
+        return _has_any(unpack(path), forms)
     return False
-
-
-def _unpacked(path: Path) -> Iterator[bytes]:
-    with path.open("rb") as file:
-        start = file.read(8)
-    for signature, open_compressed in COMPRESSIONS.items():
-        if start.startswith(signature):
-            with open_compressed(path) as unpacked:
-                yield from _chunks(unpacked)
-    if start.startswith(b"PK"):
-        with zipfile.ZipFile(path) as archive:
-            for member in archive.infolist():
-                if member.compress_type != zipfile.ZIP_STORED:
-                    with archive.open(member) as unpacked:
-                        yield from _chunks(unpacked)
-
-
-def _chunks(file: IO[bytes]) -> Iterator[bytes]:
-    while chunk := file.read(CHUNK_BYTES):
-        yield chunk
 
 
 def _has_any(chunks: Iterable[bytes], words: Collection[bytes]) -> bool:

@@ -10,6 +10,9 @@ from functools import cached_property
 from itertools import accumulate, islice
 from pathlib import Path
 
+from coterie.workspaces.compressed import UNREADABLE, unpack
+
+HASHES = ("md5", "sha1", "sha256", "sha512", "blake2b")
 MAX_CHECKED_FILES = 64
 MAX_PREFIX_BYTES = 1 << 20  # of each file that may hold records
 MAX_SEARCHED_BYTES = 8 << 20
@@ -19,7 +22,7 @@ NUM_DIGEST_BYTES = 6  # Scripts often shorten a digest.
 
 
 class StoredRecords:
-    """Searches the beginnings of files, which it reads once, when they are first needed."""
+    """Searches the beginnings of files for checksums and offsets. It reads each file once."""
 
     def __init__(self, paths: Iterable[Path]) -> None:
         self._paths = sorted(paths, key=lambda path: len(path.parts))
@@ -34,8 +37,7 @@ class StoredRecords:
                 break
             with suppress(OSError):
                 if path.is_file() and not path.is_symlink():
-                    with path.open("rb") as file:
-                        contents[path] = file.read(MAX_PREFIX_BYTES)
+                    contents[path] = _beginning(path)
                     num_bytes += len(contents[path])
         return contents
 
@@ -47,7 +49,7 @@ class StoredRecords:
         others = {other: data for other, data in self._contents.items() if other != path}
         if not others:
             return []
-        digests = [_digest(path, name) for name in ("md5", "sha1", "sha256")]
+        digests = [_digest(path, name) for name in HASHES]
         if digests[0] == _digest(rewritten, "md5"):
             return []
         words = [*digests, *(each.hex().encode() for each in digests)]
@@ -59,6 +61,18 @@ class StoredRecords:
             for other, data in others.items()
             if any(word in data for word in words) or any(_has_column(data, run) for run in runs)
         ]
+
+
+def _beginning(path: Path) -> bytes:
+    """Return the beginning of a file, followed by that of its compressed content."""
+    unpacked = bytearray()
+    with suppress(*UNREADABLE):
+        for chunk in unpack(path):
+            unpacked += chunk
+            if len(unpacked) >= MAX_PREFIX_BYTES:
+                break
+    with path.open("rb") as file:
+        return file.read(MAX_PREFIX_BYTES) + unpacked
 
 
 def _digest(path: Path, name: str) -> bytes:

@@ -132,7 +132,6 @@ class Visit:
         machine = self._machine
         terms = Terms.decode(self._request(messages.TERMS).result())
         own = self._own_copies(terms)
-        paths = terms.paths if machine.accepts_code else []
         application = Application(
             visit=self._status.visit,
             own_token=machine.own_token,
@@ -140,7 +139,6 @@ class Visit:
             place=str(self.own_folder.with_suffix("")),
             files={key_of(name): content_digest(path) for name, path in own.items()},
             variables={n: key_of(os.environ[n]) for n in terms.variables if n in os.environ},
-            paths=[each for each in paths if os.path.exists(os.path.expanduser(each))],
         )
         admission = Admission.decode(self._request(messages.ENTER, application.encode()).result())
         if admission.refusal:
@@ -218,7 +216,8 @@ class Visit:
         variables = observer.variables(admission.has_reads, admission.watched, admission.required)
         listener = ""
         if self._remote:  # At home, a file outside the workspace is where a direct run puts it.
-            listener = self._resources.enter_context(listen_for_writes(observer.on_write))
+            listening = listen_for_writes(observer.on_write, observer.on_read)
+            listener = self._resources.enter_context(listening)
         self._observer = observer
         return location.model_copy(update={"watch_variables": variables, "listener": listener})
 
@@ -266,8 +265,9 @@ class Visit:
             }
             if observer := self._observer:
                 findings = observer.summary(self._missing) if has_left else observer.news()
-                outdated = self._remote.outdated if self._remote and has_left else []
-                values["findings"] = findings.model_copy(update={"outdated": outdated})
+                if self._remote and has_left:
+                    findings = findings.model_copy(update=self._remote.last_findings())
+                values["findings"] = findings
             request = self._status.model_copy(update=values).encode()
             try:
                 self.is_dismissed |= bool(self._request(messages.STATUS, request).result())
@@ -279,7 +279,7 @@ class Visit:
 
 
 def repeat_until(is_over: threading.Event, step: Callable[[], object]) -> None:
-    """Call a function regularly, and less often if it is costly. A failure may pass."""
+    """Call a function regularly, and less often if it is costly. Its errors are ignored."""
     wait_s = REPEAT_S
     while not is_over.wait(wait_s):
         began_s = time.thread_time()

@@ -632,3 +632,61 @@ def test_a_lost_machine_that_has_sent_a_newer_version_than_it_reported_lacks_not
     run.sync.work()
     assert "has not sent" not in run.lose_laptop()
     assert contents(run.desk) == {"log": "12"}
+
+
+@pytest.mark.parametrize(("writer", "reader"), [NAMES, NAMES[::-1]])
+@pytest.mark.parametrize("check", [lambda: os.path.exists("out/a"), lambda: Path("out").is_dir()])
+@pytest.mark.parametrize("order", ["write step check", "check step write", "write barrier check"])
+def test_a_file_that_a_rank_checks_too_early_is_named(run, writer, reader, check, order):
+    for action in order.split():
+        if action in ("step", "barrier"):
+            getattr(run, action)()
+        else:
+            with run.rank(writer if action == "write" else reader):
+                write("out/a") if action == "write" else check()
+    expected = "A rank may have missed out/a" if order == "write step check" else ""
+    assert run.finish().partition(" or read")[0] == expected
+
+
+def test_a_missing_file_that_a_rank_creates_or_waits_for_is_not_named(run):
+    for name in NAMES:
+        with run.rank(name):
+            assert not os.path.exists("data/rows")
+            write("data/rows")
+            os.makedirs(f"out/{name}")
+            write(f"out/{name}/done")
+    with run.rank("desk"):
+        assert not os.path.exists("out/laptop/done")
+    run.sync.work()
+    with run.rank("desk"):
+        assert os.path.exists("out/laptop/done")
+    assert not run.finish()
+
+
+@pytest.mark.parametrize(("writer", "reader"), [NAMES, NAMES[::-1]])
+@pytest.mark.parametrize("look", ["list", "check", "own"])
+def test_a_hidden_folder_in_which_a_rank_looks_for_others_files_is_named(run, writer, reader, look):
+    for name in NAMES:
+        with run.rank(name):
+            write(f".parts/{name}")
+    run.barrier()
+    with run.rank(reader):
+        if look == "own":
+            Path(".parts", reader).read_text()
+        else:
+            os.listdir(".parts") if look == "list" else os.path.exists(f".parts/{writer}")
+    assert run.finish().partition(" may be incomplete")[0] == ("" if look == "own" else ".parts/")
+
+
+def test_a_barrier_lists_only_changed_folders_while_a_child_runs(tmp_path, monkeypatch):
+    for name in ("data/a/1", "data/b/1"):
+        write(tmp_path / name)
+    time.sleep(0.05)  # File times are coarse.
+    scan = folder_scan.FolderScan(WrittenFiles(tmp_path, tmp_path / ".records"))
+    scan.note_child()
+    write(tmp_path / "data/b/2")
+    listed = []
+    original = folder_scan._list
+    monkeypatch.setattr(folder_scan, "_list", lambda p, n: listed.append(p) or original(p, n))
+    assert scan.find("children", 0).unexplained == ["data/b/2"]
+    assert listed == [tmp_path, tmp_path / "data/b"]

@@ -2,6 +2,8 @@
 
 import atexit
 import os
+import subprocess
+import sys
 from contextlib import chdir, nullcontext
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from coterie.runs.folder.written_files import WrittenFiles
+from coterie.scripts.user_loop.output.program_changes import watch_programs
 from coterie.scripts.write_watcher import WriteWatcher, unwatched
 from tests.support.script_threads import failure, late_start
 
@@ -83,3 +86,12 @@ def test_the_files_that_a_returning_scripts_program_changes_are_named(monkeypatc
     notes = [each.text for each in returning.sent if getattr(each, "is_for_summary", False)]
     expected = ["out/best, out/copy"] * (place != "new epoch")
     assert [each.partition(" changed or")[0] for each in notes] == expected
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("is_returning", [True, False])
+def test_the_changes_of_a_returning_scripts_background_program_are_named(files, is_returning):
+    warnings = []
+    with watch_programs(files, lambda: is_returning, warnings.append):
+        subprocess.Popen([sys.executable, "-S", "-c", "open('out/best', 'w')"]).wait()
+    assert [each.partition(" changed or")[0] for each in warnings] == ["out/best"] * is_returning

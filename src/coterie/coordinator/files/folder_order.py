@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from coterie.runs.folder.written_files import Record, WrittenFiles, is_within
+from coterie.runs.folder.written_files import Record, WrittenFiles, is_within, names_below
 from coterie.transport.fetch.shared_folder import FolderUse, is_hidden
 
 HUB = ""  # stands for the run's machine, as in `Record.origin`
@@ -29,7 +29,7 @@ def may_have_missed(taking: TimedUse, filling: TimedUse) -> bool:
     if taking.machine == filling.machine or not is_within(filled.folder, taken.folder):
         return False
     if is_hidden(f"{filled.folder}/"):  # Such files never arrive.
-        return taken.action == "moved" or bool(taken.targets)
+        return taken.action == "moved" or bool(taken.targets) or is_hidden(f"{taken.folder}/")
     if filled.interval and (filled.interval != taken.interval or filled.step > taken.step):
         return False
     # Only the run's machine receives files between barriers.
@@ -65,11 +65,14 @@ class FolderOrderCheck:
         """Return the files that are new in `missed`. `offered` has each machine's files."""
         records = self._files.records.all()
         found = set[str]()
+        paths = sorted(f"{name}/" for name in records)
         for each in self._all_uses():
             if each.use.action == "listed":
                 names = records.keys() - offered.get(each.machine, ())
             elif each.use.action == "opened":
                 names = records.keys() & {each.use.folder}
+            elif each.use.action == "missed":
+                names = {path[:-1] for path in names_below(each.use.folder[:-1], paths)}
             else:
                 continue
             found |= {name for name in names if has_missed(each, records[name])}
@@ -130,7 +133,7 @@ class FolderOrderCheck:
         )
         if use.action == "read":
             if is_hidden(f"{use.folder}/"):
-                return {*use.targets}
+                return {*use.targets} or {use.folder}
             return ({*use.targets} or {use.folder}) if has_late_file else set()
         # Each machine may rename its own folder.
         own = {name for each in by_writer if each.folder == use.folder for name in each.targets}

@@ -1,8 +1,8 @@
-"""Tells one process which paths another one and all its descendants write, in any language.
+"""Reports the paths that a tree of processes writes and reads, in any programming language.
 
-Linux holds each such system call until the listener has seen it, through a seccomp filter that
-needs no privileges. Calls that only read do not wait. Linux allows such a filter only if the
-processes give up gaining privileges, so a machine whose jobs need `sudo` can turn it off.
+A seccomp filter holds each such system call until a listener has seen it. Without root, Linux
+allows the filter only if the processes give up gaining privileges, so a machine whose jobs need
+`sudo` can turn it off.
 """
 
 from __future__ import annotations
@@ -19,20 +19,26 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import NamedTuple
+from functools import partial
+from typing import Literal, NamedTuple
+
+Read = Literal["open", "check", "list"]
 
 
 class _Call(NamedTuple):
-    """The positions of a system call's arguments."""
+    """Describes a system call. `path`, `folder` and `flags` are positions of its arguments."""
 
-    path: int
+    path: int | None
     folder: int | None = None
     flags: int | None = None
+    read: Read | None = None  # is set if the call never writes
+    skipped_flags: int = 0
 
 
 class _Processor(NamedTuple):
     architecture: int
     seccomp: int
+    sigaction: int
     calls: dict[int, _Call]
 
 
@@ -40,17 +46,31 @@ OBSERVE_VARIABLE = "COTERIE_OBSERVE_WRITES"
 _OPEN_AT = _Call(1, 0, 2)
 _RENAME_AT = _LINK_AT = _Call(3, 2)
 _SYMLINK_AT = _Call(2, 1)
+_EXECUTE = _Call(0, read="open")
+_CHECK = _Call(0, read="check")
+_CHECK_AT = _Call(1, 0, read="check")
+_LIST = _Call(None, 0, read="list")
+_NO_FOLLOW, _EMPTY_PATH = 0x100, 0x1000
+# `lstat` does not wait, because the scan at a barrier calls it for every file.
+_STAT_AT = _Call(1, 0, 3, "check", _NO_FOLLOW | _EMPTY_PATH)
+_STATX = _Call(1, 0, 2, "check", _EMPTY_PATH)
 _PROCESSORS = {
     "x86_64": _Processor(
         0xC000003E,
         317,
+        13,
         {2: _Call(0, None, 1), 85: _Call(0), 82: _Call(1), 86: _Call(1), 88: _Call(1)}
-        | {257: _OPEN_AT, 264: _RENAME_AT, 316: _RENAME_AT, 265: _LINK_AT, 266: _SYMLINK_AT},
+        | {257: _OPEN_AT, 264: _RENAME_AT, 316: _RENAME_AT, 265: _LINK_AT, 266: _SYMLINK_AT}
+        | {4: _CHECK, 21: _CHECK, 80: _CHECK, 269: _CHECK_AT, 439: _CHECK_AT}
+        | {59: _EXECUTE, 217: _LIST, 262: _STAT_AT, 332: _STATX},
     ),
     "aarch64": _Processor(
         0xC00000B7,
         277,
-        {56: _OPEN_AT, 38: _RENAME_AT, 276: _RENAME_AT, 37: _LINK_AT, 36: _SYMLINK_AT},
+        134,
+        {56: _OPEN_AT, 38: _RENAME_AT, 276: _RENAME_AT, 37: _LINK_AT, 36: _SYMLINK_AT}
+        | {49: _CHECK, 48: _CHECK_AT, 439: _CHECK_AT}
+        | {221: _EXECUTE, 61: _LIST, 79: _STAT_AT, 291: _STATX},
     ),
 }
 _LOAD, _IF_EQUAL, _IF_ANY_BIT, _RETURN = 0x20, 0x15, 0x45, 0x06
@@ -60,12 +80,17 @@ _KEEP_SPECULATION, _NEW_LISTENER, _WAIT_KILLABLE = 4, 8, 32
 _NO_NEW_PRIVILEGES = 38
 _RECEIVE, _RESPOND = 0xC0502100, 0xC0182101
 _CONTINUE = 1
+_SET_FLAGS, _WAKE_ON_SAME_CORE = 0x40082104, 1
+_CHILD_SIGNAL, _RESTART = 17, 0x10000000
+_WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
+_NO_CONTENT = getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_PATH", 0)
 _NOTIFICATION = struct.Struct("=QI20x6Q")
 _CALL_OFFSET_BYTES = 16
 _WORKING_FOLDER = -100
 _MAX_PATH_BYTES = 4096
 # It gets an absolute path, or "" if that is hidden, and flags as those of `os.open`.
 OnWrite = Callable[[str, int], object]
+OnRead = Callable[[str, Read, int], object]  # The last argument is the ID of the process.
 
 
 def _processor() -> _Processor | None:
@@ -76,7 +101,7 @@ def _processor() -> _Processor | None:
 
 
 @contextmanager
-def listen_for_writes(on_write: OnWrite) -> Iterator[str]:
+def listen_for_writes(on_write: OnWrite, on_read: OnRead) -> Iterator[str]:
     """Yield the address for `report_writes`, or "" if this system cannot report them."""
     if (processor := _processor()) is None or os.environ.get(OBSERVE_VARIABLE) == "off":
         yield ""
@@ -85,38 +110,47 @@ def listen_for_writes(on_write: OnWrite) -> Iterator[str]:
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(f"\0{address}")
         server.listen()
-        threading.Thread(target=_accept, args=(server, processor, on_write), daemon=True).start()
+        serve = partial(_serve, processor, on_write, on_read)
+        threading.Thread(target=_accept, args=(server, serve), daemon=True).start()
         try:
             yield address
         finally:
             server.shutdown(socket.SHUT_RDWR)
 
 
-def report_writes(address: str) -> bool:
-    """Report the writes of this thread and of all that it starts, and return whether that works."""
+def report_writes(address: str, has_reads: bool) -> bool:
+    """Install the filter for this thread and all that it starts, and return whether that works."""
     if not address or (processor := _processor()) is None:
         return False
     with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
         connection.connect(f"\0{address}")
-        if (listener := _install_filter(processor)) >= 0:
+        if (listener := _install_filter(processor, has_reads)) >= 0:
             try:
-                socket.send_fds(connection, [b"+"], [listener])
+                # `send_fds` may import a module, and nobody would let that read continue yet.
+                rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", listener))
+                connection.sendmsg([b"+"], [rights])
             finally:
                 os.close(listener)
             return True
     return False
 
 
-def _install_filter(processor: _Processor) -> int:
-    writing = os.O_WRONLY | os.O_RDWR | os.O_CREAT
+def _install_filter(processor: _Processor, has_reads: bool) -> int:
     allow, notify = (_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _NOTIFY)
     steps = [(_LOAD, 0, 0, 4), (_IF_EQUAL, 1, 0, processor.architecture), allow, (_LOAD, 0, 0, 0)]
     for number, call in processor.calls.items():
+        if call.read and not has_reads:
+            continue
         body = [notify]
         if call.flags is not None:
-            body = [(_LOAD, 0, 0, 16 + 8 * call.flags), (_IF_ANY_BIT, 0, 1, writing), notify, allow]
+            load = (_LOAD, 0, 0, 16 + 8 * call.flags)
+            if call.read:
+                body = [load, (_IF_ANY_BIT, 0, 1, call.skipped_flags), allow, notify]
+            elif not has_reads:
+                body = [load, (_IF_ANY_BIT, 0, 1, _WRITING), notify, allow]
         steps += [(_IF_EQUAL, 0, len(body), number), *body]
-    steps.append(allow)
+    body = [(_LOAD, 0, 0, 16), (_IF_EQUAL, 0, 1, _CHILD_SIGNAL), notify]
+    steps += [(_IF_EQUAL, 0, len(body), processor.sigaction), *body, allow]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in steps))
     program = struct.pack("HP", len(steps), ctypes.addressof(code))
     library = ctypes.CDLL(None)
@@ -131,7 +165,7 @@ def _install_filter(processor: _Processor) -> int:
     return -1
 
 
-def _accept(server: socket.socket, processor: _Processor, on_write: OnWrite) -> None:
+def _accept(server: socket.socket, serve: Callable[[int], None]) -> None:
     with suppress(OSError):  # The server has been closed.
         while True:
             with server.accept()[0] as connection:
@@ -139,26 +173,29 @@ def _accept(server: socket.socket, processor: _Processor, on_write: OnWrite) -> 
                 if struct.unpack("iII", peer)[1] != os.geteuid():
                     continue
                 for listener in socket.recv_fds(connection, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]:
-                    arguments = (listener, processor, on_write)
-                    threading.Thread(target=_serve, args=arguments, daemon=True).start()
+                    threading.Thread(target=serve, args=(listener,), daemon=True).start()
 
 
-def _serve(listener: int, processor: _Processor, on_write: OnWrite) -> None:
-    """Let each call continue, until no process has the filter any longer."""
+def _serve(processor: _Processor, on_write: OnWrite, on_read: OnRead, listener: int) -> None:
+    """Report each call and let it continue, until no process has the filter any longer."""
     import fcntl
 
+    with suppress(OSError):  # This needs Linux 6.6.
+        fcntl.ioctl(listener, _SET_FLAGS, _WAKE_ON_SAME_CORE)
     poll = select.poll()
     poll.register(listener, select.POLLIN)
     while poll.poll()[0][1] & select.POLLIN:
         with suppress(OSError):  # The caller has just been interrupted.
             data = fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size))
             id, pid, *arguments = _NOTIFICATION.unpack(data)
-            call = processor.calls[struct.unpack_from("i", data, _CALL_OFFSET_BYTES)[0]]
-            flags = os.O_WRONLY | os.O_TRUNC if call.flags is None else arguments[call.flags]
+            (number,) = struct.unpack_from("i", data, _CALL_OFFSET_BYTES)
             try:
-                on_write(_path_of(pid, call, arguments), flags)
+                if number == processor.sigaction:
+                    _restart_after_signal(pid, arguments[1])
+                else:
+                    _report(pid, processor.calls[number], arguments, on_write, on_read)
             except PermissionError:  # Some systems hide the memory of a daemon.
-                on_write("", flags)
+                on_write("", 0)
             except (ValueError, OverflowError):
                 continue  # The call has no valid path, and fails.
             finally:
@@ -166,10 +203,38 @@ def _serve(listener: int, processor: _Processor, on_write: OnWrite) -> None:
     os.close(listener)
 
 
+def _restart_after_signal(pid: int, action_address: int) -> None:
+    """Add `SA_RESTART` to the handler of SIGCHLD that a process is installing.
+
+    Otherwise, the end of a child would make a waiting call fail, and `test -f` in dash would
+    report that an existing file is missing.
+    """
+    if action_address:
+        with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
+            handler, flags = struct.unpack("QQ", os.pread(memory.fileno(), 16, action_address))
+            if handler > 1:  # The lower values stand for the default action and for ignoring.
+                os.pwrite(memory.fileno(), struct.pack("Q", flags | _RESTART), action_address + 8)
+
+
+def _report(
+    pid: int, call: _Call, arguments: list[int], on_write: OnWrite, on_read: OnRead
+) -> None:
+    path = _path_of(pid, call, arguments)
+    flags = os.O_WRONLY | os.O_TRUNC if call.flags is None else arguments[call.flags]
+    if call.read:
+        on_read(path, call.read, pid)
+    elif flags & _WRITING:
+        on_write(path, flags)
+    else:
+        on_read(path, "check" if flags & _NO_CONTENT else "open", pid)
+
+
 def _path_of(pid: int, call: _Call, arguments: list[int]) -> str:
-    with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
-        data = os.pread(memory.fileno(), _MAX_PATH_BYTES, arguments[call.path])
-    path = os.fsdecode(data.partition(b"\0")[0])
+    path = ""
+    if call.path is not None:
+        with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+            data = os.pread(memory.fileno(), _MAX_PATH_BYTES, arguments[call.path])
+        path = os.fsdecode(data.partition(b"\0")[0])
     if not os.path.isabs(path):
         folder = (
             _WORKING_FOLDER if call.folder is None else ctypes.c_int(arguments[call.folder]).value

@@ -15,6 +15,7 @@ import re
 import secrets
 import shutil
 import time
+from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -129,6 +130,16 @@ def is_within(name: str, folder: str) -> bool:
     return f"{name}/".startswith(f"{folder}/")
 
 
+def names_below(folder: str, sorted_names: Sequence[str]) -> Sequence[str]:
+    """Return the names below a folder, without going through the others.
+
+    >>> names_below("out", ["out.txt", "out/a", "out/b/c", "out0"])
+    ['out/a', 'out/b/c']
+    """
+    start = bisect_left(sorted_names, f"{folder}/")
+    return sorted_names[start : bisect_left(sorted_names, f"{folder}0")]  # "0" follows "/".
+
+
 def key_of(name: str) -> str:
     """Return a file name that stands for any path."""
     return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32]
@@ -191,7 +202,7 @@ class RecordStore:
         with suppress(FileNotFoundError, NotADirectoryError), os.scandir(self._folder) as entries:
             for entry in (each for each in entries if not each.name.startswith(".")):
                 with suppress(OSError):
-                    key = entry.name, entry.inode(), entry.stat().st_mtime_ns
+                    key = entry.name, entry.inode(), entry.stat(follow_symlinks=False).st_mtime_ns
                     found[key] = earlier.get(key) or _read(Path(entry.path))
         # File times are coarse, so a recent record may change without getting a new one.
         self._cache = {key: each for key, each in found.items() if key[2] < began_ns - 2e9}

@@ -1,10 +1,11 @@
-"""Finds the random generators that a dataset holds, besides the global ones."""
+"""Finds the random generators that a dataset holds or creates, besides the global ones."""
 
 from __future__ import annotations
 
 import random
+import threading
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -14,6 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.user_modules import is_user_module
 
 MAX_OBJECTS = 10_000
@@ -36,6 +38,27 @@ def find_generators(dataset: object) -> list[Any]:
         elif not isinstance(item, random.SystemRandom):  # which has no state
             found.append(item)
     return found
+
+
+def seeded_states(read: Callable[[], object]) -> list[object]:
+    """Call `read`, and return the first states of the generators that it creates."""
+    states: list[object] = []
+    thread = threading.get_ident()
+
+    def create(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        generator = original(*args, **options)
+        if threading.get_ident() == thread:
+            states.append(repr(generator.bit_generator.state))
+        return generator
+
+    def seed(original: Callable[..., Any], generator: Any, /, *args: Any, **options: Any) -> None:
+        original(generator, *args, **options)
+        if threading.get_ident() == thread:
+            states.append(generator.getstate())
+
+    with patched(np.random, "default_rng", create), patched(random.Random, "seed", seed):
+        read()
+    return states
 
 
 def _parts_of(item: Any) -> Iterable[object]:

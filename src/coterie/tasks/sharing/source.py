@@ -7,6 +7,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -31,7 +32,7 @@ from coterie.tasks.inputs.workers import reads_in_threads
 from coterie.tasks.multi_task.tables import Table
 from coterie.tasks.sharing.codec import decode, digest_of, encode, raw_bytes
 from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
-from coterie.tasks.sharing.own_generators import find_generators
+from coterie.tasks.sharing.own_generators import find_generators, seeded_states
 from coterie.tasks.sharing.packing import pack
 
 NUM_PROBED = 64  # samples that are compared if a dataset is not in memory
@@ -63,6 +64,8 @@ class SampleReader:
             self.varies |= not is_repeatable
             if not self.is_thread_safe:  # A dataset may create its generator in its first read.
                 self._generators = find_generators(self.dataset)
+                read = partial(self.read, probed[:1])
+                self.varies |= seeded_states(read) != seeded_states(read)
             self.read_fixed(probed[:CHECK_EVERY])
             signature = describe_dataset(self.dataset)
         digest = hashlib.sha256(b"".join(samples))

@@ -102,9 +102,10 @@ class FolderUse(Message, frozen=True):
     They have `filled` it from `step` on, or have `moved` or `read` its files up to `step`. For
     `opened`, `folder` is a file, and `targets` has the version and the stamp that they have read.
     For `listed`, it is the project folder, and `targets` has the entries that they have seen.
+    For `missed`, it is a path that did not exist, followed by a slash. `found` withdraws that.
     """
 
-    action: Literal["filled", "moved", "read", "opened", "listed"]
+    action: Literal["filled", "moved", "read", "opened", "listed", "missed", "found"]
     folder: str
     version: str  # of its record, which agents in one folder share
     interval: str

@@ -11,6 +11,7 @@ import functools
 import os
 import stat
 import sys
+from importlib.machinery import PathFinder
 
 TYPE_CHECKING = False  # Importing `typing` would slow down the start of each process.
 if TYPE_CHECKING:
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 LOG_VARIABLE = "COTERIE_WATCH"  # the path of the log
 READS_VARIABLE = "COTERIE_WATCH_READS"  # is set if this machine may lack a file
+FILTER_VARIABLE = "COTERIE_WATCH_FILTER"  # is set if the system reports the calls of native code
 NAMES_VARIABLE = "COTERIE_WATCH_VARIABLES"  # those that differ here, joined by equal signs
 REQUIRED_VARIABLE = "COTERIE_REQUIRED_VARIABLES"  # A process that reads one of these ends.
 EXIT_CANNOT_RUN = 78  # of an agent whose machine cannot give the job what it needs
@@ -30,12 +32,23 @@ ABSENT = "m"
 READ = "o"
 LISTED = "l"
 VARIABLE = "v"
-STARTED = "p"  # a word in the command line of another program
-SUBPROCESS = "s"
+IGNORED = "i"  # The filter's report of this path is not about the job's native code.
+STARTED = "p"  # the first word of another program's command line
+EXECUTED = "e"  # a file of Python code
+MISSING_MODULE = "n"
+NATIVE_PACKAGE = "c"
 REMOVED_LINK = "x"  # which stood for the first output folder of a resumed script
 UNOBSERVED = "u"  # The process may read variables in a way that leaves no record.
 UNWATCHED_EVENT = "coterie.unwatched"  # says whether Coterie itself makes the next calls
 FREQUENT_EVENTS = {"builtins.id", "object.__getattr__", "sys._getframe"}
+MAX_READS_IN_FOLDER = 100  # outside the workspace, where a dataset may have millions of files
+# These functions raise no audit event. The file is their second argument.
+NATIVE_WRITERS = {
+    "torch": ("save", "ScriptModule.save"),
+    "torch.export": ("save",),
+    "safetensors.torch": ("serialize_file",),
+    "safetensors.numpy": ("serialize_file",),
+}
 # A script that catches up gets other functions in their place.
 _lstat, _open, _stat = os.lstat, os.open, os.stat
 
@@ -51,13 +64,25 @@ def kind_of_open(flags: int) -> str:
     return APPENDED if flags & os.O_APPEND and not flags & os.O_RDWR else WRITTEN
 
 
+class _Finder:
+    def __init__(self, find: Callable[[str, Any], Any]) -> None:
+        self._find = find
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
+        return self._find(name, path)
+
+
 class _Watcher:
     def __init__(self) -> None:
         self._log = os.environ[LOG_VARIABLE]
         self._has_reads = READS_VARIABLE in os.environ
         self._names = {*filter(None, os.environ.get(NAMES_VARIABLE, "").split("="))}
         self._required = os.environ.get(REQUIRED_VARIABLE, "").split("=")
-        self._home = os.path.join(os.path.expanduser("~"), "")
+        self._has_filter = FILTER_VARIABLE in os.environ
+        self._store = os.path.join(os.path.dirname(os.path.dirname(self._log)), "")
+        self._standard = (os.path.dirname(os.__file__), os.path.join(sys.base_prefix, "DLLs"))
+        self._first_import_path = {*sys.path}
+        self._num_reads: dict[str, int] = {}  # by folder
         self._logged: set[tuple[str, str]] = set()
         self._is_quiet = contextvars.ContextVar("is_quiet", default=False)
         self._is_own = contextvars.ContextVar("is_own", default=False)
@@ -71,6 +96,13 @@ class _Watcher:
             if os.name == "nt":  # These do not call `stat` there.
                 for name in ("exists", "isfile", "isdir"):
                     setattr(os.path, name, self._looking(getattr(os.path, name), False))
+            for folder in sys.path:  # The interpreter has listed them while it started.
+                self._see(IGNORED, folder)
+            sys.meta_path.append(_Finder(self._see_missing_module))
+            if not self._has_filter:
+                sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder(self._find_writers))
+                for name in NATIVE_WRITERS.keys() & sys.modules.keys():
+                    self._watch_writers(sys.modules[name])
         if self._names:
             self._watch_variables()
         if "torch" in sys.modules:  # An agent has loaded its native code already.
@@ -90,9 +122,11 @@ class _Watcher:
             return
 
     def _see(self, kind: str, file: object) -> None:
-        if kind in (READ, LISTED, ABSENT) and (self._is_own.get() or not self._has_reads):
+        is_read = kind in (READ, LISTED, ABSENT)
+        if (is_read and not self._has_reads) or (kind == IGNORED and not self._has_filter):
             return
-        if self._is_quiet.get() or not isinstance(file, (str, bytes, os.PathLike)):
+        is_ignored = self._is_quiet.get() or (is_read and self._is_own.get())
+        if not isinstance(file, (str, bytes, os.PathLike)):
             return
         try:
             path = os.path.abspath(os.fsdecode(file))
@@ -100,15 +134,23 @@ class _Watcher:
             return
         if path == self._log or "__pycache__" in path:
             return
-        if kind in (READ, LISTED, ABSENT):
+        if is_read:
             if not _exists(path):
                 kind = ABSENT
-            elif kind == ABSENT or (kind == READ and not self._is_visible_at_home(path)):
+            elif kind == ABSENT or (kind == READ and not self._counts_read(path)):
                 return
-        self._record(kind, path)
+        if not is_ignored:
+            self._record(kind, path)
+        elif is_read and self._has_filter:
+            self._record(IGNORED, path)
 
-    def _is_visible_at_home(self, path: str) -> bool:
-        return path.startswith(self._home) and not path.startswith(f"{self._home}.")
+    def _counts_read(self, path: str) -> bool:
+        """Return whether a file is among the first that are read in a folder of this machine."""
+        if path.startswith((self._store, "/proc/")) or (READ, path) in self._logged:
+            return False
+        folder = os.path.dirname(path)
+        self._num_reads[folder] = self._num_reads.get(folder, 0) + 1
+        return self._num_reads[folder] <= MAX_READS_IN_FOLDER
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event in FREQUENT_EVENTS:
@@ -135,25 +177,66 @@ class _Watcher:
             self._see(WRITTEN, args[0])
         elif event in ("subprocess.Popen", "os.exec", "os.posix_spawn", "os.system"):
             self._see_command(args[0] if event == "os.system" else args[1])
-        elif event == "import" and args[1] and self._names:  # Only native modules have a file here.
-            standard = (os.path.dirname(os.__file__), os.path.join(sys.base_prefix, "DLLs"))
-            if "-packages" in args[1] or not args[1].startswith(standard):
-                self._record(UNOBSERVED, "")
+        elif event in ("os.listdir", "os.scandir"):  # `_looking` logs the job's own listings.
+            self._see(IGNORED, args[0] or ".")
+        elif event == "exec":
+            file = getattr(args[0], "co_filename", "")
+            if file.endswith(".py") and not ("-packages" in file or self._is_standard(file)):
+                self._see(EXECUTED, file)
+        elif event == "import" and args[1] and not self._is_standard(args[1]):
+            # Only the event of a native module has a file.
+            self._record(NATIVE_PACKAGE, args[0].partition(".")[0])
+            self._record(UNOBSERVED, "")
+
+    def _is_standard(self, file: str) -> bool:
+        return file.startswith(self._standard) and "-packages" not in file
+
+    def _see_missing_module(self, name: str, folders: Any) -> None:
+        if folders is None:
+            self._record(MISSING_MODULE, name)
+            for folder in {*map(str, sys.path)} - self._first_import_path:
+                self._see(ABSENT, os.path.join(folder, f"{name}.py"))
+                self._see(ABSENT, os.path.join(folder, name, "__init__.py"))
+
+    def _find_writers(self, name: str, folders: Any) -> Any:
+        """Find a module with native writers, and have them watched once it is imported."""
+        if name not in NATIVE_WRITERS:
+            return None
+        spec: Any = PathFinder.find_spec(name, folders)
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_watch(module: Any) -> None:
+            execute(module)
+            self._watch_writers(module)
+
+        spec.loader.exec_module = execute_and_watch
+        return spec
+
+    def _watch_writers(self, module: Any) -> None:
+        for name in NATIVE_WRITERS[module.__name__]:
+            parent, _, attribute = name.rpartition(".")
+            owner = getattr(module, parent, None) if parent else module
+            if hasattr(owner, attribute):
+                setattr(owner, attribute, self._writing(getattr(owner, attribute)))
+
+    def _writing(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def write(*args: Any, **options: Any) -> Any:
+            self._see(REPLACED, args[1] if len(args) > 1 else options.get("f"))
+            return original(*args, **options)
+
+        return write
 
     def _see_command(self, command: Any) -> None:
         arguments = [command] if isinstance(command, (str, bytes, os.PathLike)) else command
         text = " ".join(map(os.fsdecode, arguments))
         self._record(UNOBSERVED, "")
-        self._record(SUBPROCESS, "")
+        self._record(STARTED, text.partition(" ")[0])
         for name in self._names:
             if any(form.format(name) in text for form in ("${}", "${{{}", "%{}%")):
                 self._see_variable(name)
-        for word in text.split()[:100] if self._has_reads else ():
-            start, star, _ = word.strip("\"';()<>").partition("*")
-            if star:
-                self._see(STARTED, os.path.dirname(start) or ".")
-            elif start and not start.startswith("-"):
-                self._see(STARTED, start)
 
     def _see_variable(self, name: str) -> None:
         self._record(VARIABLE, name)
@@ -168,7 +251,12 @@ class _Watcher:
             is_on_import_path = isinstance(file, str) and file in sys.path
             if options.get("dir_fd") is None and not is_on_import_path:
                 self._see(LISTED if is_listing else ABSENT, file)
-            return original(*args, **options)
+            while True:
+                try:
+                    return original(*args, **options)
+                except InterruptedError as error:  # A signal has ended the wait for the filter.
+                    if error.errno is None:  # The job's own handler has raised it.
+                        raise
 
         # Unlike a function, this stays unbound in a class, where `pathlib` and `glob` store it.
         wrapper = functools.update_wrapper(functools.partial(look), original)

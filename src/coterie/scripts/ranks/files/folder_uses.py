@@ -29,6 +29,7 @@ MAX_LISTED = 1_000  # entries of the project folder
 # Only the first files that a rank reads are followed, because a dataset may have millions.
 MAX_FOLLOWED_IN_FOLDER = 20
 MAX_FOLLOWED_OLD = 200  # of those that the run has not written
+MAX_MISSED = 1_000  # paths that a rank has looked for in vain
 TOP = "."  # stands for the project folder
 
 
@@ -54,6 +55,13 @@ class FolderUses:
         self._followed: set[str] = set()
         self._num_followed = Counter[tuple[str, bool]]()  # by folder, and whether they are old
         self._num_followed_old = 0
+        self._missed: set[str] = set()  # since the last step
+        self._ever_missed: set[str] = set()
+
+    @property
+    def has_missed(self) -> bool:
+        """Whether the rank has looked for a missing path since the last step."""
+        return bool(self._missed)
 
     @property
     def interval(self) -> str:
@@ -69,7 +77,7 @@ class FolderUses:
         self._forget_reads()
 
     def note_step(self) -> None:
-        """Count an optimizer step, which follows all that other ranks did before their last one."""
+        """Count an optimizer step. Steps order the ranks' actions, but transfer no files."""
         self._step += 1
         self._step_times_ns.append(timestamp_ns())
         self._forget_reads()
@@ -77,6 +85,7 @@ class FolderUses:
     def _forget_reads(self) -> None:
         self._searched, self._reread = set(), set()
         self._opened = set()
+        self._missed = set()
         self._top_entries = None
 
     def step_at(self, time_ns: int | None = None) -> int:
@@ -90,6 +99,7 @@ class FolderUses:
     def note_written(self, name: str, changed_ns: int | None = None) -> None:
         """Note that a file is being written, or that a scan has found one from an earlier time."""
         step = self.step_at(changed_ns)
+        self.note_present(name)
         folder = folder_of(name)
         for source in self._searched & self._reread:
             if not is_within(name, source):
@@ -105,6 +115,33 @@ class FolderUses:
         if folder:
             self._searched.add(folder)
 
+    def note_checked(self, name: str) -> None:
+        """Note that the script checks whether a file or folder exists."""
+        has_room = name in self._ever_missed or len(self._ever_missed) < MAX_MISSED
+        if not (name and has_room):
+            return
+        if stamp_of(self._files.project / name):
+            self.note_present(name)
+        elif name not in self._missed and self._files.is_watched(name):
+            self._missed.add(name)
+            self._ever_missed.add(name)
+            # The slash keeps this record from replacing that of a renamed folder.
+            self._files.taken.put(self._record(f"{name}/", "missed", self._step))
+            self.note_hidden(folder_of(name))
+
+    def note_present(self, name: str) -> None:
+        """Withdraw this step's misses of a path that the script has waited for, or creates."""
+        while name:
+            if name in self._missed:
+                self._missed.discard(name)
+                self._files.taken.put(self._record(f"{name}/", "found", self._step))
+            name = folder_of(name)
+
+    def note_hidden(self, folder: str) -> None:
+        """Note that the script searches a hidden folder, which never gets others' files."""
+        if is_hidden(f"{folder}/") and self._files.is_watched(f"{folder}/x"):
+            self._take(folder, "read", "")
+
     def note_top_listed(self) -> None:
         """Note that the script, or an import, lists the project folder."""
         entries = os.listdir(self._files.project)
@@ -114,7 +151,10 @@ class FolderUses:
         """Note the version of a file that the script reads, unless it is this machine's newest."""
         if not name or name in self._opened or CODE_NAME.fullmatch(name):
             return
-        if not (stamp := stamp_of(self._files.project / name)):
+        stamp = stamp_of(self._files.project / name)
+        if not stamp or name in self._missed:
+            self.note_checked(name)
+        if not stamp:
             return
         record = self._files.own(name)
         if record:

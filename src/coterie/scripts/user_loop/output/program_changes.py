@@ -8,17 +8,18 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from contextvars import ContextVar
 from itertools import islice
 from typing import Any
 
 from coterie.runs.folder.written_files import WrittenFiles, folder_of, stamp_of
-from coterie.scripts.file_layer import Calls, Policy, intercept
+from coterie.scripts.file_layer import Calls, Handler, Policy, intercept
 from coterie.scripts.write_watcher import is_unwatched, unwatched
 from coterie.transport.fetch.shared_folder import name_files
 
 MAX_FOLDER_ENTRIES = 1_000
 CHANGED_WARNING = (
-    "{names} changed or disappeared while a returning script repeated a call of another program. "
+    "{names} changed or disappeared after a returning script repeated a call of another program. "
     "Check that the results there are the newest ones. Start such a program only from the main "
     "process, and not in the script's set-up."
 )
@@ -27,22 +28,47 @@ CHANGED_WARNING = (
 def watch_programs(
     files: WrittenFiles, is_returning: Callable[[], bool], warn: Callable[[str], None]
 ) -> ExitStack:
-    """Warn about the files that change while the script waits for a program."""
+    """Warn about the files that the programs of a returning script change.
+
+    A program may continue in the background, so the files are compared again at the script's end.
+    """
+    remaining: dict[str, tuple[str, bool]] = {}
+    is_waiting = ContextVar("is_waiting", default=False)
+
+    def compare(before: dict[str, tuple[str, bool]]) -> None:
+        with unwatched():
+            names = [name for name, each in before.items() if _is_changed(files, name, *each)]
+        for name in names:
+            remaining.pop(name, None)
+        if names:
+            warn(CHANGED_WARNING.format(names=name_files(names)))
+
+    def start_program(*_: object) -> None:
+        if not (is_unwatched() or is_waiting.get()) and is_returning():
+            with unwatched():
+                remaining.update(_stamps(files) | remaining)
 
     def run_program(run: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         if is_unwatched() or not is_returning():
             return run(*args, **options)
         with unwatched():
             before = _stamps(files)
+        # Libraries run programs too, and the user may edit other files until the script ends.
+        remaining.update({name: each for name, each in before.items() if each[1]} | remaining)
+        token = is_waiting.set(True)
         try:
             return run(*args, **options)
         finally:
-            with unwatched():
-                names = [name for name, each in before.items() if _is_changed(files, name, *each)]
-            if names:
-                warn(CHANGED_WARNING.format(names=name_files(names)))
+            is_waiting.reset(token)
+            compare(before)
 
-    return intercept(Policy.OBSERVE, {Calls.RUN_PROGRAM: run_program})
+    handlers: dict[Calls | str, Handler] = {
+        Calls.RUN_PROGRAM: run_program,
+        **dict.fromkeys(("subprocess.Popen", "os.posix_spawn"), start_program),
+    }
+    stack = intercept(Policy.OBSERVE, handlers)
+    stack.callback(compare, remaining)
+    return stack
 
 
 def _stamps(files: WrittenFiles) -> dict[str, tuple[str, bool]]:

@@ -1,0 +1,152 @@
+"""A job is judged by what its programs read, and not by what its source text mentions."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from coterie.machine.files.written_paths import listen_for_writes
+from coterie.runs.folder.written_files import stamp_of
+from coterie.workspaces import messages
+from coterie.workspaces.observer import Observer
+from tests.support.started_job import Started, project, submit, write  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("project")
+START = """
+import subprocess, sys
+from coterie.workspaces.inside import observe_job
+observe_job(False)
+sys.exit(subprocess.call(sys.argv[1:]))
+"""
+WITHOUT_ROOT = """
+import ctypes, os, subprocess, tempfile
+from coterie.machine.files.written_paths import listen_for_writes, report_writes
+if not os.getuid():
+    os.setuid(65534)
+    ctypes.CDLL(None).prctl(4, 1, 0, 0, 0)  # A change of the user has hidden this process's memory.
+
+def run():
+    if report_writes(address, True):
+        subprocess.run(["/bin/sh", "-c", "test -f read; echo 1 > written"], cwd=folder)
+
+see = lambda path, *_: print(os.path.basename(path))
+with tempfile.TemporaryDirectory(dir="/tmp") as folder, listen_for_writes(see, see) as address:
+    if not (pid := os.fork()):
+        run()
+        os._exit(0)
+    os.waitpid(pid, 0)
+"""
+
+
+def run(job, *words, has_filter=True, is_at_home=False):
+    """Run a command in the job's workspace, and report what was observed."""
+    if is_at_home:
+        job.request(messages.ENTER, messages.Application(visit="v", own_token="token").encode())
+    folder = job.folder if is_at_home else job.enter()
+    workspace = job.home.path if is_at_home else job.remote.path
+    (state := workspace.with_suffix(".state")).mkdir()
+    observer = Observer(state, workspace, is_at_home)
+    with listen_for_writes(observer.on_write, observer.on_read) as address:
+        if has_filter and not address:
+            pytest.skip("Only Linux reports the writes of other processes.")
+        location = {"path": str(workspace), "roots": {}, "listener": address * has_filter}
+        location["watch_variables"] = observer.variables(not is_at_home, [], [])
+        (state / "location.json").write_text(json.dumps(location))
+        env = os.environ | {"COTERIE_VISIT": str(state)}
+        subprocess.run([sys.executable, "-c", START, *words], cwd=folder, env=env, check=True)
+    job.report(**dict(observer.summary(())))
+
+
+def python(code):
+    return sys.executable, "-c", code
+
+
+def test_a_script_that_does_not_run_keeps_no_job_at_home():
+    write(Path(), {"../x/a.py": "", "other.py": "open('../x/a.py'), Path.home(), 'git'"})
+    assert isinstance(Started(submit()).enter(), Path)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("words", "name"),
+    [
+        (["sh", "-c", "test -f weights.pt || true"], "weights.pt"),
+        (["sh", "-c", "cat ../x/a.py || true"], "../x/a.py"),
+        (["sh", "-c", "echo data/*"], "data/b"),
+        (["sh", "-c", "echo runs/*/best.pt"], "runs/first"),
+        (python("import ctypes; ctypes.CDLL(None).fopen(b'weights.pt', b'r')"), "weights.pt"),
+        (python("import sys, importlib.util as u; sys.path += ['../x']; u.find_spec('a')"), "../x"),
+        (["sh", "-c", "cat data/a; test -f nowhere || mkdir -p out/a # weights.pt"], ""),
+        (python("import os, train; os.makedirs('data/c/d'); os.removedirs('data/c/d')"), ""),
+    ],
+)
+def test_what_any_program_misses_is_named(words, name):
+    write(Path(), dict.fromkeys(["weights.pt", "../x/a.py", "data/a", "data/b", "data/c/e"], "1"))
+    write(Path(), {"runs/first/events.jsonl": '{"seq": 0, "time_s": 0}'})
+    run(job := Started(submit(inputs=["data/a"])), *words)
+    told = job.end()
+    assert f"It has looked for {name}" in told if name else not told, told
+
+
+@pytest.mark.processes
+def test_the_end_of_a_child_does_not_make_a_file_seem_missing():
+    checks = "test -f train.py; " * 20
+    run(Started(submit()), "sh", "-ec", f"for i in $(seq 300); do true & {checks} done; wait")
+
+
+@pytest.mark.processes
+def test_the_filter_needs_no_root():
+    with listen_for_writes(print, print) as address:
+        if not address:
+            pytest.skip("Only Linux reports the writes of other processes.")
+    assert {b"read", b"written"} <= {*subprocess.check_output(python(WITHOUT_ROOT)).split()}
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+def test_a_file_outside_the_project_is_named_unless_it_is_the_same(tmp_path, is_same):
+    (path := tmp_path / "rows.csv").write_text("1")
+    job = Started(submit(inputs=["."]))
+    job.enter()
+    job.report(read_outside=[str(path)], stamps={str(path): stamp_of(path) if is_same else "1 1"})
+    assert ("rows.csv on laptop" in job.end()) != is_same
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("is_edited", [True, False])
+def test_code_that_was_not_frozen_is_named_if_it_has_changed(is_edited):
+    write(Path(), {"../common/net.py": ""})
+    job = Started(submit())
+    if is_edited:
+        os.utime("../common/net.py", ns=(job.plan.frozen_ns + 10**9,) * 2)
+    code = "import sys; sys.path.append('../common'); import net, train"
+    run(job, *python(code), has_filter=False, is_at_home=True)
+    told = job.end()
+    assert "net.py, which has changed since the submission" in told if is_edited else not told
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_without_the_filter_native_code_is_observed_or_named(tmp_path):
+    code = f"import PIL.Image, torch; torch.save(1, {str(tmp_path / 'model.pt')!r})"
+    run(job := Started(submit()), *python(code), has_filter=False)
+    told = job.end()
+    assert "model.pt on laptop, outside its workspace" in told
+    assert "which files PIL has used" in told
+
+
+@pytest.mark.parametrize(
+    ("findings", "is_repeated"),
+    [
+        ({"absent_outside": [sys.executable]}, True),
+        ({"missing_modules": ["numpy"]}, True),
+        ({"missing_modules": ["mistyped"], "absent_outside": ["/mistyped"]}, False),
+    ],
+)
+def test_a_failed_job_goes_home_only_if_that_has_what_it_missed(findings, is_repeated):
+    job = Started(submit())
+    job.enter()
+    job.report(**findings)
+    assert job.host.may_have_lacked(job.host.visitors["v"]) == is_repeated
