@@ -243,7 +243,7 @@ VARIABLES = {
         "COTERIE_MEASUREMENTS": "The folder in which measurements are kept for later runs, or "
         "`off`. The default is `~/.cache/coterie/measurements`.",
         "COTERIE_OBSERVE_WRITES": "With `off`, a machine that has joined a pool runs its jobs "
-        "without the [filter that observes their writes](limits.md#differences-from-a-direct-run), "
+        "without the [filter that observes their files](limits.md#differences-from-a-direct-run), "
         "so that they can use `sudo`.",
         "COTERIE_IMAGE_CACHE": "The size limit of the [prepared images](../guides/input.md#images) "
         "on disk, such as `50GB`, or `off`. The default is 20 GiB.",

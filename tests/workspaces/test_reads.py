@@ -80,6 +80,7 @@ def test_a_script_that_does_not_run_keeps_no_job_at_home():
         (python("import ctypes; ctypes.CDLL(None).fopen(b'weights.pt', b'r')"), "weights.pt"),
         (python("import sys, importlib.util as u; sys.path += ['../x']; u.find_spec('a')"), "../x"),
         (["sh", "-c", "cat data/a; test -f nowhere || mkdir -p out/a # weights.pt"], ""),
+        (python("open('weights.pt', 'w')"), ""),
         (python("import os, train; os.makedirs('data/c/d'); os.removedirs('data/c/d')"), ""),
     ],
 )

@@ -33,10 +33,11 @@ OF_LIBRARY = re.compile(
     r"|_remote_module_non_scriptable\.py)(/|$)"
 )
 CACHE_VARIABLE = re.compile(r"(HF|TORCH)_HOME|HF_\w+_CACHE|COTERIE_MEASUREMENTS")
-# The native code of Coterie's own dependencies writes only through Python or `NATIVE_WRITERS`.
+# The native code of these packages writes files only through Python or `NATIVE_WRITERS`.
 OBSERVED_PACKAGES = {
     *("torch", "numpy", "safetensors", "pydantic_core", "psutil", "yaml", "cryptography"),
-    *("_cffi_backend", "markupsafe", "zmq", "scipy", "chardet", "greenlet", "tornado", "zeroconf"),
+    *("cffi_backend", "markupsafe", "zmq", "scipy", "chardet", "greenlet", "tornado", "zeroconf"),
+    *("sklearn", "charset_normalizer"),
 }
 
 

@@ -185,7 +185,7 @@ class _Watcher:
                 self._see(EXECUTED, file)
         elif event == "import" and args[1] and not self._is_standard(args[1]):
             # Only the event of a native module has a file.
-            self._record(NATIVE_PACKAGE, args[0].partition(".")[0])
+            self._record(NATIVE_PACKAGE, args[0].partition(".")[0].lstrip("_"))
             self._record(UNOBSERVED, "")
 
     def _is_standard(self, file: str) -> bool:
@@ -313,7 +313,8 @@ def _exists(path: str) -> bool:
 
 def _is_folder(file: Any) -> bool:
     try:
-        return stat.S_ISDIR(_stat(file).st_mode)
+        # The filter would take a failed `stat` for a read of the job.
+        return _exists(file) and stat.S_ISDIR(_stat(file).st_mode)
     except (OSError, TypeError, ValueError):
         return False
 
