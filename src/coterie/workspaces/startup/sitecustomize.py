@@ -41,6 +41,7 @@ REMOVED_LINK = "x"  # which stood for the first output folder of a resumed scrip
 UNOBSERVED = "u"  # The process may read variables in a way that leaves no record.
 UNWATCHED_EVENT = "coterie.unwatched"  # says whether Coterie itself makes the next calls
 FREQUENT_EVENTS = {"builtins.id", "object.__getattr__", "sys._getframe"}
+PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 MAX_READS_IN_FOLDER = 100  # outside the workspace, where a dataset may have millions of files
 # These functions raise no audit event. The file is their second argument.
 NATIVE_WRITERS = {
@@ -233,7 +234,9 @@ class _Watcher:
         arguments = [command] if isinstance(command, (str, bytes, os.PathLike)) else command
         text = " ".join(map(os.fsdecode, arguments))
         self._record(UNOBSERVED, "")
-        self._record(STARTED, text.partition(" ")[0])
+        is_helper = " -m coterie." in text or PACKAGE_FOLDER in text
+        if not is_helper:  # Coterie's processes are observed too, or use none of the job's files.
+            self._record(STARTED, text.partition(" ")[0])
         for name in self._names:
             if any(form.format(name) in text for form in ("${}", "${{{}", "%{}%")):
                 self._see_variable(name)
