@@ -47,6 +47,7 @@ def measure(project: Path, address: str) -> dict[str, float]:
     scan.note_child()
     times_ms["barrier after Popen"] = cpu_ms(lambda: scan.find("children", 0), 10)
     times_ms["1,000 reads"] = 1000 * cpu_ms(lambda: next(paths).read_bytes(), 10_000)
+    times_ms["1,000 stats"] = 1000 * cpu_ms(lambda: next(paths).stat(), 10_000)
     times_ms["import torch"] = cpu_ms(lambda: importlib.import_module("torch"), 1)
     return times_ms
 

@@ -49,7 +49,7 @@ def run(job, *words, has_filter=True, is_at_home=False):
     workspace = job.home.path if is_at_home else job.remote.path
     (state := workspace.with_suffix(".state")).mkdir()
     observer = Observer(state, workspace, is_at_home)
-    with listen_for_writes(observer.on_write, observer.on_read) as address:
+    with listen_for_writes(observer.on_write, observer.on_read, observer.on_interrupt) as address:
         if has_filter and not address:
             pytest.skip("Only Linux reports the writes of other processes.")
         location = {"path": str(workspace), "roots": {}, "listener": address * has_filter}
@@ -93,9 +93,28 @@ def test_what_any_program_misses_is_named(words, name):
 
 
 @pytest.mark.processes
-def test_the_end_of_a_child_does_not_make_a_file_seem_missing():
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_the_end_of_a_child_does_not_make_a_file_seem_missing(shell):
     checks = "test -f train.py; " * 20
-    run(Started(submit()), "sh", "-ec", f"for i in $(seq 300); do true & {checks} done; wait")
+    script = f"trap true EXIT; for i in $(seq 300); do true & {checks} done; wait"
+    run(job := Started(submit()), shell, "-ec", script)
+    assert not job.end()
+
+
+@pytest.mark.processes
+def test_a_native_call_that_a_timer_has_interrupted_is_named():
+    code = """if True:
+        import ctypes, signal
+        access = ctypes.CDLL(None).access
+        signal.signal(signal.SIGALRM, lambda *_: None)
+        signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+        while access(b"train.py", 0) == 0:
+            pass
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        open("result", "w")
+    """
+    run(job := Started(submit()), *python(code))
+    assert "A signal has interrupted a file access" in job.end()
 
 
 @pytest.mark.processes

@@ -203,13 +203,6 @@ def describe_offer(job: Job, frozen: Frozen) -> list[str]:
     git = {f"{each}/.git" for each in plan.roots} & frozen.project.keys() - sent.keys()
     if plan.is_script and (others := plan.shown(withheld.keys() - needed | git)):
         lines.append(f"They do not get {others}.")
-    if plan.is_script and Queue().is_on_ray():
-        lines.append(
-            "Ray's nodes use their own packages and variables, and the job does not wait for "
-            "background processes. To have those checked, use a pool without Ray."
-        )
-    elif plan.watched_variables and not plan.obstacle:
-        lines.append("Coterie cannot see which variables native code reads. Send those with --env.")
     if (job.ranks or 1) > 1:
         lines.append("Ranks on different machines need a barrier to read each other's files.")
     warnings = [

@@ -167,6 +167,8 @@ class WorkspaceHost:
         is_unobserved = findings.is_incomplete and plan.kind == "command" and not plan.is_python
         if is_unobserved or findings.has_hidden_writes:
             home.note_words("unobserved", [home.run.name], machine)
+        if findings.has_interrupted_call:
+            home.note_words("interrupted", [home.run.name], machine)
         if lacks.has_missed_git(findings):
             home.note("git", [f"{plan.roots[0]}/.git"], machine)
         watched = {*plan.watched_variables}.intersection(findings.variables)

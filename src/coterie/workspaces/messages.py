@@ -151,6 +151,7 @@ class Findings(Message, frozen=True):
     unobserved_packages: list[str] = []  # whose native code may have used any file
     is_incomplete: bool = False  # whether only the writes of Python code were observed
     has_hidden_writes: bool = False  # whether some programs may have written unobserved
+    has_interrupted_call: bool = False  # which was waiting for the filter
     has_git_failed: bool = False
     may_read_variables: bool = False  # in a way that cannot be observed
 

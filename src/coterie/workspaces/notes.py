@@ -64,6 +64,10 @@ NOTES = {
         "Coterie cannot see on {machine} which files {names} has used. If the job needs files that "
         f"were not sent, or writes outside the project, {AT_HOME}."
     ),
+    "interrupted": (
+        "A signal has interrupted a file access of {names} while Coterie observed it on {machine}, "
+        f"so an existing file may have seemed missing. Check its results, or {AT_HOME}."
+    ),
     "newer_code": (
         "It has run {names}, which has changed since the submission. To freeze code outside the "
         "project, add its folder to PYTHONPATH or name it with --input."
@@ -129,7 +133,7 @@ INCOMPLETE = (
     *("not_delivered", "unseen", "moved", "taken", "set_aside", "left_outside"),
     *("broken_link", "broken_path", "removed_link", "outdated", "pipe"),
 )
-LACKING = ("lacked", "lacked_outside", "variable", "git", "version", "unobserved")
+LACKING = ("lacked", "lacked_outside", "variable", "git", "version", "unobserved", "interrupted")
 Differences = dict[str, dict[str, list[str]]]  # the names for each note and machine
 
 

@@ -50,6 +50,7 @@ class Observer:
         self._is_at_home = is_at_home
         self._offset_bytes = 0
         self._has_hidden_writes = False
+        self._has_interrupted_call = False
         self._seen = defaultdict[str, set[str]](set)
         # The filter's new reads, as a kind of record, a path, and whether the process is Python.
         self._reads: set[tuple[str, str, bool]] = set()
@@ -78,6 +79,9 @@ class Observer:
         elif not OF_SYSTEM.match(path):  # A DataLoader creates shared memory for each batch.
             with self._lock:
                 self._seen[log.kind_of_open(flags)].add(path)
+
+    def on_interrupt(self) -> None:
+        self._has_interrupted_call = True
 
     def on_read(self, path: str, read: Read, pid: int) -> None:
         """Record a read that the filter reports. The job waits meanwhile, so this must be fast."""
@@ -168,6 +172,7 @@ class Observer:
                 "has_git_failed": self._has_git_failed(seen[log.STARTED]),
                 "is_incomplete": is_incomplete,
                 "has_hidden_writes": self._has_hidden_writes,
+                "has_interrupted_call": self._has_interrupted_call,
                 "may_read_variables": bool(seen[log.UNOBSERVED]),
             }
         return news.model_copy(update=values)

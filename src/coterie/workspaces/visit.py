@@ -216,7 +216,9 @@ class Visit:
         variables = observer.variables(admission.has_reads, admission.watched, admission.required)
         listener = ""
         if self._remote:  # At home, a file outside the workspace is where a direct run puts it.
-            listening = listen_for_writes(observer.on_write, observer.on_read)
+            listening = listen_for_writes(
+                observer.on_write, observer.on_read, observer.on_interrupt
+            )
             listener = self._resources.enter_context(listening)
         self._observer = observer
         return location.model_copy(update={"watch_variables": variables, "listener": listener})

@@ -81,7 +81,11 @@ _NO_NEW_PRIVILEGES = 38
 _RECEIVE, _RESPOND = 0xC0502100, 0xC0182101
 _CONTINUE = 1
 _SET_FLAGS, _WAKE_ON_SAME_CORE = 0x40082104, 1
-_CHILD_SIGNAL, _RESTART = 17, 0x10000000
+_IS_VALID = 0x40082102
+_RESTART = 0x10000000
+_SIGILL, _SIGCHLD = 4, 17
+# The others are SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGPROF and SIGIO.
+_SIGNALS = (_SIGILL, _SIGCHLD, 10, 12, 14, 26, 27, 29)
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _NO_CONTENT = getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_PATH", 0)
 _NOTIFICATION = struct.Struct("=QI20x6Q")
@@ -97,12 +101,18 @@ def _processor() -> _Processor | None:
     if sys.platform != "linux" or sys.maxsize < 2**32:
         return None
     release = [*map(int, re.findall(r"\d+", platform.release())[:2])]
-    return _PROCESSORS.get(platform.machine()) if release >= [5, 8] else None
+    # Before 5.19, a signal could let a caller continue while the listener changes its memory.
+    return _PROCESSORS.get(platform.machine()) if release >= [5, 19] else None
 
 
 @contextmanager
-def listen_for_writes(on_write: OnWrite, on_read: OnRead) -> Iterator[str]:
-    """Yield the address for `report_writes`, or "" if this system cannot report them."""
+def listen_for_writes(
+    on_write: OnWrite, on_read: OnRead, on_interrupt: Callable[[], object] = lambda: None
+) -> Iterator[str]:
+    """Yield the address for `report_writes`, or "" if this system cannot report them.
+
+    `on_interrupt` is called if a signal may have made a waiting call fail.
+    """
     if (processor := _processor()) is None or os.environ.get(OBSERVE_VARIABLE) == "off":
         yield ""
         return
@@ -110,7 +120,7 @@ def listen_for_writes(on_write: OnWrite, on_read: OnRead) -> Iterator[str]:
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(f"\0{address}")
         server.listen()
-        serve = partial(_serve, processor, on_write, on_read)
+        serve = partial(_serve, processor, on_write, on_read, on_interrupt)
         threading.Thread(target=_accept, args=(server, serve), daemon=True).start()
         try:
             yield address
@@ -149,7 +159,9 @@ def _install_filter(processor: _Processor, has_reads: bool) -> int:
             elif not has_reads:
                 body = [load, (_IF_ANY_BIT, 0, 1, _WRITING), notify, allow]
         steps += [(_IF_EQUAL, 0, len(body), number), *body]
-    body = [(_LOAD, 0, 0, 16), (_IF_EQUAL, 0, 1, _CHILD_SIGNAL), notify]
+    body = [(_LOAD, 0, 0, 16)]
+    for number in _SIGNALS:
+        body += [(_IF_EQUAL, 0, 1, number), notify]
     steps += [(_IF_EQUAL, 0, len(body), processor.sigaction), *body, allow]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in steps))
     program = struct.pack("HP", len(steps), ctypes.addressof(code))
@@ -157,11 +169,10 @@ def _install_filter(processor: _Processor, has_reads: bool) -> int:
     for is_privileged in (True, False):
         if not is_privileged:
             library.prctl(*map(ctypes.c_ulong, (_NO_NEW_PRIVILEGES, 1, 0, 0, 0)))
-        for newer_flags in (_WAIT_KILLABLE, 0):
-            flags = _KEEP_SPECULATION | _NEW_LISTENER | newer_flags
-            numbers = map(ctypes.c_long, (processor.seccomp, _SET_FILTER, flags))
-            if (listener := library.syscall(*numbers, program)) >= 0:
-                return int(listener)
+        flags = _KEEP_SPECULATION | _NEW_LISTENER | _WAIT_KILLABLE
+        numbers = map(ctypes.c_long, (processor.seccomp, _SET_FILTER, flags))
+        if (listener := library.syscall(*numbers, program)) >= 0:
+            return int(listener)
     return -1
 
 
@@ -176,7 +187,13 @@ def _accept(server: socket.socket, serve: Callable[[int], None]) -> None:
                     threading.Thread(target=serve, args=(listener,), daemon=True).start()
 
 
-def _serve(processor: _Processor, on_write: OnWrite, on_read: OnRead, listener: int) -> None:
+def _serve(
+    processor: _Processor,
+    on_write: OnWrite,
+    on_read: OnRead,
+    on_interrupt: Callable[[], object],
+    listener: int,
+) -> None:
     """Report each call and let it continue, until no process has the filter any longer."""
     import fcntl
 
@@ -184,14 +201,19 @@ def _serve(processor: _Processor, on_write: OnWrite, on_read: OnRead, listener: 
         fcntl.ioctl(listener, _SET_FLAGS, _WAKE_ON_SAME_CORE)
     poll = select.poll()
     poll.register(listener, select.POLLIN)
+    handlers = _SignalHandlers(listener)
+    next_id = None
     while poll.poll()[0][1] & select.POLLIN:
         with suppress(OSError):  # The caller has just been interrupted.
             data = fcntl.ioctl(listener, _RECEIVE, bytes(_NOTIFICATION.size))
             id, pid, *arguments = _NOTIFICATION.unpack(data)
+            # IDs are consecutive, so a gap is a call that was withdrawn before its response.
+            if next_id not in (None, id) and handlers.can_fail_calls:
+                on_interrupt()
             (number,) = struct.unpack_from("i", data, _CALL_OFFSET_BYTES)
             try:
                 if number == processor.sigaction:
-                    _restart_after_signal(pid, arguments[1])
+                    handlers.see(id, pid, *arguments[:2])
                 else:
                     _report(pid, processor.calls[number], arguments, on_write, on_read)
             except PermissionError:  # Some systems hide the memory of a daemon.
@@ -200,20 +222,43 @@ def _serve(processor: _Processor, on_write: OnWrite, on_read: OnRead, listener: 
                 continue  # The call has no valid path, and fails.
             finally:
                 fcntl.ioctl(listener, _RESPOND, struct.pack("QqiI", id, 0, 0, _CONTINUE))
+                next_id = (id + 1) % 2**64
     os.close(listener)
 
 
-def _restart_after_signal(pid: int, action_address: int) -> None:
-    """Add `SA_RESTART` to the handler of SIGCHLD that a process is installing.
+class _SignalHandlers:
+    """Tracks the signal handlers without `SA_RESTART`, which make a waiting call fail.
 
-    Otherwise, the end of a child would make a waiting call fail, and `test -f` in dash would
-    report that an existing file is missing.
+    Handlers of SIGCHLD get that flag, or `test -f` in dash would miss a file whenever a child ends.
+    Other handlers stay as they are, because a time-out may rely on the interruption.
     """
-    if action_address:
-        with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
-            handler, flags = struct.unpack("QQ", os.pread(memory.fileno(), 16, action_address))
-            if handler > 1:  # The lower values stand for the default action and for ignoring.
-                os.pwrite(memory.fileno(), struct.pack("Q", flags | _RESTART), action_address + 8)
+
+    def __init__(self, listener: int) -> None:
+        self._listener = listener
+        self._harmless = {0, 1}  # These stand for the default action and for ignoring.
+        self.can_fail_calls = False
+
+    def see(self, id: int, pid: int, signal: int, action_address: int) -> None:
+        """Handle a waiting call of `sigaction`."""
+        import fcntl
+
+        if not action_address:
+            return
+        try:
+            with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
+                fcntl.ioctl(self._listener, _IS_VALID, struct.pack("Q", id))
+                handler, flags = struct.unpack("QQ", os.pread(memory.fileno(), 16, action_address))
+                if signal == _SIGILL:  # Bash has one handler for all signals that end it.
+                    self._harmless.add(handler)
+                if handler in self._harmless or flags & _RESTART:
+                    return
+                if signal == _SIGCHLD:
+                    data = struct.pack("Q", flags | _RESTART)
+                    os.pwrite(memory.fileno(), data, action_address + 8)
+                else:
+                    self.can_fail_calls = True
+        except (OSError, struct.error):
+            self.can_fail_calls = True
 
 
 def _report(
