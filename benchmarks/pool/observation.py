@@ -13,6 +13,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from itertools import islice
 from pathlib import Path
 
 import psutil
@@ -29,12 +30,20 @@ NUM_OUTPUTS = 100
 
 def cpu_ms(action: Callable[[], object], num_calls: int) -> float:
     def used_s() -> float:
-        return time.process_time() + sum(psutil.Process(os.getppid()).cpu_times()[:2])
+        return (
+            time.process_time()
+            + sum(os.times()[2:4])
+            + sum(psutil.Process(os.getppid()).cpu_times()[:2])
+        )
 
     began_s = used_s()
     for _ in range(num_calls):
         action()
     return 1000 * (used_s() - began_s) / num_calls
+
+
+def read(batch: list[Path]) -> int:
+    return sum(len(path.read_bytes()) for path in batch)
 
 
 def measure(project: Path, address: str) -> dict[str, float]:
@@ -49,6 +58,11 @@ def measure(project: Path, address: str) -> dict[str, float]:
     times_ms["1,000 reads"] = 1000 * cpu_ms(lambda: next(paths).read_bytes(), 10_000)
     times_ms["1,000 stats"] = 1000 * cpu_ms(lambda: next(paths).stat(), 10_000)
     times_ms["import torch"] = cpu_ms(lambda: importlib.import_module("torch"), 1)
+    from torch.utils.data import DataLoader
+
+    files = [*islice(paths, 20_000)]
+    loader = DataLoader(files, 100, num_workers=2, collate_fn=read, multiprocessing_context="fork")
+    times_ms["epoch of 20,000 files"] = cpu_ms(lambda: sum(loader), 1)
     return times_ms
 
 

@@ -252,6 +252,7 @@ def test_only_a_job_that_reads_an_earlier_log_or_a_variable_stays_at_home(site, 
 def test_the_example_has_no_note_on_another_machine(site, program, filtering):
     site.write({"loop.py": (SOURCES.parent / "examples/04_own_loop.py").read_text(), "a.md": "1"})
     site.write({"runs/earlier/events.jsonl": '{"seq": 0, "time_s": 0}'})
+    site.write({"runs/earlier/model.safetensors": ""})
     for host in (site.desk, site.laptop):
         host.env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     site.desk.run("submit", "--input", "loop.py", program, "loop.py", "--epochs", "1")

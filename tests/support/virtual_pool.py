@@ -17,6 +17,7 @@ from types import SimpleNamespace
 
 from greenlet import getcurrent, greenlet
 
+from coterie.machine.processes import fork_client
 from coterie.pool import job_process, queued_run, running_jobs
 from coterie.pool.decision.eligibility import Site
 from coterie.pool.loop import PoolLoop
@@ -93,7 +94,7 @@ class VirtualPool:
         monkeypatch.setattr(time, "time", lambda: began_s + self.now_s + next(calls) * 1e-6)
         monkeypatch.setattr(sqlite3, "connect", connect_without_syncing)
         monkeypatch.setattr(os, "fsync", lambda descriptor: None)
-        monkeypatch.setattr(job_process, "start_process", self._start_process)
+        monkeypatch.setattr(fork_client, "start_process", self._start_process)
         monkeypatch.setattr(job_process, "send_signal", send_signal)
         system = SimpleNamespace(getpid=lambda: getcurrent().pid, environ={})
         monkeypatch.setattr(job_process, "os", system)

@@ -76,7 +76,7 @@ def test_a_script_that_does_not_run_keeps_no_job_at_home():
         (["sh", "-c", "test -f weights.pt || true"], "weights.pt"),
         (["sh", "-c", "cat ../x/a.py || true"], "../x/a.py"),
         (["sh", "-c", "echo data/*"], "data/b"),
-        (["sh", "-c", "echo runs/*/best.pt"], "runs/first"),
+        (["sh", "-c", "echo runs/*/best.*"], "runs/first"),
         (python("import ctypes; ctypes.CDLL(None).fopen(b'weights.pt', b'r')"), "weights.pt"),
         (python("import sys, importlib.util as u; sys.path += ['../x']; u.find_spec('a')"), "../x"),
         (["sh", "-c", "cat data/a; test -f nowhere || mkdir -p out/a # weights.pt"], ""),
@@ -86,7 +86,10 @@ def test_a_script_that_does_not_run_keeps_no_job_at_home():
 )
 def test_what_any_program_misses_is_named(words, name):
     write(Path(), dict.fromkeys(["weights.pt", "../x/a.py", "data/a", "data/b", "data/c/e"], "1"))
-    write(Path(), {"runs/first/events.jsonl": '{"seq": 0, "time_s": 0}'})
+    write(
+        Path(),
+        {"runs/first/events.jsonl": '{"seq": 0, "time_s": 0}', "runs/first/best.safetensors": ""},
+    )
     run(job := Started(submit(inputs=["data/a"])), *words)
     told = job.end()
     assert f"It has looked for {name}" in told if name else not told, told

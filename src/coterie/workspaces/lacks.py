@@ -34,9 +34,7 @@ class Lacks:
         self.received |= {each for name in self.received for each in parents_of(name)}
         self._unsent: dict[str, list[str]] = {}  # by their folders
         project = home.state.project
-        names = [
-            n for n, i in project.items() if i.kind != "tool" or stamp_of(path_of(n) / EVENTS_FILE)
-        ]
+        names = [n for n, i in project.items() if i.kind != "tool" or _is_trained_run(n)]
         names += [n for n in home.state.initial if not is_within(n, home.plan.roots)]
         for name in names:
             if name not in self.received and not _is_of_tool(name):
@@ -96,6 +94,12 @@ def _path_at_home(path: str) -> str:
     here = os.path.expanduser(path) if path.startswith("~/") else path
     is_local = os.path.isabs(here) and not here.startswith(("//", "\\"))
     return here if is_local and os.path.exists(here) else ""
+
+
+def _is_trained_run(name: str) -> bool:
+    """Check for a run with weights. The run of a command holds only the pool's records."""
+    folder = path_of(name)
+    return bool(stamp_of(folder / EVENTS_FILE)) and any(folder.glob("*.safetensors"))
 
 
 def _is_of_tool(name: str) -> bool:
