@@ -97,6 +97,7 @@ def test_what_any_program_misses_is_named(words, name):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("shell", ["sh", "bash"])
+@pytest.mark.long
 def test_the_end_of_a_child_does_not_make_a_file_seem_missing(shell):
     checks = "test -f train.py; " * 20
     script = f"trap true EXIT; for i in $(seq 300); do true & {checks} done; wait"
