@@ -19,7 +19,7 @@ PAGES := docs $(wildcard README.md)
 # The core suite has all tests that no other suite has.
 TRACKER_TESTS := tests/libraries/test_trackers.py
 RAY_TESTS := tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py \
-	tests/e2e/test_spark.py tests/faults/test_ray_pool.py
+	tests/e2e/test_spark.py tests/faults/test_ray_pool.py tests/e2e/test_ray_nodes.py
 CORE_TESTS := tests $(addprefix --ignore=,tests/libraries tests/gpu tests/clients tests/containers \
 	tests/grpc_clients tests/simulators tests/systems tests/unity tests/test_flower.py $(RAY_TESTS))
 LIBRARY_TESTS := tests/libraries --ignore=$(TRACKER_TESTS)
@@ -201,9 +201,10 @@ RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))
 	WARM_START=off sh tests/support/without_network.sh $(RAY_VENV)/bin/python $(PYTEST) $(RAY_TESTS)
-$(RAY_VENV)/.stamp: $(READY)
+$(RAY_VENV)/.stamp: $(READY) constraints-libraries.txt
 	$(call extend_venv,$(RAY_VENV))
-	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[ray]"
+	$(RAY_VENV)/bin/python -m pip install --quiet --no-build-isolation \
+		-c constraints.txt -c constraints-libraries.txt -e ".[ray,llm]" accelerate
 	touch $@
 
 # Flower pins other versions of uvicorn and other libraries, so only the pin of torch applies here.

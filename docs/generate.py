@@ -373,7 +373,7 @@ POOL_RESTRICTIONS = (
     f"{', '.join(f'`{each}`' for each in sorted(REFUSED_OPTIONS))}. Remove the option.",
     "federations. Start them with `coterie federate`.",
     "servers with several adapters, `--model`, `--use` or `--engine ray`. Run them directly.",
-    "servers, commands, `pause`, `--input` or `--env` on Ray. Start the pool without Ray.",
+    "servers, commands or `pause` on Ray. Start the pool without Ray.",
 )
 
 

@@ -147,6 +147,7 @@ MOVED = {
         "active_wait activity_meter child_process fork_client fork_safety fork_server "
         "parent_process process_replacement signals standby watchdog"
     ),
+    ("pool", "workspaces"): "consent",
 }
 RENAMED = {
     "serving.outputs.chat_predictions": "serving.batch.prompts",

@@ -50,8 +50,8 @@ def test_too_few_agents_end_the_run_after_the_join_timeout(harness):
     assert not h.run.is_done
     h.wait(0.5)
     assert h.run.failure == (
-        "Only 2 of 3 agents were ready within 20 s (a, c). Start the others, or raise "
-        "`agents.join_timeout_s`."
+        "Only 2 of 3 agents were ready within 20 s (a, c). Start the others with `coterie join`, "
+        "or raise `agents.join_timeout_s`."
     )
     assert {name for name, m in h.sent if isinstance(m, messages.Stop)} == {"a", "c"}
 

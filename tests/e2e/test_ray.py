@@ -5,8 +5,11 @@ Its coordinator is killed, and with it Ray: the agent continues and is adopted.
 
 from __future__ import annotations
 
+import json
 import os
 import signal
+import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -50,6 +53,25 @@ def accuracy(predictions, targets):
 def enough(predictions, targets):
     return float((HERE / "enough").exists())
 """
+# The mocks record and stop each request, and the process that would send others.
+START_WITH_MOCKS = """
+import json
+from unittest import mock
+
+import requests
+
+requested = mock.patch("requests.Session.request", side_effect=requests.ConnectionError).start()
+
+import ray
+from ray._private.accelerators import TPUAcceleratorManager
+
+from coterie.engines.ray.__main__ import connect
+
+api_server = mock.patch("ray._private.services.start_api_server", return_value=(None, None)).start()
+TPUAcceleratorManager.get_current_node_num_accelerators = lambda: 4
+{start}
+print(json.dumps([requested.called, api_server.called]))
+"""
 
 
 def write(folder: Path, num: int) -> None:
@@ -77,6 +99,19 @@ def home(desk: Any, monkeypatch: pytest.MonkeyPatch) -> Path:
         monkeypatch.delenv(name)
     monkeypatch.setenv("RAY_TMPDIR", tempfile.gettempdir())  # short: sockets lie below it
     return home
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("start", "would_query"),
+    [('connect("local")', False), ("ray.init('local', include_dashboard=False)", True)],
+    ids=["coterie", "plain"],
+)
+def test_only_plain_ray_would_query_metadata_services(home, start, would_query) -> None:
+    program = START_WITH_MOCKS.format(start=start)
+    variables = os.environ | {"RAY_USAGE_STATS_ENABLED": "0"}
+    output = subprocess.check_output([sys.executable, "-c", program], env=variables)
+    assert json.loads(output.splitlines()[-1]) == [would_query, would_query]
 
 
 def test_rows_of_parquet_are_learned_once_although_the_coordinator_dies(

@@ -45,6 +45,7 @@ def cluster(desk, monkeypatch):
         "RAY_AUTH_TOKEN": secrets.token_hex(32),
         "RES_OPTIONS": "timeout:1 attempts:1",  # There is no name server.
         "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_USAGE_STATS_REPORT_URL": "none",  # Ray reports even that they are off.
         "RAY_raylet_start_wait_time_s": "40",
     }
     for name, value in variables.items():

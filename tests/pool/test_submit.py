@@ -15,7 +15,6 @@ from coterie.config.yaml_io import read_yaml
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import script_job
 from coterie.pool import queued_run, submission
-from coterie.pool.consent import Consent
 from coterie.pool.freezing import freeze
 from coterie.pool.queue import Queue, Submission
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
@@ -23,6 +22,7 @@ from coterie.runs.folder.overview import overview_of
 from coterie.runs.log import events
 from coterie.runs.log.event_log import EventLog
 from coterie.runs.recorder import RunRecorder
+from coterie.workspaces.consent import Consent
 from tests.support.desk import JOB, TASK
 
 

@@ -78,12 +78,14 @@ class RayBed:
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN_PATH": str(self.folder / "token"),
             "RAY_USAGE_STATS_ENABLED": "0",
+            "RAY_USAGE_STATS_REPORT_URL": "none",  # Ray reports even that they are off.
             "RAY_raylet_start_wait_time_s": "120",  # allow for a busy machine
             "PYTHONPATH": str(SOURCES),
             **self.tuning,
         }
 
-    def start(self, host: str, num_cpus: int = 1) -> psutil.Process:
+    def start(self, host: str, num_cpus: int = 1, hidden: Path | None = None) -> psutil.Process:
+        """Start a node, for which the folder `hidden` is empty."""
         here = self.bed.address_of(host)
         argv = [*RAY, "start", "--block", "--disable-usage-stats", f"--num-cpus={num_cpus}"]
         argv += [f"--node-ip-address={here}", f"--object-store-memory={STORE_BYTES}"]
@@ -92,6 +94,9 @@ class RayBed:
             argv += [f"--temp-dir={self.folder / 't'}"]
         else:
             argv += [f"--address={self.address}"]
+        if hidden:
+            hide = 'mount -t tmpfs tmpfs "$0" && exec "$@"'
+            argv = ["unshare", "--mount", "sh", "-c", hide, str(hidden), *argv]
         with (self.folder / f"{host}.log").open("a") as words:
             started = self.bed.run(host, argv, self.env, stdout=words, stderr=words)
         return psutil.Process(started.pid)

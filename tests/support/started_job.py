@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.pool import freezing
-from coterie.pool.consent import Consent
 from coterie.pool.submission import command_job
 from coterie.runs.folder.written_files import key_of
 from coterie.workspaces import messages, remote
+from coterie.workspaces.consent import Consent
 from coterie.workspaces.delivery import deliver
 from coterie.workspaces.home import HomeWorkspace
 from coterie.workspaces.host import WorkspaceHost

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.pool import freezing, job_process
-from coterie.pool.consent import Consent, record_pool_variables
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import block_hash
 from coterie.workspaces import messages, remote
+from coterie.workspaces.consent import Consent, record_pool_variables
 from coterie.workspaces.delivery import show_new_files
 from coterie.workspaces.packages import Packages
 from tests.support.started_job import Started, project, read, submit, write  # noqa: F401

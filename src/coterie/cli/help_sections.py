@@ -32,8 +32,8 @@ OTHERS = "More options"
 _TRAINING = {
     "Several agents": "agents device strategy exact ranks script-mode restore-from stages memory "
     "speeds",
-    "Other machines": "invite listen engine share-data keep-samples backup-on no-encrypt "
-    "key-minutes keys",
+    "Other machines": "invite listen share-data keep-samples backup-on no-encrypt key-minutes keys",
+    "Ray": "engine ray-address input env secret",
     "Resuming": "resume resume-from continue",
 }
 _DATA = (

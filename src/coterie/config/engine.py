@@ -42,8 +42,15 @@ class Engine(JobSection):
     devices: list[str] | None = None
     """The only nodes and GPUs that get an agent, by the names of those agents. A pool sets this
     key."""
+    inputs: list[str] | None = None
+    """The files and folders that the nodes may receive beside the code, as with `--input`. Paths
+    are relative to the working folder."""
+    env: list[str] | None = None
+    """The variables that the job has on every node, each as `NAME` or `NAME=VALUE`."""
+    secrets: list[str] | None = None
+    """The names of further variables to send, whose values are hidden in logs."""
 
-    _serialize = omitted_if_none("devices")
+    _serialize = omitted_if_none("devices", "inputs", "env", "secrets")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Engine:
@@ -51,7 +58,7 @@ class Engine(JobSection):
         if self.kind == "local" and ray_options:
             raise JobError(
                 f"`engine.{ray_options[0]}` only applies to Ray. Remove it, or set `engine.kind: "
-                "ray`."
+                "ray`, as --engine ray does."
             )
         port = re.fullmatch(r"[^\s:/]+:(\d{1,5})", self.address)
         if self.address in (AUTO, LOCAL) or (port and 0 < int(port[1]) < 1 << 16):

@@ -336,7 +336,7 @@ class Job(JobSection):
     whereas NCCL and knowledge updates on Kafka never are."""
     share_data: Flag | None = None
     """Whether to send samples to agents on other machines that lack the data. By default, samples
-    are sent only in a pool, or if the run is started with `--invite`."""
+    are sent only in a pool, on Ray, or if the run is started with `--invite`."""
     data_cache: Size | None = None
     """The memory for the samples that an agent receives, such as `4GB`. Half of it is reserved for
     prefetching, and samples beyond the other half go to its disk. By default, those beyond 32 MiB
@@ -427,6 +427,16 @@ class Job(JobSection):
     def has_real_ranks(self) -> bool:
         """Whether each rank of the job's script is a process of its own."""
         return self.has_ranks and self.script_mode != "shared-batches"
+
+    @property
+    def remedy_for_missing_agents(self) -> str:
+        """What to do if too few agents have joined in time."""
+        if self.engine.kind == "ray":
+            return (
+                "Check `ray status` and the agents' logs in $TMPDIR/coterie-UID on their nodes, or "
+                "raise `agents.join_timeout_s`."
+            )
+        return "Start the others with `coterie join`, or raise `agents.join_timeout_s`."
 
     @property
     def is_queued_script(self) -> bool:

@@ -291,7 +291,7 @@ def restore_run(run: Run, events: Iterable[Event]) -> None:
     the last decision are repeated. `events` is iterated twice.
     """
     run_start = max((at for at, event in enumerate(events) if event["kind"] == "run"), default=0)
-    absent: set[str] = set()  # agents that were lost or suspected, and have not returned
+    absent: dict[str, str] = {}  # the last states of agents that have gone and not returned
     for event in islice(events, run_start, None):
         if event["kind"] == "agent":
             _restore_agent(run, event, absent)
@@ -399,14 +399,15 @@ def _restore_server(server: ServerState, event: Event) -> None:
         server.fenced_pids.add(server.pid)
 
 
-def _restore_agent(run: Run, event: Event, absent: set[str]) -> None:
-    """Replay an `agent` event. A loss counts once, and only if the agent had work."""
+def _restore_agent(run: Run, event: Event, absent: dict[str, str]) -> None:
+    """Replay an `agent` event. A loss counts once, and if the agent had work or was suspected."""
     membership = run.membership
     name = event["member"]
     state = event["state"]
     membership.last_pids[name] = event.get("pid", membership.last_pids.get(name, 0))
     membership.num_suspected += state == "suspected"
     membership.num_rejoined += state == "rejoined"
+    membership.num_lost += state == "lost" and absent.get(name) == "suspected"
     if state == "lost" and name not in absent:
         had_work = run.has_work(name)
         membership.num_lost += had_work
@@ -414,8 +415,8 @@ def _restore_agent(run: Run, event: Event, absent: set[str]) -> None:
     membership.failure_counts[name] += state == "suspected"
     if state in ("lost", "suspected") or (state == "set aside" and run.has_work(name)):
         membership.missing.add(name)
-        absent.add(name)
+        absent[name] = state
     elif state == "rejoined":
         membership.missing.discard(name)
     elif state in ("joined", "returned"):
-        absent.discard(name)
+        absent.pop(name, None)

@@ -531,8 +531,7 @@ def _missing_text(run: Run) -> str:
     late_text = f"{format_names(late)} did not build the task. " if late else ""
     return (
         f"Only {len(ready)} of {run.num_agents} agents were ready within {timeout_s:g} s "
-        f"({', '.join(ready) or 'none'}). {late_text}Start the others, or raise "
-        "`agents.join_timeout_s`."
+        f"({', '.join(ready) or 'none'}). {late_text}{run.job.remedy_for_missing_agents}"
     )
 
 

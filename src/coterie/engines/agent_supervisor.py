@@ -33,6 +33,7 @@ class AgentSupervisor(ABC):
     # The reason and the time at which each agent became unreachable.
     unreachable_agents: dict[str, tuple[str, float]] = field(default_factory=dict)
     startup_error: str = ""  # why no agent can be started anywhere
+    fatal_error: str = ""  # why the results of its agents cannot be trusted
 
     @abstractmethod
     def start(self) -> None:
@@ -70,6 +71,9 @@ class AgentSupervisor(ABC):
     def running_agents(self) -> set[str]:
         """Return the agents whose processes still run and will exit by themselves after the run."""
         return set()
+
+    def check_results(self) -> None:  # noqa: B027
+        """Bring `fatal_error` up to date, now that the agents have finished."""
 
     def apply_throttle(self, name: str) -> None:  # noqa: B027
         """Slow an agent down to the speed that the job asks for, if it asks for one."""

@@ -21,10 +21,10 @@ from coterie.config.installed import needed_packages
 from coterie.config.job import Job
 from coterie.config.user_code import called_names, read_modules, read_sources
 from coterie.errors import JobError
-from coterie.pool.consent import Consent, private_folder
 from coterie.pool.queue import Queue
 from coterie.runs.folder.find_run import reserve_folder
 from coterie.workspaces import outside, repository, roles
+from coterie.workspaces.consent import Consent, private_folder
 from coterie.workspaces.home import earlier_outputs
 from coterie.workspaces.packages import add_extras, find_packages
 from coterie.workspaces.plan import Kind, Plan, workspaces_folder

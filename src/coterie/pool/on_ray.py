@@ -30,10 +30,7 @@ from coterie.transport.pairing.assignments import DeviceState
 
 RAY = "ray"
 NO_SERVERS = "A pool on Ray runs no servers. Start this one with: coterie serve --engine ray"
-NO_WORKSPACES = (
-    "A pool on Ray runs no commands, and sends neither inputs nor variables. Start the pool "
-    "without --engine ray."
-)
+NO_COMMANDS = "A pool on Ray runs no commands. Start the pool without --engine ray."
 
 
 def run_ray_pool(
@@ -79,7 +76,7 @@ class RayLoop(PoolLoop):
         for entry in (each for each in active if each.submission.is_server):
             job_process.give_up(self._queue, entry, NO_SERVERS)
         for entry in (each for each in active if each.submission.is_command):
-            job_process.give_up(self._queue, entry, NO_WORKSPACES)
+            job_process.give_up(self._queue, entry, NO_COMMANDS)
         run_ids = {name: each.run_id for each in active for name in self._devices_of(each)}
         nodes = {node.id: node for node in self._nodes()}
         devices = [

@@ -14,7 +14,6 @@ from coterie.errors import CoterieError, JobError
 from coterie.machine.compute.gpu_use import YIELD_ABOVE
 from coterie.machine.host import upgrade
 from coterie.pool import job_process
-from coterie.pool.consent import record_pool_variables
 from coterie.pool.hosts.tunnels import Tunnels
 from coterie.pool.loop import PoolLoop
 from coterie.pool.port import Machine, PoolPort
@@ -23,6 +22,7 @@ from coterie.pool.running_jobs import RunningJobs
 from coterie.pool.versions import record_version
 from coterie.runs.folder.liveness import mark_alive
 from coterie.transport.pairing.assignments import Assignment
+from coterie.workspaces.consent import record_pool_variables
 
 TICK_S = 0.25
 MAX_TICK_S = 2.0  # After a longer one, the pool was asleep or busy, and its machines not silent.

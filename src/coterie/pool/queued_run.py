@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -29,7 +30,8 @@ from coterie.runs.folder.run_lock import check_unused
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_log import StoredEvents, count_events
 from coterie.runs.recorder import RunRecorder
-from coterie.workspaces.tree import JOB_MARK
+from coterie.workspaces.plan import Plan, place_in
+from coterie.workspaces.tree import JOB_MARK, path_of
 
 POOL_KEYS = ("agents", "listen", "keys_folder", "share_data", "engine")
 
@@ -44,6 +46,8 @@ def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple
     job = in_pool(submitted, entry.num_awaited)
     job = job.model_copy(update={"listen": listen, "keys_folder": str(keys)})
     if engine is not None:  # The job starts its agents itself.
+        if plan := entry.submission.plan:
+            engine = _with_consent(engine, plan)
         agents = job.agents.model_copy(update={"local": entry.num_awaited, "remote": 0})
         job = job.model_copy(update={"agents": agents, "engine": engine, "keys_folder": None})
     try:
@@ -55,6 +59,15 @@ def train(entry: Entry, listen: str, keys: Path, engine: Engine | None) -> tuple
     if result.exit_code:
         return result.exit_code, hide_secrets(str(result.summary.get("error", "")))
     return 0, _verdict(submitted, folder)
+
+
+def _with_consent(engine: Engine, plan: Plan) -> Engine:
+    """Let Ray's nodes receive the job's inputs, also where its frozen code finds them."""
+    inputs = [*map(plan.relative, plan.inputs)]
+    if plan.snapshot:
+        inputs += [str(place_in(path_of(plan.snapshot), plan.top, name)) for name in plan.inputs]
+    values = {"inputs": [*filter(os.path.exists, inputs)], "env": plan.passed}
+    return engine.model_copy(update=values)
 
 
 def _record_interruption(folder: Path) -> None:

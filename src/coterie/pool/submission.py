@@ -26,7 +26,6 @@ from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import JobError
 from coterie.launch.jobs.open_job import can_ship
 from coterie.launch.start.choose_trainer import check_launch
-from coterie.pool.consent import Consent
 from coterie.pool.freezing import Frozen, code_files, freeze, freeze_environment
 from coterie.pool.queue import Queue, Submission
 from coterie.pool.refusals import why_not_on
@@ -36,6 +35,7 @@ from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import WARNING_PREFIX, count_events
 from coterie.runs.log.event_text import printable
 from coterie.transport.fetch.shared_folder import name_files
+from coterie.workspaces.consent import Consent
 from coterie.workspaces.roles import CODE, is_code
 from coterie.workspaces.tree import SNAPSHOT_NAME, path_of
 

@@ -81,7 +81,8 @@ class AgentFolder:
         before_leaving.append(sync.close)
         # A workspace finds and sends the files of child processes itself.
         needs_scan = sync.files.is_joined and not sync.files.is_workspace
-        scan = FolderScan(sync.files) if needs_scan else None
+        with unwatched():
+            scan = FolderScan(sync.files) if needs_scan else None
         watcher = WriteWatcher(sync.files, is_main, catch_up, scan=scan)
         watcher.exchange = sync.exchange
         watcher.install()

@@ -312,10 +312,10 @@ def _request(
     words: list[str], runs: Path, options: SubmitOptions, queue: Queue, offered: list[str]
 ) -> Request:
     """Check the options before anything is written. `offered` later receives lines to print."""
-    from coterie.pool.consent import Consent
     from coterie.pool.refusals import check_command
     from coterie.pool.submission import Request, describe_offer
     from coterie.pool.versions import await_restart, pool_problem
+    from coterie.workspaces.consent import Consent
 
     await_restart(queue)
     if problem := pool_problem(queue):
@@ -325,10 +325,12 @@ def _request(
     consent = Consent(
         inputs=options.inputs or [], env=options.env or [], secrets=options.secret or []
     )
-    if (is_command or consent != Consent()) and queue.is_on_ray():
-        from coterie.pool.on_ray import NO_WORKSPACES
+    if words[0] in MODEL_COMMANDS and consent != Consent() and queue.is_on_ray():
+        raise JobError("A pool on Ray sends inputs and variables only for training. Remove them.")
+    if is_command and queue.is_on_ray():
+        from coterie.pool.on_ray import NO_COMMANDS
 
-        raise JobError(NO_WORKSPACES)
+        raise JobError(NO_COMMANDS)
     _check_effects(words[0], options)
     if not Path(options.score_file).resolve().is_relative_to(Path.cwd()):
         raise JobError("All trials would share that score file. Write it within this folder.")
@@ -405,6 +407,8 @@ def _parse(context: typer.Context, words: Sequence[str]) -> dict[str, Any]:
     for each in command.params:
         if each.opts[0] in REFUSED_OPTIONS and given.get(each.name):
             raise JobError(f"Queued jobs do not support {each.opts[0]}. Remove it.")
+        if each.opts[0] in ("--input", "--env", "--secret") and given.get(each.name):
+            raise JobError(f"{each.opts[0]} is an option of `submit`. Put it before `{words[0]}`.")
     return given
 
 

@@ -20,10 +20,11 @@ from coterie.cli.output import (
     AsJson,
     AsLines,
     Encoding,
-    Overrides,
+    EngineOverrides,
     RunsFolder,
     WriteOutput,
     command_output,
+    parse_overrides,
 )
 from coterie.cli.training.data_job import Objective
 from coterie.cli.training.objective_options import ObjectiveOptions
@@ -217,12 +218,13 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
             help="Check the data, show one example and write the job, but do not train.",
         ),
     ] = False
-    changed_keys: Overrides = None
+    changed_keys: EngineOverrides = None
 
     def settings(self) -> FinetuneSettings:
         from coterie.config.overrides import with_overrides
 
         values = vars(self) | vars(super().settings())
+        values["changed_keys"] = [*self.ray_overrides(), *parse_overrides(self.changed_keys or ())]
         values["columns"] = parse_columns(self.columns or [])
         values["template_options"] = with_overrides(
             {}, self.template_options or (), "--template-option"
@@ -231,7 +233,7 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
 
     def early_processes(self, data: list[str]) -> AbstractContextManager[object]:
         """Start the processes that the run will probably need. A wrong guess only costs time."""
-        if self.dry_run or self.guests or not data:
+        if self.dry_run or self.guests or not data or "ray" in (self.changed_keys or ()):
             return nullcontext()
         has_pairs = "chosen" in "".join(self.columns or ()) or _may_hold_pairs(data[0])
         if self.stages or self.bits or self.rewards or self.teacher or has_pairs:

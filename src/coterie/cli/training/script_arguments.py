@@ -14,7 +14,7 @@ from coterie.cli.help_screen import Command
 # Earlier releases did not have these options, and therefore passed them to the script.
 LEFT_TO_SCRIPT = frozenset({"--epochs", "--exact", "--memory", "--ranks"}).union(
     {"--invite", "--share-data", "--no-share-data", "--backup-on", "--no-encrypt", "--device"},
-    {"--keep-samples"},
+    {"--keep-samples", "--engine", "--ray-address", "--input", "--env", "--secret"},
 )
 COMMON_IN_SCRIPTS = frozenset({"--epochs", "--seed"})  # Libraries often define these for them.
 

@@ -36,6 +36,7 @@ from coterie.cli.output import (
     reject_option,
 )
 from coterie.cli.training.data_job import DataOptions, write_data_job
+from coterie.cli.training.ray_options import RayOptions
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
 from coterie.errors import JobError
 from coterie.launch.display.joining import (
@@ -90,7 +91,7 @@ class StartOptions(RestartOptions):
 
 
 @dataclass(frozen=True)
-class LearnOptions(StartOptions, MachineOptions):
+class LearnOptions(RayOptions, StartOptions, MachineOptions):
     """Shortcuts for common job keys. An option that is given overrides the job file.
 
     >>> LearnOptions(speeds="4,2,1", seed=7).overrides()
@@ -150,7 +151,7 @@ class LearnOptions(StartOptions, MachineOptions):
 
     def overrides(self) -> list[str]:
         """Return the given options as `key=value` overrides."""
-        return self.settings().overrides()
+        return [*self.settings().overrides(), *self.ray_overrides()]
 
     def check_dry_run(self) -> None:
         """Raise JobError for options that need a run."""
@@ -507,6 +508,15 @@ class OpenRunOptions(ScriptOptions):
             metavar="N", help="Let the printed key expire for new agents after N minutes."
         ),
     ] = None
+    engine: Annotated[
+        str,
+        typer.Option(
+            metavar="local|ray", help="Start the agents on this machine or on a Ray cluster."
+        ),
+    ] = ""
+
+    def overrides(self) -> list[str]:
+        return [*super().overrides(), *parse_overrides([self.engine] if self.engine else [])]
 
     def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
         """Return the job's `agents` section with these options applied."""

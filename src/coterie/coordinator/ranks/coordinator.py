@@ -290,7 +290,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         elif not is_ready and silence_s > timeout_s:
             run.fail(
                 f"Only {len(run.statuses)} of {run.num_agents} agents joined within {timeout_s:g} "
-                "s. Start the others with `coterie join`, or raise `agents.join_timeout_s`."
+                f"s. {run.job.remedy_for_missing_agents}"
             )
         else:
             self._waits.report(run.now_s)

@@ -107,7 +107,8 @@ def summary(run: Run) -> events.Summary:
         shares=dict(decision.chosen.shares) if decision else {},
         ideal_fraction=ours / solo if ours and solo else None,
         vs_equal=_measured_vs_equal(run),
-        kills_survived=run.membership.num_lost,
+        # A machine that is powered off closes no connection, so it may only be suspected yet.
+        kills_survived=run.membership.num_lost + len(run.membership.suspects),
         suspected=run.membership.num_suspected,
         rejoined=run.membership.num_rejoined,
         pause_s=max(pauses, default=None),

@@ -354,14 +354,14 @@ class Run(BaseRun):
             membership.known_machines.pop(name, None)  # If it returns, it is measured again.
         was_needed = self.remove_member(name)
         self.has_agent_left = reason == messages.LeaveRequest.REASON
-        membership.suspects.pop(name, None)
+        was_suspected = membership.suspects.pop(name, None) is not None
         if name in self.progress.finished_guests:  # this is no failure
             self.progress.finished_guests.discard(name)
             membership.missing.discard(name)
             self.outbox.log(events.Agent(member=name, state="left", reason="its script ended"))
             return
         self.outbox.log(events.Agent(member=name, state="lost", reason=reason))
-        membership.num_lost += was_needed
+        membership.num_lost += was_needed or was_suspected
         if was_needed and not (self.has_agent_left and self.job.agents.in_pool):
             membership.count_failure(name, self.now_s, reason)
 

@@ -15,9 +15,10 @@ import queue
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Any
+from unittest import mock
 
 import ray
 from ray.exceptions import AuthenticationError, RayError, RayTaskError
@@ -25,23 +26,29 @@ from ray.util.placement_group import PlacementGroup, placement_group, remove_pla
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from coterie.config.engine import LOCAL
+from coterie.config.hidden_secrets import hide_values
 from coterie.config.job import Job, load_job
 from coterie.engines.ray import placement
 from coterie.engines.ray.actor_errors import failure_reason
 from coterie.engines.ray.cluster_probe import local_cpus
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent
+from coterie.engines.ray.node_workspace import ProjectAccess
 from coterie.engines.ray.placement import CPU, SLOW_START_S, AgentPlacement, AgentSlot, Node
+from coterie.engines.ray.project_offer import ProjectOffer
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.dependencies.private_names import require, resolve
+from coterie.machine.network.addresses import address_towards
 from coterie.machine.processes.child_process import describe_exit
 from coterie.machine.processes.parent_process import die_with_parent
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.keys import JoinKey
+from coterie.workspaces.inside import EXIT_CANNOT_RUN
 
 TICK_S, NODE_CHECK_S = 0.2, 1.0  # between two checks of the agents, and of the nodes
 ACTOR_TIMEOUT_S = 2.0  # the wait for an actor to return its agent's process ID
 SHUTDOWN_TIMEOUT_S = 3.0  # for all agents together
 ACCESS_TIMEOUT_S = 5.0
+CHECK_TIMEOUT_S = 5.0  # for the last reports of all nodes, of which some may be gone
 OBJECT_STORE_BYTES = 100_000_000  # for a local cluster, where only data sets use the object store
 SPREAD_STRATEGY = "STRICT_SPREAD"
 
@@ -60,11 +67,28 @@ def check_access(address: str) -> str:
 def connect(address: str) -> str:
     """Connect to a cluster or start a local one, and return its address."""
     options = {"log_to_driver": False, "logging_level": "ERROR"}
-    if address == LOCAL:
-        os.umask(0o077)  # without it, all users can read the token that Ray writes
-        options |= {"include_dashboard": False, "object_store_memory": OBJECT_STORE_BYTES}
-        options |= {"num_cpus": local_cpus()}
-    return str(ray.init(address=address, **options).address_info["gcs_address"])
+    context = _start_cluster(options) if address == LOCAL else ray.init(address=address, **options)
+    return str(context.address_info["gcs_address"])
+
+
+def _start_cluster(options: dict[str, Any]) -> Any:
+    """Start Ray on this machine, without its queries to the metadata services of clouds.
+
+    Without a dashboard, the API server only gathers usage statistics. It queries those services
+    even if the statistics are off, and Ray has no option to leave it out.
+    """
+    node = resolve("ray._private.node:Node")
+    require("ray", node, "start_api_server")
+    os.umask(0o077)  # without it, all users can read the token that Ray writes
+    with mock.patch.object(node, "start_api_server"):
+        return ray.init(
+            address=LOCAL,
+            include_dashboard=False,
+            object_store_memory=OBJECT_STORE_BYTES,
+            num_cpus=local_cpus(),
+            resources={"TPU": 0},  # Ray would ask Google's service about a TPU that it finds.
+            **options,
+        )
 
 
 class AgentPlacer:
@@ -86,6 +110,17 @@ class AgentPlacer:
         self._node_request: PlacementGroup | None = None
         self._requested_nodes: tuple[int, str] | None = None  # how many, beside which nodes
         self._slow_starts_reported: set[str] = set()
+        self._offer: ProjectOffer | None = None
+        self._project: ProjectAccess | None = None
+        self._lack_refs: dict[Any, str] = {}  # agents by the reference to what they have missed
+        self._reported_lacks: set[str] = set()
+
+    def offer(self, offer: ProjectOffer, stack: ExitStack) -> None:
+        """Let the nodes fetch the project until the stack is closed."""
+        self._offer = offer
+        self._project = stack.enter_context(offer.serving(address_towards(self._cluster)))
+        if text := offer.describe():
+            self._report("offered", text=text)
 
     def serve(self, commands: queue.SimpleQueue[dict[str, Any] | None]) -> None:
         """Place and watch agents until the run is over or the coordinator has ended."""
@@ -99,7 +134,12 @@ class AgentPlacer:
                     if "end" in command:
                         self._end_agents()
                         return
-                    self._kill_agent(command["kill"])
+                    if "check" in command:
+                        self._check_lacks(CHECK_TIMEOUT_S, is_last=True)
+                        self._report("checked")
+                    else:
+                        self._kill_agent(command["kill"])
+            self._check_lacks(0.0)
             self._check_agents()
             if time.monotonic() >= self._next_node_check_s:
                 self._refresh_nodes()
@@ -141,7 +181,7 @@ class AgentPlacer:
         code_args = ("--accept-code",) if self._job.agents.ship else ()
         spec = AgentLaunchSpec(
             self._run_id, slot.name, self._endpoint, self._key, self._job.root, slot.num_threads,
-            code_args, self._cluster, self._job.agents.memory,
+            code_args, self._cluster, self._job.agents.memory, self._project,
         )  # fmt: skip
         engine = self._job.engine
         node_affinity = NodeAffinitySchedulingStrategy(slot.node_id, soft=False)
@@ -190,10 +230,31 @@ class AgentPlacer:
             if not agent_placement.pid and agent_placement.restart_at_s is None:
                 self._check_started(name, agent_placement)
 
+    def _check_lacks(self, timeout_s: float, is_last: bool = False) -> None:
+        """Report the variables and files that the job has missed on its nodes."""
+        if self._offer is None:
+            return
+        living_ids = {node.id for node in self._nodes}
+        asked = set() if is_last else {*self._lack_refs.values()}
+        for name, each in self._placements.items():
+            if each.pid and each.slot.node_id in living_ids and name not in asked:
+                self._lack_refs[self._actors[name].lacked.remote()] = name
+        if not self._lack_refs:
+            return
+        done, _ = ray.wait([*self._lack_refs], num_returns=len(self._lack_refs), timeout=timeout_s)
+        for reference in done:
+            name = self._lack_refs.pop(reference)
+            with suppress(RayError):
+                for is_fatal, text in self._offer.judge(name, ray.get(reference)):
+                    if text not in self._reported_lacks:
+                        self._reported_lacks.add(text)
+                        self._report("fatal" if is_fatal else "warning", text=text)
+
     def _check_started(self, name: str, agent_placement: AgentPlacement) -> None:
         """Report an agent whose process has started."""
         with suppress(RayError):
             agent_placement.pid = ray.get(self._actors[name].pid.remote(), timeout=TICK_S)
+            self._slow_starts_reported.add(name)  # It has room, but may be fetching the project.
             if agent_placement.pid:
                 node = agent_placement.slot.node_id[:8]
                 self._report("placed", member=name, node=node, pid=agent_placement.pid)
@@ -212,8 +273,22 @@ class AgentPlacer:
                 self._report("unreachable", member=name, reason=f"Ray: {reason}")
             return
         agent_placement.record_exit(exit_code, now_s)
+        last_line = hide_values(last_line)
+        reason = last_line.removeprefix("coterie: ")
+        refusal = f"The Ray node of {name} cannot run the job. {reason}"
+        if exit_code == EXIT_CANNOT_RUN:
+            self._check_lacks(ACTOR_TIMEOUT_S, is_last=True)
+            self._report("fatal", text=refusal)
+        elif exit_code == EXIT_REFUSED and not self._has_enough_nodes():
+            self._report("refused", text=refusal)
         log_suffix = f": {last_line}" if last_line and exit_code > 0 else ""
         self._report_end(name, describe_exit(exit_code) + log_suffix)
+
+    def _has_enough_nodes(self) -> bool:
+        """Return whether the nodes that have not refused the job suffice for its start."""
+        engine = self._job.engine.model_copy(update={"most": self._job.agents.local})
+        plan = placement.plan_placements(self._nodes, self._placements, engine, time.monotonic())
+        return not plan.num_missing
 
     def _report_end(self, name: str, reason: str) -> None:
         num_starts = self._placements[name].starts.num_starts
@@ -240,21 +315,25 @@ def _read_commands(commands: queue.SimpleQueue[dict[str, Any] | None]) -> None:
     commands.put(None)
 
 
-def place_agents(run_folder: str, endpoint: str, parent_pid: str) -> None:
+def place_agents(run_folder: str, endpoint: str, parent_pid: str, project: str = "") -> None:
     """Place agents for a coordinator until the run is over or the coordinator has ended."""
     die_with_parent(int(parent_pid))
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # other output goes to the log
     commands: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
     threading.Thread(target=_read_commands, args=(commands,), daemon=True).start()
-    AgentPlacer(load_job(Path(run_folder, "job.yaml")), Path(run_folder), endpoint, out).serve(
-        commands
-    )
+    job = load_job(Path(run_folder, "job.yaml"))
+    offer = ProjectOffer(job, Path(run_folder)) if project else None
+    placer = AgentPlacer(job, Path(run_folder), endpoint, out)
+    with ExitStack() as stack:
+        if offer:
+            placer.offer(offer, stack)
+        placer.serve(commands)
     ray.shutdown()
 
 
 def main(command: str, *arguments: str) -> int:
-    """Run check ADDRESS, count ADDRESS, watch ADDRESS or place RUN ENDPOINT PID."""
+    """Run check ADDRESS, count ADDRESS, watch ADDRESS or place RUN ENDPOINT PID [project]."""
     if command == "check":
         try:
             print(check_access(*arguments))

@@ -96,6 +96,7 @@ def resolve_ray_job(job: Job) -> Job:
     if num_local > num_fitting and "join_timeout_s" not in agents.model_fields_set:
         agent_settings["join_timeout_s"] = AUTOSCALE_TIMEOUT_S
     data = job.model_dump(by_alias=True, mode="json")
+    data["share_data"] = job.share_data is not False
     engine_settings = {**engine.model_dump(mode="json"), "most": max_agents}
     return parse_job(
         {**data, "agents": agent_settings, "engine": engine_settings, "listen": listen}

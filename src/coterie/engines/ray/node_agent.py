@@ -13,12 +13,13 @@ import sys
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import psutil
 
 import coterie
+from coterie.engines.ray.node_workspace import Lacked, NodeWorkspace, ProjectAccess, Start
 from coterie.errors import JoinError
 from coterie.machine.compute.memory_limit import limit_environment
 from coterie.machine.host.identity import user_id
@@ -30,6 +31,7 @@ from coterie.machine.processes.child_process import (
 )
 from coterie.machine.processes.fork_client import FAST_DNS_ENV
 from coterie.transport.control.keys import JoinKey
+from coterie.workspaces.plan import workspaces_folder
 
 # The script prints the agent's process ID first, and its exit code last.
 LAUNCH_SCRIPT = '"$@" >&2 & echo $!; wait $!; echo $?'
@@ -49,11 +51,12 @@ class AgentLaunchSpec:
     code_args: tuple[str, ...] = ()  # options with which it accepts the run's code
     cluster: str = ""  # the cluster's address, for its data sets
     memory_bytes: int | None = None
+    project: ProjectAccess | None = None
 
     def command(self, key_file: Path) -> list[str]:
         """Return the command that starts the agent."""
-        command = [sys.executable, "-m", "coterie.cli", "join", self.endpoint, "--name", self.name]
-        command += ["--key", str(key_file), "--root", self.root]
+        command = [sys.executable, "-P", "-m", "coterie.cli", "join", self.endpoint]
+        command += ["--name", self.name, "--key", str(key_file), "--root", self.root]
         command += ["--threads", str(self.num_threads), "--allow", "*"]
         return [*command, *self.code_args]
 
@@ -71,6 +74,7 @@ def agent_environment(base_env: Mapping[str, str], cluster: str) -> dict[str, st
     source_folder = str(Path(coterie.__file__).parents[1])
     path = os.pathsep.join(filter(None, (source_folder, inherited.get("PYTHONPATH", ""))))
     cluster_env = {"RAY_ADDRESS": cluster} if cluster else {}
+    inherited.setdefault("PYTHONHASHSEED", "0")  # as for local agents
     inherited.pop("OMP_NUM_THREADS", None)  # Ray sets it; the agent has --threads
     return {**inherited, **FAST_DNS_ENV, **cluster_env, "PYTHONPATH": path}
 
@@ -87,6 +91,7 @@ class NodeAgent:
         self._spec = spec
         self._folder = Path(tempfile.gettempdir(), f"coterie-{user_id()}", spec.run_id, spec.name)
         self._pid = 0
+        self._workspace: NodeWorkspace | None = None
 
     def pid(self) -> int:
         """Return the agent's process ID, or 0 before it has started."""
@@ -95,12 +100,19 @@ class NodeAgent:
     def watch(self) -> tuple[int, str]:
         """Start or adopt the agent, wait for it, and return its exit code and last log line."""
         self._secure_folder()
+        if project := self._spec.project:
+            path = workspaces_folder(self._folder.parents[1]) / f"job-{self._spec.run_id}"
+            self._workspace = NodeWorkspace(project, path, self._folder)
         exit_code = EXIT_UNKNOWN if self._running_pid() else self._run_agent()
         if running_pid := self._running_pid():  # adopted, or its shell ended first
             self._pid = running_pid
             AdoptedProcess(running_pid).wait()
         self._remove_files()
         return exit_code, last_log_line(self._folder / "agent.log")
+
+    def lacked(self) -> Lacked:
+        """Return what the job has missed on this node since the last call."""
+        return self._workspace.lacked() if self._workspace else Lacked([], [])
 
     def kill(self, pid: int) -> None:
         """Kill the agent with signal 9, if it still has this process ID."""
@@ -112,6 +124,8 @@ class NodeAgent:
         if pid := self._running_pid():
             AdoptedProcess(pid).kill()
         self._remove_files()
+        if self._workspace:
+            self._workspace.clear()
 
     def _secure_folder(self) -> None:
         """Make the agent's folder, which holds its key, unreadable for other users."""
@@ -129,11 +143,15 @@ class NodeAgent:
         log_file = self._folder / "agent.log"
         JoinKey.parse(self._spec.key).write(key_file)
         limit = limit_environment(self._spec.memory_bytes)
+        start = Start(self._folder, self._spec.root, {})
+        if self._workspace:
+            start = self._workspace.enter(self._spec.name)
+        command = replace(self._spec, root=start.root).command(key_file)
         with log_file.open("ab") as log_stream:
             shell = start_process(
-                ["sh", "-c", LAUNCH_SCRIPT, "agent", *self._spec.command(key_file)],
-                cwd=self._folder,
-                env=agent_environment(os.environ, self._spec.cluster) | limit,
+                ["sh", "-c", LAUNCH_SCRIPT, "agent", *command],
+                cwd=start.folder,
+                env=agent_environment(os.environ | start.variables, self._spec.cluster) | limit,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log_stream,

@@ -15,10 +15,12 @@ from coterie.config.engine import AUTO, LOCAL, Engine
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED
 from coterie.machine.processes.child_process import EXIT_DONE, RestartCounter
 from coterie.transport.control.admission import to_agent_name
+from coterie.workspaces.startup.sitecustomize import EXIT_CANNOT_RUN
 
 RESTART_DELAY_S = 1.0  # until an agent that died is started again
 SLOW_START_S = 15.0  # warn if a node has had no room for its agent for this long
 EXIT_LOST = EXIT_FAILED  # stands for the exit code of an agent whose node was lost
+FINAL_EXIT_CODES = (EXIT_DONE, EXIT_REFUSED, EXIT_CANNOT_RUN)
 CPU = "CPU"
 GPU = "GPU"
 ROUNDING = 1e-6  # 0.3 / 0.1 is a little less than 3
@@ -58,7 +60,7 @@ class AgentPlacement:
 
     def record_exit(self, exit_code: int, now_s: float) -> None:
         """Record that the agent has ended, and schedule its restart if it gets one."""
-        may_restart = self.starts.record_exit(now_s) and exit_code not in (EXIT_DONE, EXIT_REFUSED)
+        may_restart = self.starts.record_exit(now_s) and exit_code not in FINAL_EXIT_CODES
         self.restart_at_s = now_s + RESTART_DELAY_S if may_restart else math.inf
 
     def is_restart_due(self, now_s: float) -> bool:

@@ -10,6 +10,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ from coterie.runs.log import events
 PLACER_LOG_NAME = "ray"
 RESTART_DELAY_S = 5.0  # until a placer that ended is started again
 SHUTDOWN_TIMEOUT_S = 6.0
+CHECK_TIMEOUT_S = 30.0
+POLL_S = 0.02
 
 
 @dataclass
@@ -34,18 +37,22 @@ class RayAgents(AgentSupervisor):
     run_folder: Path
     endpoint: str
     log: events.Log
+    offers_project: bool = True
     placer: subprocess.Popen[bytes] | None = None
     restart_at_s: float = 0.0
     cluster: str = ""  # its address, once it was reached
     partial_line: bytes = b""
+    is_checked: bool = False
 
     def start(self) -> None:
         """Start the placer, which starts the agents."""
         command = [sys.executable, "-m", "coterie.engines.ray", "place"]
+        arguments = [str(self.run_folder), self.endpoint, str(os.getpid())]
+        arguments += ["project"] if self.offers_project else []
         pipe = subprocess.PIPE
         with (self.run_folder / f"{PLACER_LOG_NAME}.log").open("ab") as log:
             self.placer = start_process(
-                [*command, str(self.run_folder), self.endpoint, str(os.getpid())],
+                [*command, *arguments],
                 env=with_token_auth(os.environ), stdin=pipe, stdout=pipe, stderr=log,
             )  # fmt: skip
         self.partial_line = b""
@@ -70,6 +77,16 @@ class RayAgents(AgentSupervisor):
             self.log(events.RunWarning(text=f"{text} The agents continue."))
         elif self.placer is None and now_s >= self.restart_at_s:
             self.start()
+
+    def check_results(self) -> None:
+        """Wait until the nodes have reported what the job has missed on them."""
+        self._send_command(check=True)
+        deadline_s = time.monotonic() + CHECK_TIMEOUT_S
+        while (
+            self.placer and self.cluster and not self.is_checked and time.monotonic() < deadline_s
+        ):
+            time.sleep(POLL_S)
+            list(self.reap(time.monotonic(), self.restart_after_s))
 
     def close(self) -> None:
         """End all agents on nodes that can be reached."""
@@ -98,6 +115,14 @@ class RayAgents(AgentSupervisor):
                 self.log(events.Placed(text=f"agents on the cluster at {cluster}"))
             case {"kind": "requested", "num": count}:
                 self.log(events.Placed(text=f"requested {count} more nodes from the cluster"))
+            case {"kind": "offered", "text": text}:
+                self.log(events.Placed(text=f"nodes can receive {text}"))
+            case {"kind": "refused", "text": text}:
+                self.startup_error = text
+            case {"kind": "fatal", "text": text}:
+                self.fatal_error = self.fatal_error or text
+            case {"kind": "checked"}:
+                self.is_checked = True
             case {"kind": "warning", "text": text}:
                 self.log(events.RunWarning(text=text))
 

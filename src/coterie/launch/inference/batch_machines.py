@@ -157,7 +157,7 @@ class BatchMachines:
             for ended in self._ray.reap(time.monotonic(), 0.0) if self._ray else ():
                 if ended.start_failure and not self._working:
                     raise JobError(ended.start_failure)
-            if self._ray and self._ray.startup_error:
+            if self._ray and self._ray.startup_error and not self._working:
                 raise JobError(self._ray.startup_error)
         replicas.inbox.put(KeyboardInterrupt())
 
@@ -227,6 +227,7 @@ class BatchMachines:
         Path(folder, "job.yaml").write_text(dump_job(job), "utf-8")
         key.write(folder / OWN_KEY_FILE)
         self.stack.callback((folder / OWN_KEY_FILE).unlink)
-        ray = self.stack.enter_context(closing(RayAgents(folder, endpoint, self.run.log)))
+        ray = RayAgents(folder, endpoint, self.run.log, offers_project=False)
+        self.stack.enter_context(closing(ray))
         ray.start()
         self._ray = ray

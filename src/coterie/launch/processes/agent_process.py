@@ -48,6 +48,7 @@ from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.user_code import check_same_code, remove_sources, write_sources
 from coterie.coordinator.state.back_off import BackOff
+from coterie.engines.ray.node_workspace import node_location, observe_on_node
 from coterie.errors import (
     EXIT_FAILED,
     EXIT_REFUSED,
@@ -218,7 +219,7 @@ def _join_once(
         files = _receive_files(client, welcome.num_files)
         root = _accept(settings, welcome, client, is_training=True, can_receive=bool(forwarder))
         job = {**welcome.job, "root": str(root.resolve())}
-        if job.get("script") and (location := Location.current()):
+        if job.get("script") and (location := Location.current() or node_location()):
             job["script"] = job["script"] | {
                 "args": [*map(location.relocate, job["script"]["args"])]
             }
@@ -473,7 +474,7 @@ def _code_folder(
             return settings.root
         if not (welcome.code_digests or welcome.source_files):  # A built-in task has no code.
             return settings.root
-        if WORKSPACE_VARIABLE in os.environ:
+        if WORKSPACE_VARIABLE in os.environ or node_location():
             return settings.root
         return _shipped_copy(frozenset(welcome.source_files.items()))
     except JobError as error:
@@ -527,6 +528,10 @@ def main(
     if location := Location.current():
         guard_missing_files(location)
         observe_job(is_agent=True)
+    elif location := node_location():
+        if not location.is_script:
+            guard_missing_files(location)
+        observe_on_node(location)
     return _run_with_exit_code(lambda: join_run(name, settings, rest_s))
 
 

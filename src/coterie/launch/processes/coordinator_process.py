@@ -137,6 +137,7 @@ class CoordinatorProcess:
         )
         self._resume = resume
         self._hub = FolderHub(Path.cwd(), run_folder, self._recorder.log, self._is_folder_idle)
+        self._hub.files.is_replaceable = self.job.engine.kind == "ray"
         self._set_coordinator(after_model_loss, self._past_events)
         if isinstance(self.coordinator.run, Run) and self.job.script is not None:
             log = StoredEvents(run_folder / EVENTS_FILE) if self.job.agents.in_pool else past_events
@@ -386,6 +387,8 @@ class CoordinatorProcess:
         for name, (reason, since_s) in list(self._agents.unreachable_agents.items()):
             if self.coordinator.confirm_loss(name, reason, since_s, self._now_s()):
                 del self._agents.unreachable_agents[name]
+        if self._agents.fatal_error:
+            self.coordinator.run.fail(self._agents.fatal_error)
         if self._agents.startup_error and not self.coordinator.run.has_begun:
             self.coordinator.run.fail(self._agents.startup_error)
 
@@ -472,6 +475,10 @@ class CoordinatorProcess:
         run = self.coordinator.run
         recorder = self._recorder
         self._flush()
+        self._agents.check_results()
+        if self._agents.fatal_error:  # Any other failure is probably its consequence.
+            run.failure = self._agents.fatal_error
+            run.is_model_lost = False
         saved = recorder.newest_checkpoint()
         in_pool = self.job.agents.in_pool
         if run.is_model_lost and (run.has_begun or in_pool) and not run.stop_reason:

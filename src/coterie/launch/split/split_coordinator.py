@@ -138,7 +138,7 @@ class _Coordinator:
                 self._run.log(events.Placed(text=f"{ended.name} {ended.reason}"))
             failure = failure or ended.start_failure
         has_begun = self._loop.has_begun or self._loop.before_crash
-        return "" if has_begun else failure or self._ray.startup_error
+        return self._ray.fatal_error or ("" if has_begun else failure or self._ray.startup_error)
 
     def _fail(self, error: CoterieError) -> RunEnd:
         text, traceback = (
@@ -212,10 +212,9 @@ class _Coordinator:
             if before_crash:
                 self._log_waiting("The run continues without the others.", began_s, is_over=True)
                 return
-            advice = "Check `ray status`" if self._ray else "Start the others with `coterie join`"
             raise JobError(
                 f"Only {len(pool.agents)} of {num_awaited} agents joined within "
-                f"{agents.join_timeout_s:g} s. {advice}, or raise `agents.join_timeout_s`."
+                f"{agents.join_timeout_s:g} s. {self._job.remedy_for_missing_agents}"
             ) from None
         self._log_waiting("All agents have joined.", began_s, is_over=True)
 

@@ -88,6 +88,7 @@ def launch(
     requests = CallerRequests() if callers_functions(job) else None
     setups = setups and with_space_versions(setups, job)
     with (
+        _with_variables(_ray_variables(job)),
         open_run_folder(job, runs, resume, reserved) as run_folder,
         using_backup_models(run_folder),
         comparable_scores(job, run_folder, resume_point, setups),
@@ -106,7 +107,8 @@ def launch(
         import_torch()
         run_single = partial(_run_single_device, on_built=on_built)
         train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else run_single
-        with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
+        limit = limit_environment(job.agents.memory)
+        with _with_variables(limit), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
 
 
@@ -162,10 +164,17 @@ def _check_backup(job: Job) -> None:
     portable_job(job, job.root, {})
 
 
+def _ray_variables(job: Job) -> dict[str, str]:
+    if job.engine.kind != "ray":
+        return {}
+    from coterie.engines.ray.project_offer import run_variables
+
+    return run_variables(job)
+
+
 @contextmanager
-def _memory_limit(limit_bytes: int | None) -> Iterator[None]:
-    """Apply an agent's memory limit to this process until the block ends."""
-    variables = limit_environment(limit_bytes)
+def _with_variables(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables in this process until the block ends."""
     earlier = {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)
     try:
@@ -218,14 +227,16 @@ def _resolve_auto_values(job: Job) -> Job:
             check_exact(strategy)
     if job.script is not None and (job.batch != 1 or job.agents.spares):
         raise JobError(unsupported("script/batch" if job.batch != 1 else "script/agents.spares"))
+    has_timeout = "join_timeout_s" in job.agents.model_fields_set
+    if isinstance(job.task, LanguageModelSpec) and not has_timeout:
+        agents = job.agents.model_copy(update={"join_timeout_s": MODEL_LOAD_TIMEOUT_S})
+        job = job.model_copy(update={"agents": agents})
     if job.engine.kind == "ray":
+        _ray_variables(job)  # A missing one is reported before the cluster is contacted.
         return resolve_ray_job(job)
     num_local = max(1, len(visible_gpus())) if job.agents.local == "auto" else job.agents.local
     data = job.model_dump(by_alias=True, mode="json")
     data["agents"]["local"] = num_local
-    has_timeout = "join_timeout_s" in job.agents.model_fields_set
-    if isinstance(job.task, LanguageModelSpec) and not has_timeout:
-        data["agents"]["join_timeout_s"] = MODEL_LOAD_TIMEOUT_S
     resolved = parse_job(data)
     agent_names = local_agent_names(resolved)
     if job.drill is not None and job.drill.kill not in agent_names:

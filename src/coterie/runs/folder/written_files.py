@@ -214,6 +214,7 @@ class WrittenFiles:
         self.folder = folder.resolve()
         self.is_workspace = WORKSPACE_VARIABLE in os.environ  # All its files are the job's own.
         self.is_joined = self.folder.parent.name == JOINED_FOLDER  # or else the user's own folder
+        self.is_replaceable = False  # whether other machines may replace files from before the run
         self.records = RecordStore(self.folder / "written")
         # A name that is here without a record is that of a deleted file.
         self.exchanged = RecordStore(self.folder / "exchanged")

@@ -38,7 +38,7 @@ from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, Sn
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
 from coterie.scripts.ranks.snapshot_files import SnapshotSender, write_snapshot
-from coterie.scripts.write_watcher import record_after_kill
+from coterie.scripts.write_watcher import record_after_kill, unwatched
 from coterie.transport.control import messages
 from coterie.transport.control.channel import ControlClient, identity_environment
 from coterie.transport.control.file_chunks import FileAssembler
@@ -242,7 +242,8 @@ class RankAgent:
         files = self._hosting.files
         # A workspace sends such files itself, and stops an agent that lists an incomplete folder.
         if files and not files.is_workspace and (order.exchanges_files or files.is_joined):
-            self._scan = FolderScan(files)
+            with unwatched():
+                self._scan = FolderScan(files)
         num_threads = max(1, torch.get_num_threads() // len(order.slots))
         for slot in order.slots:
             setup = self._hosting.setup(order, slot, self._folder)

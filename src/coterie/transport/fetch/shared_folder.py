@@ -327,7 +327,7 @@ class SharedFolder:
             return "send"
         if self.files.is_workspace and is_code(entry.name, content):
             return "done"
-        if entry.interval and not own and self._is_stale_copy(entry, content):
+        if not own and self._is_stale_copy(entry, content):
             self._set_aside(entry.name, path, "an earlier run", "this run has written it too", True)
         if reason := self._objection(entry, content, own):
             is_replaceable = not own and entry.state == "finished"
@@ -349,7 +349,11 @@ class SharedFolder:
         path = self.files.project / entry.name
         if entry.state != "finished" or entry.overwritten == stamp_of(path):
             return False
-        return self.files.is_from_earlier_run(entry.name) and not is_code(entry.name, content)
+        if self.files.is_replaceable and not self.files.is_workspace:
+            is_stale = path.is_file() and path.resolve() == path and not entry.is_appended
+        else:
+            is_stale = bool(entry.interval) and self.files.is_from_earlier_run(entry.name)
+        return is_stale and not is_code(entry.name, content)
 
     def _copy_here(self, entry: Entry) -> Path | None:
         """Copy the content of a large file that this machine has under its name before a rename."""
