@@ -301,6 +301,18 @@ def stand_in_for_ray(monkeypatch):
     sys.modules["ray.exceptions"].AuthenticationError = PermissionError
     client = SimpleNamespace(internal_kv_get=lambda *_, **__: b"")
     monkeypatch.setitem(sys.modules, "ray._raylet", SimpleNamespace(GcsClient=lambda **_: client))
+    node = SimpleNamespace(Node=SimpleNamespace(start_api_server=pytest.fail))
+    monkeypatch.setitem(sys.modules, "ray._private.node", node)
+
+
+def ray_start(module, monkeypatch):
+    def init(**options):
+        sys.modules["ray._private.node"].Node.start_api_server()
+        return SimpleNamespace(address_info={"gcs_address": "head"})
+
+    monkeypatch.setattr("os.umask", lambda mask: 0)
+    sys.modules["ray"].init = init
+    assert module.connect("local") == "head"
 
 
 def ray_access(module, monkeypatch):

@@ -54,6 +54,7 @@ CORE = [
     Uses("cli.process_exit", "python", "process_exit", "_shutdown _run_exitfuncs"),
     Uses("deploy.check.schemas", "kubernetes_validate", "schemas", errors="_definitions"),
     Uses("engines.ray.__main__", "ray", "ray_access", errors="_raylet internal_kv_get"),
+    Uses("engines.ray.__main__", "ray", "ray_start", errors="_private start_api_server"),
 ]
 # If torch calls one of these under a new name, its own base class raises an error.
 GROUP_METHODS = "_allgather_base _reduce_scatter_base _start_coalescing _end_coalescing"

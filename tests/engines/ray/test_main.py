@@ -54,17 +54,17 @@ def fake_ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[MagicMock]:
 
 
 def reports(fake_ray: MagicMock, tmp_path: Path, outcome: Any, pid: int = 0) -> dict[str, Any]:
-    """The report on an agent whose actor ended like this."""
+    """The first report on an agent whose actor ended like this."""
     fields = {"name": "x", "task": TASK, "optimizer": "m:o", "batch": 8, "until": {"epochs": 1.0}}
     CoordinatorKeys.make().join_key.write(tmp_path / OWN_KEY_FILE)
     out = io.StringIO()
-    job = parse_job({**fields, "engine": {"kind": "ray"}})
+    job = parse_job({**fields, "agents": 1, "engine": {"kind": "ray"}})
     placer = importlib.import_module(MAIN).AgentPlacer(job, tmp_path, "h:1", out)
     placer._start_agent(AgentSlot("pi", "f0", 0, 1))
     placer._placements["pi"].pid = pid
     fake_ray.get.side_effect = [outcome]
     placer._handle_exit("pi", object())
-    report: dict[str, Any] = json.loads(out.getvalue())
+    report: dict[str, Any] = json.loads(out.getvalue().splitlines()[0])
     return report
 
 
@@ -81,6 +81,12 @@ def test_an_agent_whose_actor_failed_later_may_still_run(
 ) -> None:
     found = reports(fake_ray, tmp_path, RayTaskError(OSError("no space")), pid=9)
     assert (found["kind"], found["reason"]) == ("unreachable", "Ray: OSError: no space")
+
+
+@pytest.mark.parametrize(("exit_code", "kind"), [(2, "refused"), (78, "fatal")])
+def test_a_node_that_cannot_run_the_job_is_not_awaited(fake_ray, tmp_path, exit_code, kind) -> None:
+    found = reports(fake_ray, tmp_path, (exit_code, "coterie: Install x."))
+    assert found == {"kind": kind, "text": "The Ray node of pi cannot run the job. Install x."}
 
 
 def test_an_agent_that_ended_is_reported_with_its_last_line(

@@ -12,7 +12,6 @@ import os
 import secrets
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -43,6 +42,7 @@ from coterie.machine.network.addresses import (
     split_host_port,
 )
 from coterie.machine.processes.child_process import start_process
+from coterie.machine.processes.python_command import module_command
 
 AccessReply = Literal["accepted", "refused", "silent"]
 
@@ -284,7 +284,7 @@ def listen_address(address: str, listen: str) -> str:
 
 def _start_client(action: str, address: str, env: Mapping[str, str]) -> subprocess.Popen[str]:
     return start_process(
-        [sys.executable, "-m", "coterie.engines.ray", action, address],
+        module_command("coterie.engines.ray", action, address),
         env={**with_token_auth(os.environ), **env},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
@@ -30,6 +29,7 @@ from coterie.machine.processes.child_process import (
     start_process,
 )
 from coterie.machine.processes.fork_client import FAST_DNS_ENV
+from coterie.machine.processes.python_command import module_command
 from coterie.transport.control.keys import JoinKey
 from coterie.workspaces.plan import workspaces_folder
 
@@ -55,8 +55,8 @@ class AgentLaunchSpec:
 
     def command(self, key_file: Path) -> list[str]:
         """Return the command that starts the agent."""
-        command = [sys.executable, "-P", "-m", "coterie.cli", "join", self.endpoint]
-        command += ["--name", self.name, "--key", str(key_file), "--root", self.root]
+        command = module_command("coterie.cli", "join", self.endpoint, "--name", self.name)
+        command += ["--key", str(key_file), "--root", self.root]
         command += ["--threads", str(self.num_threads), "--allow", "*"]
         return [*command, *self.code_args]
 

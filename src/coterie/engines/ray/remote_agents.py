@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -21,6 +20,7 @@ from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.ray.cluster_probe import with_token_auth
 from coterie.machine.console.standard_streams import read_available
 from coterie.machine.processes.child_process import last_log_line, start_process
+from coterie.machine.processes.python_command import module_command
 from coterie.runs.log import events
 
 PLACER_LOG_NAME = "ray"
@@ -46,7 +46,7 @@ class RayAgents(AgentSupervisor):
 
     def start(self) -> None:
         """Start the placer, which starts the agents."""
-        command = [sys.executable, "-m", "coterie.engines.ray", "place"]
+        command = module_command("coterie.engines.ray", "place")
         arguments = [str(self.run_folder), self.endpoint, str(os.getpid())]
         arguments += ["project"] if self.offers_project else []
         pipe = subprocess.PIPE
