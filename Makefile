@@ -257,8 +257,8 @@ test-wine: libraries
 
 # Two real kubelets, in namespaces without a route out. The script says what it needs.
 .PHONY: test-kubernetes
-test-kubernetes: export PATH := $(abspath $(BIN)):$(PATH)
-test-kubernetes: $(READY)
+test-kubernetes: export PATH := $(abspath $(LIBRARIES))/bin:$(PATH)
+test-kubernetes: libraries
 	WARM_START=off tests/systems/kubernetes.sh test python $(PYTEST) tests/systems/test_kubernetes.py
 
 # Python and the wheels for 64-bit ARM, under qemu-user.

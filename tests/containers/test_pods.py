@@ -42,7 +42,7 @@ def wait_for_work(folder, cause, *names):
 
 @pytest.mark.parametrize("strategy", ["auto", "parameter-server"])
 def test_training_outlives_its_pods_and_is_served(cluster, strategy):
-    settings = ("--set", f"strategy={strategy}", "--set", "agents.use_all=true")
+    settings = ("--set", f"strategy={strategy}", "--set", "agents.use_all=true", "--wait=1")
     cluster.apply(JOB, *settings)
     folder = cluster.folder / "digits-runs" / "digits"
     ann = cluster.start("Deployment", "digits-agent", "ann")

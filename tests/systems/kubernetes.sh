@@ -3,17 +3,19 @@
 #
 #   kubernetes.sh start            start it, and leave it running
 #   kubernetes.sh run COMMAND...   run a command in its network, with `kubectl` on the path
+#   kubernetes.sh build DIR        build the image of a deployment, and load it on both nodes
 #   kubernetes.sh off|on NODE      cut the power of node1 or node2, or restore it
 #   kubernetes.sh stop             end all its processes
 #   kubernetes.sh test COMMAND...  start, run and stop
 #
-# This needs root, Debian 12, iproute2, nftables, openssl and micromamba. The first call installs
-# Kubernetes and containerd into KUBERNETES_FOLDER, which takes 1 GB.
+# This needs root, Debian 12, iproute2, nftables, openssl, podman and micromamba. The first call
+# installs Kubernetes and containerd into KUBERNETES_FOLDER, which takes 1 GB.
 #
 # The image localhost/coterie:VERSION, which the manifests name by default, runs the environment of
 # the `python` that is on the path at the start. Volumes are folders in KUBERNETES_FOLDER/state, which
 # also has the logs and is erased by the next start. Each node claims to have 8 cores. Memory limits
-# and NetworkPolicies are not enforced.
+# and NetworkPolicies are not enforced. `build` adds the code and weights to that image, in place of
+# installing packages.
 set -euo pipefail
 script="$(realpath "${BASH_SOURCE[0]}")"
 here="$(dirname "$script")"
@@ -87,7 +89,12 @@ node() {
   done
   kubelet --config "$state/$name/kubelet.json" --kubeconfig "$KUBECONFIG" \
     --hostname-override "$name" --node-ip "$address" &
-  wait
+  while sleep 1; do
+    if [ -e "$state/$name/image.tar" ]; then
+      ctr -n k8s.io images import --snapshotter native "$state/$name/image.tar"
+      rm "$state/$name/image.tar"
+    fi
+  done
 }
 
 power() {
@@ -170,8 +177,27 @@ run() {
   PATH="$state/bin:$PATH" no_proxy='*' NO_PROXY='*' nsenter --net --target "$(cat "$state/pid")" "$@"
 }
 
+build() {
+  is_running || fail "The cluster is not running. Start it with: $script start"
+  need podman
+  cd "${1:?Name the folder of a deployment.}"
+  local command tag base
+  command=$(grep '^ *podman build' README.md)
+  tag=$(awk '{print $(NF - 1)}' <<<"$command")
+  export CONTAINERS_CONF="$here/../containers/containers.conf"
+  # This store has its own names, so the user's images stay as they are.
+  podman() { command podman --root "$state/images" --runroot /run/coterie-images --storage-driver vfs "$@"; }
+  base=$(podman load --quiet --input "$state/coterie.tar" | awk '{print $NF}')
+  eval "$command --quiet --pull-never --layers=false --build-arg BASE=$base"
+  for name in node1 node2; do
+    podman save --quiet --output "$state/built.tar" "$tag"
+    mv "$state/built.tar" "$state/$name/image.tar"
+    wait_for test ! -e "$state/$name/image.tar"
+  done
+}
+
 case "${1:-}" in
-start | stop | run) "$@" ;;
+start | stop | run | build) "$@" ;;
 off) touch "$state/${2:?Name node1 or node2.}/off" ;;
 on) rm -f "$state/${2:?Name node1 or node2.}/off" ;;
 test)

@@ -3,19 +3,25 @@
 import json
 import os
 import random
+import re
 import secrets
 import sys
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from threading import Event
 
+import psutil
 import pytest
 
+from coterie.deploy.needs import MIB, parse_quantity
 from tests.containers.cluster import ask, events, run
-from tests.support.deployments import ROOT, run_deploy
+from tests.containers.hub_model import cache_as_hub_model, generated_text, served_text
+from tests.support import cluster_workloads as workloads
+from tests.support.deployments import ROOT, printed_steps, run_deploy
 
 FOLDER = os.environ.get("KUBERNETES_FOLDER")
 SCRIPT = Path(__file__).with_name("kubernetes.sh")
@@ -61,6 +67,17 @@ class Namespace:
         assert "cpu: '1'" in file.read_text()
         file.write_text(file.read_text().replace("cpu: '1'", f"cpu: '{cores}'"))
         self("apply", "--kustomize", out)
+
+    def prepare(self, project, source, *options):
+        """Write the manifests as a user does, and load their image. Return the other commands."""
+        options += ("--namespace", self.name, "--image", f"localhost/{self.name}:1")
+        out = self.folder / "out"
+        print(run("coterie", "deploy", "kubernetes", source, "--out", out, *options, cwd=project))
+        run(SCRIPT, "build", out)
+        return printed_steps(out)[1:]
+
+    def follow(self, commands):
+        print(run("sh", "-ec", commands, cwd=self.folder / "out", timeout=TIMEOUT_S))
 
     def pods(self, component):
         return self.get("pods", "--selector", f"app.kubernetes.io/component={component}")["items"]
@@ -136,6 +153,136 @@ def sending(request, pause_s=0.2):
         assert all(response == sent.result()[0] for response in sent.result())
 
 
+@pytest.fixture
+def project(tmp_path):
+    return workloads.write_project(tmp_path / "project")
+
+
+def used_bytes():
+    """Return each pod's memory, which counts shared pages and mapped libraries once."""
+    own_bytes, mapped_bytes = Counter(), Counter()
+    init = psutil.Process(int(Path(FOLDER, "state/pid").read_text()))
+    for process in init.children(recursive=True):
+        with suppress(OSError, KeyError):
+            mounts = Path(f"/proc/{process.pid}/mountinfo").read_text()
+            if found := re.search(r"/pods/([^/]+)/containers/\S+ /dev/termination", mounts):
+                text = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
+                sizes = {key: 1024 * int(n) for key, n in re.findall(r"(\w+): +(\d+) kB", text)}
+                own_bytes[found[1]] += sizes["Pss_Anon"]
+                mapped_bytes |= Counter({found[1]: sizes["Rss"] - sizes["Anonymous"]})
+    return own_bytes + mapped_bytes
+
+
+@contextmanager
+def checking_memory(kubectl, given_bytes=0):
+    """Check that each pod requests its peak, and at most twice that or the user's figure."""
+    is_over = Event()
+
+    def sample():
+        peaks = used_bytes()
+        while not is_over.wait(0.3):
+            peaks |= used_bytes()
+        return peaks
+
+    with ThreadPoolExecutor(1) as pool:
+        sampled = pool.submit(sample)
+        try:
+            yield
+        finally:
+            is_over.set()
+    wrong = []
+    for pod in kubectl.get("pods")["items"]:
+        (container,) = pod["spec"]["containers"]
+        requested = parse_quantity(container["resources"]["requests"]["memory"])
+        peak = sampled.result()[pod["metadata"]["uid"]]
+        print(
+            f"{container['name']}: requested {requested / MIB:.0f} MiB, peak {peak / MIB:.0f} MiB"
+        )
+        if not peak <= requested <= 2 * max(peak, given_bytes):
+            wrong.append(container["name"])
+    assert not wrong or os.environ.get("LAX")
+
+
+def check_results(kubectl, training, project):
+    """Compare the fetched files with those of two local agents, and return the run folder."""
+    folder = kubectl.folder / "out/results" / training.name
+    found = training.result(folder, folder.with_name(f"{training.name}-files"))
+    workloads.assert_same_result(found, training.run_locally(project))
+    return folder
+
+
+@pytest.mark.parametrize("kind", workloads.TRAININGS)
+def test_the_printed_commands_give_the_local_result(kubectl, project, kind):
+    training = workloads.TRAININGS[kind]
+    given_bytes = 1024 * MIB if training.outputs else 0
+    options = [f"--memory={given_bytes}"] if given_bytes else []
+    options += ["--code=image"] if kind == "trainer" else []
+    start, fetch = kubectl.prepare(project, training.source, *training.options, *options)
+    with checking_memory(kubectl, given_bytes):
+        kubectl.follow(start)
+    nodes = {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in kubectl.pods("agent")}
+    kubectl.follow(fetch)
+    folder = check_results(kubectl, training, project)
+    assert {nodes[name] for name in workloads.working_agents(folder)} == {"node1", "node2"}
+
+
+@pytest.mark.parametrize("kind", ["job", "ddp"])
+def test_a_training_outlives_a_node(kubectl, tmp_path, kind):
+    project = workloads.write_project(tmp_path / "project", ddp_epochs=20)
+    training = workloads.TRAININGS[kind]
+    if kind == "job":
+        training = replace(training, options=(*training.options, "--set=until={epochs: 20}"))
+    _, fetch = kubectl.prepare(project, training.source, "--memory=1Gi", *training.options)
+    kubectl.follow("kubectl apply -k .")
+    volume = kubectl.volume(training.name)
+    wait_for(lambda: events(volume / training.name, "progress"))
+    run(SCRIPT, "off", "node2" if volume.name.startswith("node1") else "node1")
+    assert kubectl.wait_for_end(training.name) == "Complete"
+    kubectl.follow(fetch)
+    folder = check_results(kubectl, training, project)
+    assert events(folder, "summary")[-1]["kills_survived"] == 1
+    if kind == "job":
+        workloads.assert_no_sample_is_lost(folder)
+
+
+def test_a_hub_model_is_served_on_both_nodes(kubectl, project, tmp_path, monkeypatch):
+    name = cache_as_hub_model(project / workloads.MODEL, tmp_path / "hub", monkeypatch)
+    (start,) = kubectl.prepare(project, name, "--max-replicas=2")
+    token = (tmp_path / "out/keys/token").read_text()
+    with checking_memory(kubectl):
+        kubectl.follow(start.rpartition("kubectl")[0])  # The last command forwards a port.
+        wait_for(lambda: kubectl.ready_nodes("server") == ["node1", "node2"])
+        texts = [
+            served_text(pod["status"]["podIP"], token, "base") for pod in kubectl.pods("server")
+        ]
+    assert texts == [generated_text(project / workloads.MODEL)] * 2
+
+
+def test_tolerations_selectors_and_secrets_take_effect(kubectl, project):
+    script = project / "ddp.py"
+    script.write_text(f"{script.read_text()}\nassert os.environ['LR'] == '0.01'\n")
+    kubectl("create", "secret", "generic", "settings", "--from-literal=LR=0.01")
+    options = (
+        "--memory=1Gi",
+        "--agents=1",
+        "--secret=settings",
+        "--node-selector=kubernetes.io/hostname=node2",
+    )
+    kubectl("taint", "node", "node2", "team=ml:NoSchedule")
+    try:
+        (nodes := kubectl.folder / "nodes.yaml").write_text(kubectl("get", "nodes", "-o", "yaml"))
+        check = ("check", kubectl.folder / "out", "--nodes", nodes)
+        kubectl.prepare(project, script, *options)
+        assert "the taints team" in run_deploy(*check).output
+        start, fetch = kubectl.prepare(project, script, *options, "--toleration=team=ml")
+        assert run_deploy(*check).exit_code == 0
+        kubectl.follow(start)
+        assert {pod["spec"]["nodeName"] for pod in kubectl.get("pods")["items"]} == {"node2"}
+        kubectl.follow(fetch)
+    finally:
+        kubectl("taint", "node", "node2", "team-")
+
+
 def test_the_cluster_has_no_route_out():
     routes = run("ip", "route").splitlines()
     assert [each for each in routes if not each.startswith(("10.96.", "10.244.", "192.0.2."))] == []
@@ -194,7 +341,7 @@ def test_servers_outlive_the_node_of_their_volume_and_scale(kubectl, sales):
 def test_serving_preempts_training_and_follows_its_weights(kubectl):
     for name, value in (("training", 10), ("serving", 1000)):
         kubectl("create", "priorityclass", f"{kubectl.name}-{name}", f"--value={value}")
-    options = ("--set=agents.use_all=true", f"--priority-class={kubectl.name}-training")
+    options = ("--set=agents.use_all=true", "--wait=1", f"--priority-class={kubectl.name}-training")
     kubectl.apply(DIGITS, *options, cores="7.4")
     folder = kubectl.volume("digits") / "digits"
 
