@@ -71,6 +71,14 @@ def test_an_agent_is_unreachable_until_it_is_placed_again(
     assert texts == ["pi cannot be reached: its node died", "pi on node f0"]
 
 
+def test_the_end_of_a_run_awaits_the_last_reports(agents: RayAgents, events: list[Any]) -> None:
+    agents.cluster = "192.0.2.7:6379"
+    agents.placer = Placer({"kind": "fatal", "text": "LR"}, {"kind": "checked", "silent": ["pi"]})
+    agents.check_results()
+    assert agents.fatal_error == "LR"
+    assert "no last report about pi" in events[0][1]["text"]
+
+
 def test_partial_lines_are_joined(agents: RayAgents, events: list[Any]) -> None:
     whole = json.dumps({"kind": "warning", "text": "no room"}).encode() + b"\n"
     for part in (whole[:9], whole[9:]):

@@ -18,7 +18,6 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Any
-from unittest import mock
 
 import ray
 from ray.exceptions import AuthenticationError, RayError, RayTaskError
@@ -36,6 +35,7 @@ from coterie.engines.ray.node_workspace import ProjectAccess
 from coterie.engines.ray.placement import CPU, SLOW_START_S, AgentPlacement, AgentSlot, Node
 from coterie.engines.ray.project_offer import ProjectOffer
 from coterie.errors import EXIT_REFUSED, JobError
+from coterie.machine.dependencies.patching import patched
 from coterie.machine.dependencies.private_names import require, resolve
 from coterie.machine.network.addresses import address_towards
 from coterie.machine.processes.child_process import describe_exit
@@ -48,7 +48,7 @@ TICK_S, NODE_CHECK_S = 0.2, 1.0  # between two checks of the agents, and of the 
 ACTOR_TIMEOUT_S = 2.0  # the wait for an actor to return its agent's process ID
 SHUTDOWN_TIMEOUT_S = 3.0  # for all agents together
 ACCESS_TIMEOUT_S = 5.0
-CHECK_TIMEOUT_S = 5.0  # for the last reports of all nodes, of which some may be gone
+CHECK_TIMEOUT_S = 10.0  # for the last reports of all nodes, of which some may be gone
 OBJECT_STORE_BYTES = 100_000_000  # for a local cluster, where only data sets use the object store
 SPREAD_STRATEGY = "STRICT_SPREAD"
 
@@ -80,7 +80,7 @@ def _start_cluster(options: dict[str, Any]) -> Any:
     node = resolve("ray._private.node:Node")
     require("ray", node, "start_api_server")
     os.umask(0o077)  # without it, all users can read the token that Ray writes
-    with mock.patch.object(node, "start_api_server"):
+    with patched(node, "start_api_server", lambda *_, **__: None):
         return ray.init(
             address=LOCAL,
             include_dashboard=False,
@@ -136,7 +136,7 @@ class AgentPlacer:
                         return
                     if "check" in command:
                         self._check_lacks(CHECK_TIMEOUT_S, is_last=True)
-                        self._report("checked")
+                        self._report("checked", silent=sorted({*self._lack_refs.values()}))
                     else:
                         self._kill_agent(command["kill"])
             self._check_lacks(0.0)

@@ -244,5 +244,8 @@ class ProjectOffer:
 
 
 def _given_variables() -> set[str]:
-    """The others were set later, usually by a library that also sets them on the nodes."""
+    """Return the names of the variables with which the user's command has started.
+
+    A later one causes only a warning, because libraries set some here and on the nodes alike.
+    """
     return {*os.environ.get(GIVEN_VARIABLE, "").split("=")}

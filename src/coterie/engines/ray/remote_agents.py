@@ -87,6 +87,15 @@ class RayAgents(AgentSupervisor):
         ):
             time.sleep(POLL_S)
             list(self.reap(time.monotonic(), self.restart_after_s))
+        if self.cluster and not self.is_checked:
+            self._warn_of_silence("the agents")
+
+    def _warn_of_silence(self, agents: str) -> None:
+        text = (
+            f"Ray has delivered no last report about {agents}, so the job may have missed a file "
+            "there unnoticed. Check that --input names all files that it reads."
+        )
+        self.log(events.RunWarning(text=text))
 
     def close(self) -> None:
         """End all agents on nodes that can be reached."""
@@ -121,8 +130,10 @@ class RayAgents(AgentSupervisor):
                 self.startup_error = text
             case {"kind": "fatal", "text": text}:
                 self.fatal_error = self.fatal_error or text
-            case {"kind": "checked"}:
+            case {"kind": "checked", "silent": names}:
                 self.is_checked = True
+                if names:
+                    self._warn_of_silence(", ".join(names))
             case {"kind": "warning", "text": text}:
                 self.log(events.RunWarning(text=text))
 

@@ -476,7 +476,8 @@ class CoordinatorProcess:
         run = self.coordinator.run
         recorder = self._recorder
         self._flush()
-        self._agents.check_results()
+        if self.job.script:  # The agent of a task ends by itself if it misses something.
+            self._agents.check_results()
         if self._agents.fatal_error:  # Any other failure is probably its consequence.
             run.failure = self._agents.fatal_error
             run.is_model_lost = False

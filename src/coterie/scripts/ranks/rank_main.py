@@ -162,7 +162,7 @@ def _watch_writes(files: WrittenFiles, setup: RankSetup, link: AgentLink) -> Non
         WriteWatcher(files).install()
         return
     uses = FolderUses(files, key_of(f"{setup.network.store_endpoint} {setup.network.attempt}"))
-    with unwatched(), unwatched():
+    with unwatched():
         scan = FolderScan(files)
     watcher = WriteWatcher(files, uses=uses if setup.exchanges_files else None, scan=scan)
     watcher.install()
