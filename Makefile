@@ -244,12 +244,12 @@ environments: libraries $(addsuffix /.stamp,$(RAY_VENV) $(CLIENTS_VENV) $(TRACKE
 
 # The image, compose.yaml and generated pods, run with podman; CONTRIBUTING.md says what that needs.
 .PHONY: test-containers
-test-containers: export PATH := $(abspath $(BIN)):$(PATH)
+test-containers: export PATH := $(abspath $(LIBRARIES))/bin:$(abspath $(BIN)):$(PATH)
 test-containers: export CONTAINERS_CONF := $(CURDIR)/tests/containers/containers.conf
-test-containers: $(READY)
+test-containers: libraries
 	$(BIN)/python -m pip install --quiet -c constraints.txt podman-compose==1.6.0
 	sh tests/containers/build_image.sh
-	COTERIE_IMAGE=localhost/coterie-test $(BIN)/python -m pytest tests/containers -q -rP
+	COTERIE_IMAGE=localhost/coterie-test python -m pytest tests/containers -q -rP
 
 # Windows' Python and wheels under Wine. The script says what it needs.
 .PHONY: test-wine

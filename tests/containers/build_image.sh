@@ -8,6 +8,9 @@ if [ -z "${BASE:-}" ] && ! podman image exists "$base"; then
     podman import build/base.tar "$base"
     rm build/base.tar
 fi
+# This stands in for Python's own image, on which the images of deployments are built.
+printf 'FROM %s\nRUN apt-get update && apt-get install --yes python3-venv\n' "$base" |
+    podman build --isolation chroot --tag localhost/coterie-test-python -
 # This machine's pip knows its mirrors and certificates; that of the image does not.
 python -m pip download --quiet --constraint constraints.txt --no-build-isolation \
     --python-version 3.11 --only-binary :all: --dest build/wheels setuptools '.[dashboard,demo]'

@@ -21,7 +21,7 @@ def test_a_script_gets_a_rank_on_each_agent(tmp_path, target):
     job = yaml.safe_load(text)
     assert job["ranks"] == job["agents"]["local"] + job["agents"]["remote"] == 3
     assert "Global batch size: 3 times" in said
-    assert "Warning" not in said
+    assert " unused" not in said
 
 
 @pytest.mark.parametrize(("option", "most_gib"), [("", 48), ("--checkpoint-size 100Mi", 1)])

@@ -5,6 +5,7 @@ import os
 import random
 import re
 import secrets
+import shutil
 import sys
 import time
 from collections import Counter
@@ -17,6 +18,7 @@ from threading import Event
 import psutil
 import pytest
 
+from coterie import __version__
 from coterie.deploy.needs import MIB, parse_quantity
 from tests.containers.cluster import ask, events, run
 from tests.containers.hub_model import cache_as_hub_model, generated_text, served_text
@@ -61,6 +63,7 @@ class Namespace:
     def apply(self, source, *options, cores="1"):
         """Deploy a job, with another CPU request for each agent or server."""
         out = self.folder / ("serve" if "--serve" in options else "train")
+        options += (f"--image=localhost/coterie:{__version__}",)
         done = run_deploy("kubernetes", source, "--out", out, "--memory=1Gi", "--force", *options)
         assert done.exit_code == 0, done.output
         file = out / ("server.yaml" if "--serve" in options else "agents.yaml")
@@ -70,7 +73,7 @@ class Namespace:
 
     def prepare(self, project, source, *options):
         """Write the manifests as a user does, and load their image. Return the other commands."""
-        options += ("--namespace", self.name, "--image", f"localhost/{self.name}:1")
+        options += ("--namespace", self.name)
         out = self.folder / "out"
         print(run("coterie", "deploy", "kubernetes", source, "--out", out, *options, cwd=project))
         run(SCRIPT, "build", out)
@@ -174,8 +177,8 @@ def used_bytes():
 
 
 @contextmanager
-def checking_memory(kubectl, given_bytes=0):
-    """Check that each pod requests its peak, and at most twice that or the user's figure."""
+def checking_memory(kubectl):
+    """Check that each pod requests its peak, and at most twice as much."""
     is_over = Event()
 
     def sample():
@@ -198,31 +201,32 @@ def checking_memory(kubectl, given_bytes=0):
         print(
             f"{container['name']}: requested {requested / MIB:.0f} MiB, peak {peak / MIB:.0f} MiB"
         )
-        if not peak <= requested <= 2 * max(peak, given_bytes):
+        if not peak <= requested <= 2 * peak:
             wrong.append(container["name"])
     assert not wrong or os.environ.get("LAX")
 
 
-def check_results(kubectl, training, project):
+def check_results(kubectl, training, expected):
     """Compare the fetched files with those of two local agents, and return the run folder."""
     folder = kubectl.folder / "out/results" / training.name
     found = training.result(folder, folder.with_name(f"{training.name}-files"))
-    workloads.assert_same_result(found, training.run_locally(project))
+    workloads.assert_same_result(found, expected)
     return folder
 
 
 @pytest.mark.parametrize("kind", workloads.TRAININGS)
 def test_the_printed_commands_give_the_local_result(kubectl, project, kind):
     training = workloads.TRAININGS[kind]
-    given_bytes = 1024 * MIB if training.outputs else 0
-    options = [f"--memory={given_bytes}"] if given_bytes else []
-    options += ["--code=image"] if kind == "trainer" else []
+    expected = training.run_locally(project)  # It also measures the memory of a script.
+    for folder in {Path(name).parent for name in training.outputs}:
+        shutil.rmtree(project / folder)
+    options = ["--code=image"] if kind == "trainer" else []
     start, fetch = kubectl.prepare(project, training.source, *training.options, *options)
-    with checking_memory(kubectl, given_bytes):
+    with checking_memory(kubectl):
         kubectl.follow(start)
     nodes = {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in kubectl.pods("agent")}
     kubectl.follow(fetch)
-    folder = check_results(kubectl, training, project)
+    folder = check_results(kubectl, training, expected)
     assert {nodes[name] for name in workloads.working_agents(folder)} == {"node1", "node2"}
 
 
@@ -239,7 +243,7 @@ def test_a_training_outlives_a_node(kubectl, tmp_path, kind):
     run(SCRIPT, "off", "node2" if volume.name.startswith("node1") else "node1")
     assert kubectl.wait_for_end(training.name) == "Complete"
     kubectl.follow(fetch)
-    folder = check_results(kubectl, training, project)
+    folder = check_results(kubectl, training, training.run_locally(project))
     assert events(folder, "summary")[-1]["kills_survived"] == 1
     if kind == "job":
         workloads.assert_no_sample_is_lost(folder)
@@ -277,6 +281,7 @@ def test_tolerations_selectors_and_secrets_take_effect(kubectl, project):
         start, fetch = kubectl.prepare(project, script, *options, "--toleration=team=ml")
         assert run_deploy(*check).exit_code == 0
         kubectl.follow(start)
+        assert kubectl.wait_for_end("ddp") == "Complete"
         assert {pod["spec"]["nodeName"] for pod in kubectl.get("pods")["items"]} == {"node2"}
         kubectl.follow(fetch)
     finally:

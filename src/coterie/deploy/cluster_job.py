@@ -42,6 +42,8 @@ def cluster_job(
     agents = {"local": num_awaited} if on_ray else {"local": 0, "remote": num_awaited}
     data["agents"] = {**agents, "use_all": job.agents.use_all, "join_timeout_s": JOIN_TIMEOUT_S}
     data["agents"]["memory"] = memory_bytes
-    data["engine"] = {"kind": "ray", "most": "all"} if on_ray else {}
+    ray = {"kind": "ray", "most": "all", "env": job.engine.env, "secrets": job.engine.secrets}
+    # The head's working folder has only what the user has deployed.
+    data["engine"] = {**ray, "inputs": ["."]} if on_ray else {}
     del data["listen"], data["drill"]
     return parse_job(data)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from coterie.errors import JobError
 from coterie.runs.log.event_text import Event
@@ -21,7 +21,7 @@ HEADROOM = 1.25
 # Memory is rounded up to this, so that a new measurement rarely changes a file.
 STEP_BYTES = 128 * MIB
 TORCH_BYTES = 256 * MIB  # of a process that has only imported torch
-COORDINATOR_BYTES = 512 * MIB  # with a parameter server, which loads torch
+COORDINATOR_BYTES = 192 * MIB  # without torch
 CUDA_BYTES = 2 * GIB  # assumed, for its libraries in main memory
 STATE_BYTES = 24  # per parameter, for Adam, an outer optimizer and a residual
 EXCHANGE_BYTES = 16  # per parameter, for local steps and a codec
@@ -57,6 +57,7 @@ class Needs:
     cores: int
     model_bytes: int  # 0 if it is not known
     basis: str
+    snapshot_bytes: int = field(default=0, kw_only=True)  # measured in a run of real ranks
 
     @classmethod
     def from_use(cls, used_bytes: float, cores: int, model_bytes: int, basis: str) -> Needs:
@@ -81,9 +82,9 @@ class StageNeeds(Needs):
     limit_bytes: int | None = None  # within which the planner keeps each agent
 
 
-def needs_of_run(events: Iterable[Event], name: str) -> Needs | None:
+def needs_of_run(events: Iterable[Event], name: str, ranks_per_agent: int = 1) -> Needs | None:
     """Derive the needs from a run's peak use, or return None if no agent has reported any."""
-    used_bytes = num_parameters = 0
+    used_bytes = num_parameters = rank_bytes = saved_bytes = 0
     cpu_s = wall_s = 0.0
     last_work: dict[str, Event] = {}
     for event in events:
@@ -98,13 +99,22 @@ def needs_of_run(events: Iterable[Event], name: str) -> Needs | None:
                 if before and event["cpu_s"] >= before["cpu_s"]:  # Otherwise it has restarted.
                     cpu_s += event["cpu_s"] - before["cpu_s"]
                     wall_s += event["time_s"] - before["time_s"]
+            case "checkpoint":
+                saved_bytes = max(saved_bytes, event.get("num_bytes", 0))
+            case "summary" if event.get("steps"):
+                rank_bytes = max(rank_bytes, event.get("rank_bytes", 0))
             case "run":
                 last_work.clear()
+    basis = f"measured in the run {name}"
+    if rank_bytes:
+        used_bytes = max(used_bytes, TORCH_BYTES) + ranks_per_agent * rank_bytes
+        needs = Needs.from_use(used_bytes, ranks_per_agent, 0, basis)
+        return replace(needs, snapshot_bytes=saved_bytes)
     if not used_bytes or not last_work:
         return None
     cores = max(1, round(cpu_s / wall_s)) if wall_s >= 1 else 1
     used_bytes += EXCHANGE_BYTES * num_parameters  # a cluster may call for another strategy
-    return Needs.from_use(used_bytes, cores, 4 * num_parameters, f"measured in the run {name}")
+    return Needs.from_use(used_bytes, cores, 4 * num_parameters, basis)
 
 
 def rounded(num_bytes: float, step_bytes: int = STEP_BYTES) -> int:

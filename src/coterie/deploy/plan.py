@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from coterie.config.data_paths import data_paths
 from coterie.config.job import Job, dump_job
+from coterie.coordinator.state.planning import uses_server
 from coterie.deploy.cluster_job import cluster_job, min_agents
 from coterie.deploy.needs import (
     COORDINATOR_BYTES,
     GIB,
+    MIB,
     STATE_BYTES,
     TORCH_BYTES,
     Needs,
@@ -18,7 +21,9 @@ from coterie.deploy.needs import (
     rounded,
 )
 from coterie.errors import JobError
+from coterie.sync.parser import parse, suits_real_ranks
 
+LIBRARY_BYTES = 512 * MIB  # of a process with torch and Transformers
 NUM_SPLIT_COPIES = 3  # A split run also stores two snapshots and the best weights.
 
 
@@ -49,6 +54,11 @@ class Plan:
 
     def job_text(self, root: str, on_ray: bool = False) -> str:
         """Return the job file for a cluster that has the code at `root`."""
+        if not on_ray and (self.job.engine.env or self.job.engine.secrets):
+            raise JobError(
+                "`engine.env` and `engine.secrets` apply only to Ray. Remove them, and set the "
+                "variables with --secret on Kubernetes, or in the shell that runs sbatch."
+            )
         job = cluster_job(self.job, root, self.num_awaited.value, on_ray, self.limit_bytes)
         return dump_job(job)
 
@@ -124,8 +134,9 @@ def agent_problems(job: Job, num_agents: int, num_awaited: int) -> Iterator[str]
 
 def may_have_real_ranks(job: Job) -> bool:
     """Return whether a job may have real ranks. Only running its script can settle that."""
-    shares_batches = job.script_mode == "shared-batches"
-    return job.script is not None and not shares_batches and job.strategy in ("auto", "all-reduce")
+    if job.script is None or job.script_mode == "shared-batches":
+        return False
+    return suits_real_ranks(job.strategy)
 
 
 def _awaited(job: Job, num_agents: int, least: int) -> Choice:
@@ -158,6 +169,8 @@ def _checkpoint(needs: Needs, num_agents: int, given_bytes: int | None) -> Choic
     if isinstance(needs, StageNeeds):
         reason = "for all shards" if needs.model_bytes else f"assumed to fill all stages, {assumed}"
         return Choice(needs.state_bytes, reason)
+    if needs.snapshot_bytes:
+        return Choice(needs.snapshot_bytes, needs.basis)
     if not needs.model_bytes:
         num_bytes = rounded(max(needs.memory_bytes - TORCH_BYTES, 1) / 3)
         return Choice(num_bytes, f"assumed from the memory of one agent, {assumed}")
@@ -172,8 +185,18 @@ def _coordinator(job: Job, needs: Needs, num_agents: int, checkpoint_bytes: int)
         return Choice(num_bytes, "to evaluate the model and hold an update from each guest")
     if isinstance(needs, StageNeeds):
         return Choice(rounded(needs.coordinating_bytes), "to send shards and batches to the stages")
-    num_bytes = rounded(COORDINATOR_BYTES + checkpoint_bytes)
-    return Choice(num_bytes, "for its processes and one checkpoint")
+    num_bytes = COORDINATOR_BYTES + checkpoint_bytes
+    reason = "for its processes and a checkpoint"
+    if needs.snapshot_bytes:
+        num_bytes += checkpoint_bytes
+        reason += ", which it keeps while the next one arrives"
+    if data_paths(job) or job.share_data or job.track:
+        num_bytes += LIBRARY_BYTES
+        reason += ", and the libraries for the job's data or trackers"
+    if job.strategy != "auto" and uses_server(parse(job.strategy)):
+        num_bytes += TORCH_BYTES
+        reason += ", and a parameter server"
+    return Choice(rounded(num_bytes), reason)
 
 
 def _volume(job: Job, needs: Needs, checkpoint_bytes: int) -> Choice:

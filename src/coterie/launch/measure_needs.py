@@ -120,8 +120,8 @@ def useful_cores(seconds_on: Callable[[int], float], max_cores: int) -> int:
 def _learners(job: Job) -> Iterator[ModelLearner]:
     if job.task is None or job.optimizer is None:
         raise JobError(
-            "The memory of a script is known only after a run in which at least two agents have "
-            "shared its batches."
+            "The memory of a script is taken from an earlier run, and none has recorded it. Run "
+            "the script on two agents first, with --device cpu if it has real ranks."
         )
     if not isinstance(job.task, SeparateSpec):
         yield ModelLearner(setup_for_task(job, job.name, job.task, job.optimizer, "cpu"))

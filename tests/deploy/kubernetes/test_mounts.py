@@ -84,3 +84,11 @@ def test_a_small_folder_of_parts_reaches_the_pods(tmp_path):
         v for v in objects["Job/orders-coordinator"].pods[0].spec["volumes"] if v["name"] == "code"
     ]
     assert [item["path"] for item in volume["configMap"]["items"]] == [*parts]
+
+
+def test_the_files_that_pods_lack_are_named(tmp_path):
+    table_job(tmp_path, {"data/a.csv": b"", "nets/sizes.json": b"", ".env": b"", "other.py": b""})
+    for _ in range(2):
+        generate(tmp_path / "out", script_with(tmp_path, ""))
+        text = (tmp_path / "out/README.md").read_text()
+        assert "Warning: the pods do not get data, nets/sizes.json, orders.yaml." in text

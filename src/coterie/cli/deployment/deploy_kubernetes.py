@@ -29,7 +29,7 @@ from coterie.deploy.cluster_job import count_agents
 from coterie.deploy.kubernetes.conventions import CODE, DATA, MODELS, RUNS
 from coterie.deploy.kubernetes.environment import find_environment
 from coterie.deploy.kubernetes.generate import generate
-from coterie.deploy.kubernetes.image import Image
+from coterie.deploy.kubernetes.image import Image, other_files
 from coterie.deploy.kubernetes.mounts import MAX_DATA_BYTES
 from coterie.deploy.kubernetes.placement import parse_node_selector, parse_toleration
 from coterie.deploy.kubernetes.serving import Serving
@@ -85,13 +85,16 @@ def write_deployment(
     sources |= read_sources(job.model_copy(update={"root": root})) if job else {}
     name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
     tag = f"{__version__}-cuda" if options.gpu else __version__
-    image_name = options.image or f"localhost/{name if contexts else 'coterie'}:{tag}"
+    image_name = options.image or f"localhost/{name}:{tag}"
     data: dict[str, bytes] = {}
     if isinstance(work, Training) and options.code == "files":
         try:
             data = _read_data(work.job)
         except _DataDoesNotFitError as error:  # The user's image may have the data, under any name.
             work = replace(work, data_problem=str(error))
+        if sources:
+            known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
+            work = replace(work, lacking_files=other_files(Path(root), known))
     settings = _settings(replace(options, name=name, image=image_name), {**sources, **data}, needs)
     image = Image(find_environment(job, Path(root), sources, extras, options.gpu), contexts)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -105,7 +106,7 @@ class DeployOptions:
 
         limit_bytes = job.agents.memory
         if not is_split(cluster_job(job, job.root, num_agents, memory_bytes=limit_bytes)):
-            return self.job_needs(job, on_gpu)
+            return self.job_needs(job, on_gpu, math.ceil((job.ranks or 1) / num_agents))
         from coterie.launch.split.split_needs import assume_stage_needs, predict_stage_needs
 
         num_stages = getattr(job.task, "stages", None) or num_agents
@@ -115,11 +116,11 @@ class DeployOptions:
             limit_bytes = min(limit_bytes or needs.memory_bytes, needs.memory_bytes)
         return replace(needs, limit_bytes=limit_bytes)
 
-    def job_needs(self, job: Job, on_gpu: bool) -> Needs:
+    def job_needs(self, job: Job, on_gpu: bool, ranks_per_agent: int = 1) -> Needs:
         """Estimate an agent's resources from the job's newest run, or by training a few steps."""
 
         def measure() -> Needs:
-            if found := _needs_of_newest_run(job, self.runs):
+            if found := _needs_of_newest_run(job, self.runs, ranks_per_agent):
                 return found
             from coterie.launch.measure_needs import measure_training
 
@@ -155,7 +156,7 @@ def _parse_size(text: str, flag: str, min_mib: int) -> int:
     return num_bytes
 
 
-def _needs_of_newest_run(job: Job, runs: Path) -> Needs | None:
+def _needs_of_newest_run(job: Job, runs: Path, ranks_per_agent: int) -> Needs | None:
     """Return the resources of the newest run that trained the same task with the current code."""
     from coterie.config.job import load_job
     from coterie.config.user_code import read_sources
@@ -164,12 +165,17 @@ def _needs_of_newest_run(job: Job, runs: Path) -> Needs | None:
 
     same = {"task", "script", "optimizer", "batch", "root"}
     edited_s = max((Path(job.root, name).stat().st_mtime for name in read_sources(job)), default=0)
-    for folder in (each for each in runs_in(runs) if each.name.startswith(job.name)):
+    for folder in runs_in(runs):
         with suppress(CoterieError, OSError):  # Skip damaged runs.
             path = folder / "job.yaml"
-            is_same = load_job(path).model_dump(include=same) == job.model_dump(include=same)
+            stored = load_job(path)
+            if stored.script and job.script:  # A run records how its script has to be started.
+                stored = stored.with_launcher(job.script.launcher)
+            is_same = stored.model_dump(include=same) == job.model_dump(include=same)
             if is_same and path.stat().st_mtime >= edited_s:
-                return needs_of_run(StoredEvents(folder / EVENTS_FILE), folder.name)
+                events = StoredEvents(folder / EVENTS_FILE)
+                if found := needs_of_run(events, folder.name, ranks_per_agent):
+                    return found
     return None
 
 

@@ -175,6 +175,7 @@ class RanksRun(BaseRun):
             seconds=self.now_s - self.started_s,
             agents=self.num_agents,
             ranks=self.job.num_ranks,
+            rank_bytes=self.rank_bytes.get("cpu", events.OPTIONAL),
             steps=self.progress.num_steps,
             epochs=int(self.progress.num_epochs or 0),
             kills_survived=self.num_failures,

@@ -19,8 +19,10 @@ from coterie.deploy.kubernetes.kubeedge import (
     guest_label,
 )
 from coterie.deploy.kubernetes.kuberay import (
+    HEAD_BYTES,
     PORTS,
     RAY_VERSION,
+    WORKER_BYTES,
     ray_serving_objects,
     ray_training_objects,
 )
@@ -28,7 +30,9 @@ from coterie.deploy.kubernetes.serving import WAITING_METRIC, Serving, serving_o
 from coterie.deploy.kubernetes.settings import Origin, Settings
 from coterie.deploy.kubernetes.training import Training, fetch_pod, runs_claim, training_objects
 from coterie.deploy.manifest_yaml import Fields, write_documents
+from coterie.deploy.needs import format_bytes
 from coterie.deploy.output_folder import RESULTS_FOLDER
+from coterie.runs.log.event_text import join_some
 
 IMAGE_FOLDER = "image"
 FETCH_FILE = "fetch/pod.yaml"
@@ -104,13 +108,15 @@ def instructions(settings: Settings, work: Training | Serving, image: Image) -> 
     )
     lines = [f"# {settings.name} on Kubernetes", "", *(f"- {fact}" for fact in facts_in_order)]
     lines += ["", "Run all commands in the folder of the manifests."]
-    build = "Build the image" + ("" if image.contexts else ", unless yours has those packages")
+    build = f"Build the image, which replaces any earlier {settings.image}"
+    if not image.contexts:
+        build += ". Skip this step if that already has Coterie and those packages"
     steps = {
         build: _build_commands(settings, image),
         "Check and apply the manifests": ["coterie deploy check .", "kubectl apply -k .", *uses],
     }
     if isinstance(work, Training):
-        steps[f"After the run, copy its files into {RESULTS_FOLDER}/"] = _fetch_commands(
+        steps[f"Once the run has ended, copy its files into {RESULTS_FOLDER}/"] = _fetch_commands(
             settings, work, kubectl
         )
     for title, commands in steps.items():
@@ -188,8 +194,16 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
             f"Script's files: each agent works in its own copy of {at.CODE}, and what the script "
             f"writes there is collected in {training.files_folder}."
         )
-        if settings.code.kind == "files":
-            yield "Script's inputs: if it reads other files from its folder, pass --code image."
+    if settings.using == "kuberay":
+        yield (
+            f"Ray: for its own processes, the head requests another {format_bytes(HEAD_BYTES)} and "
+            f"each worker {format_bytes(WORKER_BYTES)}."
+        )
+    if training.lacking_files:
+        yield (
+            f"Warning: the pods do not get {join_some(training.lacking_files, ', ')}. If your code "
+            "reads any of that, pass --code image."
+        )
     yield from _path_warnings(training.job)
     if training.data_problem:
         yield f"Warning: the Job fails unless your image has its data. {training.data_problem}"
@@ -238,14 +252,13 @@ def _training_commands(settings: Settings, training: Training, kubectl: str) -> 
         pods = f"pod -l job-name={name}-coordinator"
         yield f"{wait}'{{.status.containerStatuses[0].containerID}}' {pods}"
         yield f"{kubectl} logs -f job/{name}-coordinator -c coordinator"
+        yield f"{kubectl} describe {pods}  # If the Job has failed, its Message says why."
     if training.dashboard:
         yield f"{kubectl} port-forward deployment/{name}-dashboard {at.DASHBOARD_PORT}"
 
 
 def _fetch_commands(settings: Settings, training: Training, kubectl: str) -> Iterator[str]:
     name = settings.name
-    if settings.using != "kuberay":
-        yield f"{kubectl} wait --for=condition=Complete job/{name}-coordinator"
     if not (training.job.federation or settings.using):
         yield f"{kubectl} scale deployment/{name}-agent --replicas 0"
     yield f"{kubectl} apply -f {FETCH_FILE}"

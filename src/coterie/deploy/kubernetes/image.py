@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -125,17 +126,32 @@ def public_paths(folder: Path, excluded: Collection[Path] = ()) -> list[Path]:
     """Cover a folder with the fewest paths, omitting hidden files, keys, runs and deployments."""
     paths = []
     for path in sorted(folder.iterdir()):
-        if path in excluded or path.name.startswith((".", "__pycache__")) or path.suffix == ".key":
+        if path in excluded or _is_private(path):
             continue
         if path.is_symlink() or not path.is_dir():
             paths.append(path)
-        elif not any((path / marker).exists() for marker in MARKERS):
+        else:
             inner = public_paths(path, excluded)
             will_hold_keys = any(path in each.parents for each in excluded)
             is_whole = set(inner) == set(path.iterdir()) - {path / "__pycache__"}
             has_links = any(each.is_symlink() for each in inner)
             paths += [path] if is_whole and not (will_hold_keys or has_links) else inner
     return paths
+
+
+def other_files(root: Path, known: Collection[Path]) -> list[str]:
+    """Name the possible inputs in a project, apart from `known`. Other folders count as a whole."""
+    paths = {path.parent.resolve() / path.name for path in known}
+    folders = {root, *(each for path in paths for each in path.parents if root in each.parents)}
+    others = {path for folder in folders for path in folder.glob("*")} - paths - folders
+    inputs = (p for p in others if p.suffix not in (".py", ".md") and not _is_private(p))
+    return sorted(path.relative_to(root).as_posix() for path in inputs)
+
+
+def _is_private(path: Path) -> bool:
+    if path.name.startswith((".", "__pycache__")) or path.suffix == ".key":
+        return True
+    return path.is_dir() and any(os.path.exists(path / marker) for marker in MARKERS)
 
 
 def _linked_folders(context: BuildContext) -> dict[Path, str]:

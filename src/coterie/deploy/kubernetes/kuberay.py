@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from coterie.config.overrides import with_overrides
@@ -18,6 +19,13 @@ from coterie.deploy.needs import GIB, MIB
 RAY_VERSION = "2.60.0"  # as in constraints.txt, from which the image is built
 HEAD_BYTES, WORKER_BYTES = 2 * GIB, GIB  # assumed, for Ray's own processes
 PORTS = {"gcs-server": 6379, "dashboard": 8265, "serve": 8000}
+# Without this file in its home folder, the head queries the metadata services of clouds.
+BOOTSTRAP_FILE = "ray_bootstrap_config.yaml"
+BOOTSTRAP = {BOOTSTRAP_FILE: "{}\n"}
+NO_STATISTICS = [
+    {"name": "RAY_USAGE_STATS_ENABLED", "value": "0"},
+    {"name": "RAY_USAGE_STATS_REPORT_URL", "value": "none"},  # Ray reports even that they are off.
+]
 MAX_RESTARTS = 3  # each makes a new cluster
 MAX_GROWTH = 10  # Workers can scale up to this multiple of their initial number.
 
@@ -52,6 +60,7 @@ def ray_training_objects(
         "secret": model_objects(settings, keys)["secret"] if training.dashboard else [],
         **run_objects(settings, training),
         "network": [objects.network_policy(settings, [PORTS["dashboard"]], among_pods=True)],
+        "rayconfig": [mounts.config_map(settings, "ray", BOOTSTRAP)],
         "raycluster": kept,
         "rayjob": [objects.make_object(settings, "RayJob", spec=job)],
     }
@@ -80,6 +89,7 @@ def ray_serving_objects(
     return {
         **model_objects(settings, keys),
         "network": [objects.network_policy(settings, open_ports, among_pods=True)],
+        "rayconfig": [mounts.config_map(settings, "ray", BOOTSTRAP)],
         "rayservice": [objects.make_object(settings, "RayService", spec=spec)],
     }
 
@@ -124,7 +134,11 @@ def _head(
 ) -> Fields:
     ports = [{"name": name, "containerPort": port} for name, port in PORTS.items()]
     resources = pods.resources(HEAD_BYTES + own_bytes, 1)
-    container = pods.container(settings, "ray-head", [], resources=resources, ports=ports)
+    container = pods.container(
+        settings, "ray-head", [], resources=resources, ports=ports, env=NO_STATISTICS
+    )
+    bootstrap = mounts.config_mount(settings, "ray", f"{pods.TMP.path}/{BOOTSTRAP_FILE}", BOOTSTRAP)
+    folders = [*folders, replace(bootstrap, sub_path=BOOTSTRAP_FILE)]
     return pods.pod_template(settings, "head", [container], folders, **spec)
 
 

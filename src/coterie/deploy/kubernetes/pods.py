@@ -25,18 +25,19 @@ POD_SECURITY = {
     "seccompProfile": {"type": "RuntimeDefault"},
 }
 TMP = Mount("tmp", "/tmp", {"emptyDir": {}}, is_writable=True)
+PROJECT = Mount("project", CODE, {"emptyDir": {}}, is_writable=True)
 # DataLoader workers pass batches through /dev/shm, which has only 64 MB by default.
 SHARED_MEMORY = Mount("shm", "/dev/shm", {"emptyDir": {"medium": "Memory"}}, is_writable=True)
 GPU_TOLERATION = {"key": GPU, "operator": "Exists", "effect": "NoSchedule"}
 RUN_USER_CODE = ("coordinator", "agent", "server", "ray-head", "ray-worker")
 
 
-def resources(memory_bytes: int, cores: float, gpu: bool = False) -> Fields:
-    """Request memory and cores, with a memory limit of twice the request.
+def resources(memory_bytes: int, cores: float, gpu: bool = False, spare_bytes: int = 0) -> Fields:
+    """Request memory and cores, with a memory limit of twice the request plus `spare_bytes`.
 
     There is no CPU limit, because a throttled agent delays all others.
     """
-    limits = {"memory": format_bytes(2 * memory_bytes), GPU: 1 if gpu else None}
+    limits = {"memory": format_bytes(2 * memory_bytes + spare_bytes), GPU: 1 if gpu else None}
     cpu = f"{cores:g}" if cores >= 1 else f"{1000 * cores:g}m"
     return {"requests": {"cpu": cpu, "memory": format_bytes(memory_bytes)}, "limits": limits}
 
@@ -54,9 +55,12 @@ def container(settings: Settings, name: str, args: Sequence[object], **fields: A
         "envFrom": [{"secretRef": {"name": each}} for each in secrets] or None,
         **fields,
     }
+    variables = [*fields.get("env", ())]
+    if name in RUN_USER_CODE:  # As on local agents, a set of labels then has one order.
+        variables.append({"name": "PYTHONHASHSEED", "value": "0"})
     if _has_gpu(body):  # An image that cannot use the GPU must fail, and not train on the CPU.
-        body["env"] = [*fields.get("env", ()), {"name": DEVICE_VARIABLE, "value": "cuda"}]
-    return body
+        variables.append({"name": DEVICE_VARIABLE, "value": "cuda"})
+    return body | {"env": variables or None}
 
 
 def tool_container(
@@ -67,14 +71,14 @@ def tool_container(
     return container(settings, name, [], command=list(command), **fields)
 
 
-def writable_project(settings: Settings) -> list[Mount]:
+def writable_project(settings: Settings, project: Mount = PROJECT) -> list[Mount]:
     """Return the mounts for a script, which writes into its own copy of the code's folder."""
     mounts = code_and_data(settings)
     code = [each for each in mounts if each.path == CODE]
     others = [each for each in mounts if each.path != CODE]
     if settings.code.kind == "store":
-        return [replace(code[0], is_writable=True), *others]
-    return [Mount("project", CODE, {"emptyDir": {}}, is_writable=True, copy_of=code), *others]
+        return [replace(project, download=code[0].download), *others]
+    return [replace(project, copy_of=code), *others]
 
 
 def threads(settings: Settings) -> list[Fields]:

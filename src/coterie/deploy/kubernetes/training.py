@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import posixpath
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from coterie.config.job import Job
@@ -10,7 +11,7 @@ from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.kubernetes import mounts, objects, pods
 from coterie.deploy.kubernetes.settings import Settings
 from coterie.deploy.manifest_yaml import Fields
-from coterie.deploy.needs import MIB, format_bytes
+from coterie.deploy.needs import MIB, TORCH_BYTES, format_bytes
 from coterie.deploy.plan import Plan
 from coterie.errors import EXIT_REFUSED
 
@@ -48,6 +49,7 @@ class Training:
     guest_job: Job | None = None  # the part of the job that a federation's guests receive
     guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
     data_problem: str = ""  # why the pods do not get the job's data
+    lacking_files: Sequence[str] = ()  # those beside the code, which the pods do not get
 
     @property
     def job(self) -> Job:
@@ -99,15 +101,15 @@ def runs_claim(name: str) -> str:
 def coordinator_mounts(settings: Settings, training: Training) -> list[mounts.Mount]:
     """Return the mounts for the job, its code and data, and the run folder."""
     job = mounts.config_mount(settings, "job", at.JOB, _job_files(settings, training))
-    return [job, *mounts.code_and_data(settings), _runs_mount(settings)]
+    runs = _runs_mount(settings)
+    if settings.using == "kuberay" and training.files_folder:
+        # The head sends its working folder to the workers, and receives their files there.
+        project = replace(runs, path=at.CODE, sub_path=posixpath.basename(training.files_folder))
+        return [job, *pods.writable_project(settings, project), runs]
+    return [job, *mounts.code_and_data(settings), runs]
 
 
-def agent_mounts(settings: Settings, job: Job) -> list[mounts.Mount]:
-    """Return the mounts for an agent's code and data."""
-    return pods.writable_project(settings) if job.script else mounts.code_and_data(settings)
-
-
-def make_files_folder(settings: Settings, training: Training) -> list[Fields]:
+def _make_files_folder(settings: Settings, training: Training) -> list[Fields]:
     """Return an init container for a script's folder, which the runtime would create for root."""
     if training.files_folder is None:
         return []
@@ -155,9 +157,9 @@ def _coordinator(settings: Settings, training: Training) -> Fields:
     plan = training.plan
     has_guests = training.job.federation is not None
     args = ["up", at.JOB_FILE, "--wait", plan.num_awaited.value, "--listen", LISTEN]
-    resources = pods.resources(
-        plan.coordinator_bytes.value, plan.needs.cores if has_guests else 0.5
-    )
+    cores = plan.needs.cores if has_guests else 0.5
+    # The planner may start a parameter server at any time.
+    resources = pods.resources(plan.coordinator_bytes.value, cores, spare_bytes=2 * TORCH_BYTES)
     if has_guests:
         args = ["federate", at.JOB_FILE, "--set", f"listen={LISTEN}"]
     container = pods.container(
@@ -176,7 +178,7 @@ def _coordinator(settings: Settings, training: Training) -> Fields:
         "coordinator",
         [container],
         [*coordinator_mounts(settings, training), mounts.keys_mount(settings)],
-        initContainers=make_files_folder(settings, training),
+        initContainers=_make_files_folder(settings, training),
         restartPolicy="Never",  # The Job creates a new pod according to its failure policy.
         terminationGracePeriodSeconds=SAVE_S,
         affinity=_in_the_cloud(settings),
@@ -198,7 +200,8 @@ def _agents(settings: Settings, plan: Plan) -> Fields:
     if plan.limit_bytes:
         args += ["--memory", plan.limit_bytes]
     container = pods.container(settings, "agent", args, livenessProbe=LIVENESS)
-    folders = [*agent_mounts(settings, plan.job), mounts.keys_mount(settings, "join.key")]
+    project = pods.writable_project(settings) if plan.job.script else mounts.code_and_data(settings)
+    folders = [*project, mounts.keys_mount(settings, "join.key")]
     template = pods.pod_template(
         settings,
         "agent",

@@ -9,7 +9,7 @@ import psutil
 from coterie.config.job import Job
 from coterie.config.support import unsupported
 from coterie.config.task_specs import TaskSpec
-from coterie.deploy.needs import COORDINATOR_BYTES, HEADROOM, Needs, StageNeeds
+from coterie.deploy.needs import GIB, HEADROOM, Needs, StageNeeds
 from coterie.errors import JobError
 from coterie.model_split import StageMachine
 from coterie.planner.split.memory import PROCESS_BYTES
@@ -59,5 +59,5 @@ def assume_stage_needs(given: Needs, num_stages: int) -> StageNeeds:
         **asdict(given),
         num_stages=num_stages,
         state_bytes=num_stages * given.memory_bytes,
-        coordinating_bytes=2 * COORDINATOR_BYTES + given.memory_bytes // 2,
+        coordinating_bytes=GIB + given.memory_bytes // 2,
     )

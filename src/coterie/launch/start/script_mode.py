@@ -8,7 +8,7 @@ from typing import Any
 from coterie.config.job import Job
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.sync.parser import parse
+from coterie.sync.parser import suits_real_ranks
 
 
 def pin_script_mode(job: Job, meta: Mapping[str, Any]) -> Job:
@@ -30,7 +30,7 @@ def pin_script_mode(job: Job, meta: Mapping[str, Any]) -> Job:
                 f"This run has the state of {stored['ranks']} ranks, and cannot be resumed with "
                 f"{ranks}. Remove --ranks, or start a new run. The number of agents may change."
             )
-    if job.strategy != "auto" and parse(job.strategy) != parse("all-reduce"):
+    if not suits_real_ranks(job.strategy):
         if mode == "real-ranks":
             raise JobError(unsupported("real-ranks/strategy"))
         mode = "shared-batches"

@@ -157,6 +157,8 @@ class Summary(Record, kind="summary"):
     """The number of complete epochs."""
     ranks: int = OPTIONAL
     """The world size of a script that ran as real ranks."""
+    rank_bytes: int = OPTIONAL
+    """The peak memory of a real rank on a CPU."""
     rounds: int = OPTIONAL
     """The number of federated rounds."""
     strategy: str | None = OPTIONAL
