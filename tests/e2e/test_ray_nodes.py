@@ -1,17 +1,23 @@
 """Two Ray nodes, of which the second lacks the project, give the result of two local agents."""
 
 import json
+import os
+import re
+import shutil
 import subprocess
 import sys
 from contextlib import chdir
 
 import pytest
+import yaml
 
 from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.links import why_unshaped
+from tests.containers import hub_model
 from tests.support import cluster_workloads as workloads
 from tests.support.cluster_workloads import TRAININGS, assert_same_result, write_project
-from tests.support.desk import COTERIE, Desk
+from tests.support.deployments import generate
+from tests.support.desk import Desk
 from tests.support.ray_bed import ray_bed
 from tests.support.ray_guard import starts_ray, why_no_ray
 
@@ -28,6 +34,29 @@ rate = os.environ.get("LR", "default")
 extra = Path("extra.txt").read_text() if os.path.exists("extra.txt") else "default"
 Path(f"out/settings-{rank}.txt").write_text(f"{rate} {extra}")
 print("The token is", os.environ.get("TOKEN"))
+"""
+# KubeRay passes the same configuration to Ray Serve.
+SERVE_AND_ASK = """
+import json, sys, time
+import ray, requests
+from ray import serve
+from ray.serve.context import _get_global_client
+from ray.serve.schema import ServeDeploySchema
+
+config, body, hosts = json.loads(sys.argv[1])
+ray.init(log_to_driver=False)
+serve.start(proxy_location="EveryNode", http_options={"host": "0.0.0.0"})
+try:
+    _get_global_client().deploy_apps(ServeDeploySchema(**config), _blocking=True)
+    (application,) = _get_global_client().get_serve_details()["applications"].values()
+    nodes = [each["node_ip"] for each in application["deployments"]["model"]["replicas"]]
+    while [*serve.status().proxies.values()] != ["HEALTHY"] * len(hosts):
+        time.sleep(0.2)
+    headers = {"Authorization": f"Bearer {sys.argv[2]}"}
+    urls = [f"http://{host}:8000/v1/completions" for host in hosts]
+    print(json.dumps([nodes, [requests.post(u, json=body, headers=headers).json() for u in urls]]))
+finally:
+    serve.shutdown()
 """
 
 
@@ -54,39 +83,76 @@ def project(projects, tmp_path):
 
 def start(cluster, project, *words, **variables):
     variables |= cluster.env | {"RAY_ADDRESS": cluster.address}
+    variables["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with chdir(project):
-        return cluster.bed.run(HEAD, [sys.executable, COTERIE, *words], variables, **pipes)
+        return cluster.bed.run(HEAD, words, variables, **pipes)
 
 
-def run(cluster, project, *words, code=0, **variables):
+def run(cluster, project, *words, fails=False, **variables):
     process = start(cluster, project, *words, **variables)
     output = "".join(process.communicate(timeout=600))
     print(output)
-    assert process.returncode == code
+    assert bool(process.returncode) == fails
     return " ".join(output.split())
 
 
+def below(root, text):
+    """Move the folders of a pod below `root`."""
+    return re.sub(r"(?<![\w/])/(app|job|runs|keys|models)\b", rf"{root}/\1", text)
+
+
+def manifest_of(kind, objects):
+    return next(each for name, each in objects.items() if name.startswith(f"{kind}/"))
+
+
 @pytest.mark.parametrize("name", TRAININGS)
-def test_a_training_gives_the_local_result(name, cluster, project, tmp_path):
+def test_the_entry_command_for_kuberay_gives_the_local_result(name, cluster, project, tmp_path):
     training = TRAININGS[name]
-    command = "run" if training.outputs else "train"
-    inputs = ["--input", workloads.MODEL] if name == "trainer" else []
-    run(cluster, project, command, "--engine=ray", *inputs, *training.options, training.source)
-    folder = project / "runs" / training.name
+    options = " ".join(["--using=kuberay", "--code=image", *training.options])
+    with chdir(project):
+        objects = generate(tmp_path / "out", training.source, options)
+    pod = project.with_suffix(".pod")
+    shutil.copytree(project, pod / "app")
+    (pod / "job").mkdir()
+    job = objects[f"ConfigMap/{training.name}-job"].get("data")["job.yaml"]
+    (pod / "job/job.yaml").write_text(below(pod, job))
+    command = below(pod, manifest_of("RayJob", objects).get("spec.entrypoint"))
+    run(cluster, pod / "app", "sh", "-c", command)
+    folder = pod / "runs" / training.name
     assert workloads.working_agents(folder) == cluster.living()
-    expected = training.run_locally(write_project(tmp_path / "local"))
-    assert_same_result(training.result(folder, project), expected)
+    found = training.result(folder, pod / "app")
+    assert_same_result(found, training.run_locally(project))
+
+
+def test_a_hub_model_is_served_on_both_nodes(cluster, project, tmp_path, monkeypatch):
+    model = project / workloads.MODEL
+    name = hub_model.cache_as_hub_model(model, project / "hub", monkeypatch)
+    options = ("--using=kuberay", "--replicas=2", "--cpus=1", "--memory=1Gi", f"--out={tmp_path}")
+    run(cluster, project, "coterie", "deploy", "kubernetes", name, *options)
+    shutil.copytree(model, tmp_path / "models" / model.name)  # as in the image
+    service = yaml.safe_load((tmp_path / "rayservice.yaml").read_text())
+    config = yaml.safe_load(below(tmp_path, service["spec"]["serveConfigV2"]))
+    body = {"prompt": hub_model.PROMPT, "max_tokens": hub_model.NUM_TOKENS, "temperature": 0}
+    order = json.dumps([config, body | {"model": model.name}, [*cluster.living()]])
+    token = (tmp_path / "keys/token").read_text().strip()
+    process = start(cluster, tmp_path, sys.executable, "-c", SERVE_AND_ASK, order, token)
+    output, errors = process.communicate(timeout=600)
+    assert process.returncode == 0, errors
+    nodes, responses = json.loads(output.splitlines()[-1])
+    assert {*nodes} == cluster.living()
+    texts = [each["choices"][0]["text"] for each in responses]
+    assert texts == [hub_model.generated_text(model)] * 2
 
 
 def test_a_script_gets_what_was_declared_or_stops(cluster, project):
     with (project / "ddp.py").open("a") as script:
         script.write(READS_SETTINGS)
-    words = ("run", "--engine", "ray", "--ray-address", cluster.address)
-    output = run(cluster, project, *words, "ddp.py", LR="0.01", code=1)
+    words = ("coterie", "run", "--engine", "ray", "--ray-address", cluster.address)
+    output = run(cluster, project, *words, "ddp.py", LR="0.01", fails=True)
     assert "read the variable LR" in output
     (project / "extra.txt").write_text("mine")
-    output = run(cluster, project, *words, "ddp.py", code=1)
+    output = run(cluster, project, *words, "ddp.py", fails=True)
     assert "looked for extra.txt" in output
     words += ("--env", "LR", "--secret", "TOKEN", "--input", "extra.txt")
     output = run(cluster, project, *words, "ddp.py", LR="0.01", TOKEN="s3cret-value")
@@ -100,7 +166,7 @@ def test_a_lost_node_counts_as_a_failure_and_loses_no_sample(cluster, project):
     """This comes last, because the worker does not return."""
     slow = {"call": "shop:from_disk", "with": {"ms_per_sample": 5.0}}
     options = (*TRAININGS["job"].options, f"--set=task.train={slow}", "--steps=80", "--json")
-    process = start(cluster, project, "train", "small.yaml", "--engine=ray", *options)
+    process = start(cluster, project, "coterie", "train", "small.yaml", "--engine=ray", *options)
     desk = Desk(project)
     desk.await_event(lambda event: event["kind"] == "epoch")
     cluster.bed.cut(WORKER)

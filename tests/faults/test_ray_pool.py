@@ -18,6 +18,7 @@ from coterie.pool.queue import Queue
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
 from tests.support import batch_jobs
+from tests.support.cluster_workloads import DDP_SCRIPT
 from tests.support.ray_guard import starts_ray
 
 pytestmark = [
@@ -112,6 +113,15 @@ def test_jobs_share_the_nodes_and_yield_as_a_whole(desk, cluster):
     assert [len(events(name, "run")) for name in names] == [1, 2, 1]
     assert [each.state for each in queue.entries()] == ["cancelled", "cancelled", "done"]
     assert all(audit(read(desk.runs / name / "events.jsonl")).is_exact for name in names)
+
+
+def test_a_queued_script_gets_its_variables(desk, cluster):
+    script = DDP_SCRIPT.replace("EPOCHS", "1") + 'Path("rate.txt").write_text(os.environ["LR"])'
+    (desk.folder / "ddp.py").write_text(script)
+    desk.start("pool", "--engine", "ray", "--ray-address", cluster)
+    assert desk.start("submit", "--env", "LR=0.01", "run", "ddp.py").wait() == 0
+    assert desk.start("wait", 1).wait(PATIENCE_S) == 0, Queue().get(1).reason
+    assert (desk.folder / "rate.txt").read_text() == "0.01"
 
 
 def test_a_queued_prediction_runs_on_the_nodes(desk, cluster):

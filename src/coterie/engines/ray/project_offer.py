@@ -37,7 +37,10 @@ from coterie.workspaces.snapshot import frozen_names
 from coterie.workspaces.tree import Tree, is_within, name_of, parents_of, path_of
 
 GIVEN_VARIABLE = "COTERIE_GIVEN_VARIABLES"  # the names with which the user's command has started
-CLUSTER_VARIABLE = re.compile(r"(RAY|KUBERAY|KUBERNETES|SLURMD?)_.*|RES_OPTIONS")
+# These describe a node's place in the cluster, its threads and the caches of its libraries.
+NODE_VARIABLE = re.compile(
+    r"(RAY|KUBERAY|KUBERNETES|SLURMD?|KMP)_.*|RES_OPTIONS|(HF|TORCH|TRITON)\w*_CACHE(_DIR)?"
+)
 MAX_FILES = 1000  # A larger folder of data is sent or withheld as a whole.
 
 
@@ -178,7 +181,7 @@ class ProjectOffer:
     def _unsent_variables(self) -> list[str]:
         if self._plan.kind == "built-in":
             return []
-        own = (roles.MACHINE_VARIABLE, CLUSTER_VARIABLE)
+        own = (roles.MACHINE_VARIABLE, NODE_VARIABLE)
         names = os.environ.keys() - self._variables.keys()
         return sorted(name for name in names if not any(each.fullmatch(name) for each in own))
 
