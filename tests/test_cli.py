@@ -131,6 +131,7 @@ MAX_NEW_TOKENS = ("--max-new-tokens", "--max-tokens")
 LEARN = (
     *("--invite", "--listen", "--share-data", "--keep-samples", "--backup-on", "--no-encrypt"),
     *START,
+    *("--ray-address", "--input", "--env", "--secret"),
     *("--epochs", "--agents", "--speeds", "--strategy", "--exact", "--name", "--seed"),
     "--memory",
 )
@@ -187,6 +188,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--template-option", "--system-prompt", "--system"),
             *("--stages", "--bits"),
             *("--guests", "--rounds", "--compare", "--trust-remote-code", "--dry-run", "--set"),
+            "--engine",
             *("--runs", "--json", "--plain"),
         ],
         "schema": ["file", "--json"],
@@ -292,7 +294,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "up": [
             *("path", "args", "--set", *LEARN, "--ranks", "--script-mode", "--restore-from"),
-            *("--wait", "--ship", "--key-minutes"),
+            *("--wait", "--ship", "--key-minutes", "--engine"),
             *("--runs", "--json", "--plain"),
         ],
         "keys": ["folder", "--job", "--json"],

@@ -56,8 +56,8 @@ class Consent(BaseModel, frozen=True):
             if not (name and (has_value or name in os.environ)):
                 shown = name if name.isupper() else "A variable"  # It may be a secret's value.
                 raise JobError(
-                    f"{shown} is not set, but --env or --secret names it, perhaps through an "
-                    "earlier --remember. Set it, or pass --remember without it."
+                    f"{shown} is not set, but --env or --secret names it. Set it. If an earlier "
+                    "`submit --remember` has named it, pass --remember without it."
                 )
             values[name] = value if has_value else os.environ[name]
         for name in (each for each in self.secrets if len(values[each]) < MIN_SECRET_CHARS):

@@ -105,9 +105,16 @@ def test_only_received_files_are_deleted_at_the_end(node):
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("call", "must_stop"),
-    [("path.exists('notes.txt')", True), ("listdir('data')", True), ("path.exists('x')", False)],
+    [
+        ("path.exists('notes.txt')", True),
+        ("listdir('data')", True),
+        ("path.exists('runs/old/events.jsonl')", True),
+        ("path.exists('x')", False),
+    ],
 )
 def test_looking_for_a_withheld_file_stops_the_run(node, tmp_path, call, must_stop):
+    Path("runs/old").mkdir()
+    Path("runs/old/events.jsonl").write_text('{"seq": 0, "time_s": 0}')
     workspace, start = node(offer := offer_with())
     location = Location.model_validate_json((tmp_path / LOCATION_FILE).read_bytes())
     variables = location.watch_variables | {"PYTHONPATH": os.path.dirname(sitecustomize.__file__)}

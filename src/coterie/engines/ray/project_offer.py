@@ -21,6 +21,7 @@ from coterie.config.job import Job
 from coterie.config.user_code import called_names, read_sources
 from coterie.engines.ray.node_workspace import Lacked, ProjectAccess, inode_of
 from coterie.errors import JobError
+from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_folder import first_step_s
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles, key_of, stamp_of
 from coterie.transport.control import admission
@@ -155,6 +156,8 @@ class ProjectOffer:
         _, withheld = self._divide() if lacked.files else ({}, {})
         for name in lacked.files:
             missed = [n for n in withheld if is_within(n, [name]) or is_within(name, [n])]
+            if is_within(name, self._other_runs()):
+                missed = [name]
             if missed and path_of(name).exists():
                 text = (
                     f"The script has looked for {self._plan.shown(missed)}, which the Ray node of "
@@ -163,6 +166,13 @@ class ProjectOffer:
                 # Libraries list their output folder whenever they save.
                 is_saving = first_step_s(self._run_folder) and all(map(self._is_result, missed))
                 yield not is_saving, text
+
+    def _other_runs(self) -> list[str]:
+        """Return the folders of earlier runs, which a plan counts as neither sent nor withheld."""
+        logs = self._run_folder.parent.glob(f"*/{EVENTS_FILE}")
+        names = (name_of(log.parent) for log in logs if log.parent != self._run_folder)
+        inputs = self._plan.inputs
+        return [name for name in names if not any(is_within(each, [name]) for each in inputs)]
 
     def _is_result(self, name: str) -> bool:
         """Return whether an earlier run has written a file."""
@@ -202,6 +212,7 @@ class ProjectOffer:
         sent, withheld = self._divide() if node.place else ({}, {})
         same = {name for name in sent | withheld if self._has_same(node, name)}
         missing = {each for name in withheld.keys() - same for each in parents_of(f"{name}//")}
+        missing.update(form for name in self._other_runs() for form in (name, f"{name}/"))
         unsent = self._unsent_variables()
         watched = [name for name in unsent if node.variables.get(name) != key_of(os.environ[name])]
         required = sorted(_given_variables().intersection(watched))
