@@ -54,7 +54,9 @@ try:
         time.sleep(0.2)
     headers = {"Authorization": f"Bearer {sys.argv[2]}"}
     urls = [f"http://{host}:8000/v1/completions" for host in hosts]
-    print(json.dumps([nodes, [requests.post(u, json=body, headers=headers).json() for u in urls]]))
+    responses = [requests.post(url, json=body, headers=headers).json() for url in urls]
+    with open("served.json", "w") as file:
+        json.dump([nodes, responses], file)
 finally:
     serve.shutdown()
 """
@@ -136,10 +138,8 @@ def test_a_hub_model_is_served_on_both_nodes(cluster, project, tmp_path, monkeyp
     body = {"prompt": hub_model.PROMPT, "max_tokens": hub_model.NUM_TOKENS, "temperature": 0}
     order = json.dumps([config, body | {"model": model.name}, [*cluster.living()]])
     token = (tmp_path / "keys/token").read_text().strip()
-    process = start(cluster, tmp_path, sys.executable, "-c", SERVE_AND_ASK, order, token)
-    output, errors = process.communicate(timeout=600)
-    assert process.returncode == 0, errors
-    nodes, responses = json.loads(output.splitlines()[-1])
+    run(cluster, tmp_path, sys.executable, "-c", SERVE_AND_ASK, order, token)
+    nodes, responses = json.loads((tmp_path / "served.json").read_text())
     assert {*nodes} == cluster.living()
     texts = [each["choices"][0]["text"] for each in responses]
     assert texts == [hub_model.generated_text(model)] * 2
