@@ -145,6 +145,12 @@ def test_a_hub_model_is_served_on_both_nodes(cluster, project, tmp_path, monkeyp
     assert texts == [hub_model.generated_text(model)] * 2
 
 
+def test_finetune_sends_its_samples_and_its_base_model(cluster, project):
+    options = ("--engine=ray", "--name=tuned", "--steps=8", *TRAININGS["fine-tuning"].options)
+    run(cluster, project, "coterie", "finetune", workloads.MODEL, "chats.jsonl", *options)
+    assert workloads.working_agents(project / "runs/tuned") == cluster.living()
+
+
 def test_a_script_gets_what_was_declared_or_stops(cluster, project):
     with (project / "ddp.py").open("a") as script:
         script.write(READS_SETTINGS)
