@@ -19,7 +19,7 @@ PAGES := docs $(wildcard README.md)
 # The core suite has all tests that no other suite has.
 TRACKER_TESTS := tests/libraries/test_trackers.py
 RAY_TESTS := tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py \
-	tests/e2e/test_spark.py tests/faults/test_ray_pool.py
+	tests/e2e/test_spark.py tests/faults/test_ray_pool.py tests/e2e/test_ray_nodes.py
 CORE_TESTS := tests $(addprefix --ignore=,tests/libraries tests/gpu tests/clients tests/containers \
 	tests/grpc_clients tests/simulators tests/systems tests/unity tests/test_flower.py $(RAY_TESTS))
 LIBRARY_TESTS := tests/libraries --ignore=$(TRACKER_TESTS)
@@ -201,9 +201,10 @@ RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))
 	WARM_START=off sh tests/support/without_network.sh $(RAY_VENV)/bin/python $(PYTEST) $(RAY_TESTS)
-$(RAY_VENV)/.stamp: $(READY)
+$(RAY_VENV)/.stamp: $(READY) constraints-libraries.txt
 	$(call extend_venv,$(RAY_VENV))
-	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[ray]"
+	$(RAY_VENV)/bin/python -m pip install --quiet --no-build-isolation \
+		-c constraints.txt -c constraints-libraries.txt -e ".[ray,llm]" accelerate
 	touch $@
 
 # Flower pins other versions of uvicorn and other libraries, so only the pin of torch applies here.
@@ -243,12 +244,12 @@ environments: libraries $(addsuffix /.stamp,$(RAY_VENV) $(CLIENTS_VENV) $(TRACKE
 
 # The image, compose.yaml and generated pods, run with podman; CONTRIBUTING.md says what that needs.
 .PHONY: test-containers
-test-containers: export PATH := $(abspath $(BIN)):$(PATH)
+test-containers: export PATH := $(abspath $(LIBRARIES))/bin:$(abspath $(BIN)):$(PATH)
 test-containers: export CONTAINERS_CONF := $(CURDIR)/tests/containers/containers.conf
-test-containers: $(READY)
+test-containers: libraries
 	$(BIN)/python -m pip install --quiet -c constraints.txt podman-compose==1.6.0
 	sh tests/containers/build_image.sh
-	COTERIE_IMAGE=localhost/coterie-test $(BIN)/python -m pytest tests/containers -q -rP
+	COTERIE_IMAGE=localhost/coterie-test python -m pytest tests/containers -q -rP
 
 # Windows' Python and wheels under Wine. The script says what it needs.
 .PHONY: test-wine
@@ -257,8 +258,8 @@ test-wine: libraries
 
 # Two real kubelets, in namespaces without a route out. The script says what it needs.
 .PHONY: test-kubernetes
-test-kubernetes: export PATH := $(abspath $(BIN)):$(PATH)
-test-kubernetes: $(READY)
+test-kubernetes: export PATH := $(abspath $(LIBRARIES))/bin:$(PATH)
+test-kubernetes: libraries
 	WARM_START=off tests/systems/kubernetes.sh test python $(PYTEST) tests/systems/test_kubernetes.py
 
 # Python and the wheels for 64-bit ARM, under qemu-user.

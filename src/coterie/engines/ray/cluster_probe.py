@@ -12,7 +12,6 @@ import os
 import secrets
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -43,6 +42,7 @@ from coterie.machine.network.addresses import (
     split_host_port,
 )
 from coterie.machine.processes.child_process import start_process
+from coterie.machine.processes.python_command import module_command
 
 AccessReply = Literal["accepted", "refused", "silent"]
 
@@ -96,6 +96,7 @@ def resolve_ray_job(job: Job) -> Job:
     if num_local > num_fitting and "join_timeout_s" not in agents.model_fields_set:
         agent_settings["join_timeout_s"] = AUTOSCALE_TIMEOUT_S
     data = job.model_dump(by_alias=True, mode="json")
+    data["share_data"] = job.share_data is not False
     engine_settings = {**engine.model_dump(mode="json"), "most": max_agents}
     return parse_job(
         {**data, "agents": agent_settings, "engine": engine_settings, "listen": listen}
@@ -283,7 +284,7 @@ def listen_address(address: str, listen: str) -> str:
 
 def _start_client(action: str, address: str, env: Mapping[str, str]) -> subprocess.Popen[str]:
     return start_process(
-        [sys.executable, "-m", "coterie.engines.ray", action, address],
+        module_command("coterie.engines.ray", action, address),
         env={**with_token_auth(os.environ), **env},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
