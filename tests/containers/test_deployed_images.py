@@ -1,4 +1,4 @@
-"""The printed command builds a working image from each kind of source."""
+"""The printed commands build a working image from each kind of source."""
 
 import shlex
 import sys
@@ -22,8 +22,9 @@ def build(out):
     run(sys.executable, "-m", "pip", "download", "--dest", WHEELS, *pins, *wanted)
     arguments = (f"PYTHON={PYTHON}", "PIP_NO_INDEX=1", "PIP_FIND_LINKS=/wheels")
     options = ("--pull-never", "--isolation=chroot", f"--volume={WHEELS}:/wheels:ro")
-    command = shlex.split(printed_steps(out)[0])
-    run(*command, *options, *(f"--build-arg={each}" for each in arguments), cwd=out)
+    base, own = map(shlex.split, printed_steps(out)[0].splitlines())
+    run(*base, *options, *(f"--build-arg={each}" for each in arguments), cwd=out)
+    run(*own, "--pull-never", cwd=out)
 
 
 @pytest.mark.parametrize("kind", ["hub", "adapter", "fine-tuning"])

@@ -115,7 +115,7 @@ def test_weights_are_served_from_an_image(cluster):
     folder, image = cluster.folder / "digits", f"localhost/{cluster.network}"
     assert len(events(folder, "run")) == 1
     out = cluster.apply(folder, image=image)
-    (build,) = re.findall(r"podman build .*", (out / "README.md").read_text())
+    _, build = re.findall(r"podman build .*", (out / "README.md").read_text())
     run(*shlex.split(build), "--pull-never", "--build-arg", f"BASE={IMAGE}", cwd=out)
     try:
         check_server(cluster, folder)

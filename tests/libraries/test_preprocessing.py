@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.errors import JobError
+from coterie.launch.measure_needs import measure_serving
 from coterie.serving.exports.export import export_model
 from coterie.serving.exports.export_folder import export_folder
 from coterie.serving.http.app import ServingApp
@@ -69,6 +70,12 @@ def test_a_language_model_is_measured_with_its_full_context(tmp_path):
     save(tmp_path, gpt2())
     longest = longest_input(open_model(tmp_path, device="cpu"))
     assert (longest.description, [*longest.predict(2)]) == ("texts of 16 tokens", [])
+
+
+def test_a_language_models_server_is_measured_with_its_engine(tmp_path):
+    save(tmp_path, gpt2())
+    needs = measure_serving(open_model(tmp_path, device="cpu"))
+    assert "KV cache for at least 16 tokens" in needs.basis
 
 
 def test_a_folder_without_a_tokenizer_is_refused(tmp_path):

@@ -11,11 +11,10 @@
 # This needs root, Debian 12, iproute2, nftables, openssl, podman and micromamba. The first call
 # installs Kubernetes and containerd into KUBERNETES_FOLDER, which takes 1 GB.
 #
-# The image localhost/coterie:VERSION, which the manifests name by default, runs the environment of
-# the `python` that is on the path at the start. Volumes are folders in KUBERNETES_FOLDER/state, which
-# also has the logs and is erased by the next start. Each node claims to have 8 cores. Memory limits
-# and NetworkPolicies are not enforced. `build` adds the code and weights to that image, in place of
-# installing packages.
+# The image localhost/coterie:VERSION runs the environment of the `python` that is on the path at the
+# start. `build` adds a deployment's code and weights to that image, and installs no packages. Volumes
+# are folders in KUBERNETES_FOLDER/state, which also has the logs and is erased by the next start.
+# Each node claims to have 8 cores. Memory limits and NetworkPolicies are not enforced.
 set -euo pipefail
 script="$(realpath "${BASH_SOURCE[0]}")"
 here="$(dirname "$script")"
@@ -182,7 +181,7 @@ build() {
   need podman
   cd "${1:?Name the folder of a deployment.}"
   local command tag base
-  command=$(grep '^ *podman build' README.md)
+  command=$(grep '^ *podman build' README.md | tail -n 1)
   tag=$(awk '{print $(NF - 1)}' <<<"$command")
   export CONTAINERS_CONF="$here/../containers/containers.conf"
   # This store has its own names, so the user's images stay as they are.

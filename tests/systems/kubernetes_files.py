@@ -93,6 +93,7 @@ def coterie_image(programs):
     variables = [
         *("PATH=/opt/coterie/bin:/usr/bin", "HOME=/tmp", "PYTHONUNBUFFERED=1"),
         "COTERIE_HEALTH_FILE=/tmp/coterie-alive",
+        "HF_HUB_OFFLINE=1",
         *(f"{name}={os.environ[name]}" for name in ["PYTHONPATH"] if name in os.environ),
     ]
     return image(

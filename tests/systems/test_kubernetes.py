@@ -178,7 +178,7 @@ def used_bytes():
 
 @contextmanager
 def checking_memory(kubectl):
-    """Check that each pod requests its peak, and at most twice as much."""
+    """Check that each pod stays within its limit, and requests at most twice its peak."""
     is_over = Event()
 
     def sample():
@@ -201,9 +201,9 @@ def checking_memory(kubectl):
         print(
             f"{container['name']}: requested {requested / MIB:.0f} MiB, peak {peak / MIB:.0f} MiB"
         )
-        if not peak <= requested <= 2 * peak:
+        if not peak / 2 <= requested <= 2 * peak:
             wrong.append(container["name"])
-    assert not wrong or os.environ.get("LAX")
+    assert not wrong
 
 
 def check_results(kubectl, training, expected):

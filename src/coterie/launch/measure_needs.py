@@ -18,10 +18,13 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.deploy.needs import EXCHANGE_BYTES, MIB, STATE_BYTES, Needs
 from coterie.errors import JobError
+from coterie.llm.generation.engine import CACHE_SHARE, Engine
+from coterie.llm.generation.request import Request
 from coterie.machine.limits.resources import granted_cores, memory_available_bytes
 from coterie.serving.inputs.longest_input import longest_input
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.loading.open import OpenedModel
+from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.torch_model import TorchModel
 from coterie.training.job_setup import setup_for_task
 from coterie.training.learner import ModelLearner
@@ -30,6 +33,8 @@ MIN_SPEEDUP = 1.5  # the speed-up that justifies twice the cores
 MIN_PARALLEL_S = 0.01  # shorter steps are too noisy to compare, and gain little
 NUM_TIMED = 3
 SERVED_BATCH = 64
+PROMPT_TOKENS = 64
+CACHED_TOKENS = 8192  # The whole context of some models needs more memory than their weights.
 ENOUGH_GROWTH_BYTES = 192 * MIB  # enough to extrapolate the memory of a larger batch
 RESPONSE_BYTES = 48  # per output value, for its JSON text and the copies made to send it
 
@@ -59,6 +64,10 @@ def measure_training(job: Job) -> Needs:
 
 def measure_serving(model: OpenedModel) -> Needs:
     """Measure a full batch of the longest input, with room to reload the weights."""
+    tensors = chain(model.module.parameters(), model.module.buffers())
+    model_bytes = sum(tensor.nbytes for tensor in tensors)
+    if isinstance(model, LanguageModel) and not model.start_engine():
+        return _measure_engine(model, model_bytes)
     longest = longest_input(model)
     num_values = 0
 
@@ -75,10 +84,20 @@ def measure_serving(model: OpenedModel) -> Needs:
     if isinstance(model, TorchModel):
         answer = partial(make_up_inputs, model.module, model.signature, SERVED_BATCH)
         cores = useful_cores(lambda num: _seconds(answer, num), int(granted_cores()))
-    tensors = chain(model.module.parameters(), model.module.buffers())
-    model_bytes = sum(tensor.nbytes for tensor in tensors)
     basis = f"measured on this machine for a batch of {SERVED_BATCH} {longest.description}"
     return Needs.from_use(max(served_bytes, _peak_bytes()) + model_bytes, cores, model_bytes, basis)
+
+
+def _measure_engine(model: LanguageModel, model_bytes: int) -> Needs:
+    """Measure a generation engine, which fits its cache and its batches into the free memory."""
+    engine = model.engine
+    assert isinstance(engine, Engine)
+    num_tokens = min(engine.limits.context_tokens, CACHED_TOKENS)
+    engine.generate([Request((1,) * min(num_tokens - 1, PROMPT_TOKENS), max_tokens=1)])
+    # The cache gets a share of what is free below the limit, which is twice the request.
+    cache_bytes = engine.cache_layout.num_bytes(num_tokens) / CACHE_SHARE / 2
+    basis = f"measured on this machine, with a KV cache for at least {num_tokens} tokens"
+    return Needs.from_use(_peak_bytes() + max(cache_bytes, model_bytes), 1, model_bytes, basis)
 
 
 def batch_memory_bytes(

@@ -59,7 +59,7 @@ def test_small_data_files_reach_the_coordinator_and_the_agents(tmp_path):
 def test_other_data_gets_a_warning_with_options_that_work(tmp_path, name, file, num_bytes):
     (folder := tmp_path / "job").mkdir()
     job = table_job(folder, {file: bytes(num_bytes)})
-    options = f"--set=task.train={name}", "--memory=1Gi"
+    options = f"--set=task.train={name}", "--memory=1Gi", "--image=team/own:1"
     done = run_deploy("kubernetes", job, "--out", tmp_path / "out", *options)
     assert done.exit_code == 0
     (said,) = [line for line in done.output.splitlines() if "unless your image" in line]
@@ -67,6 +67,12 @@ def test_other_data_gets_a_warning_with_options_that_work(tmp_path, name, file, 
     assert "--code image" in said
     objects = generate(tmp_path / "out", job, said.rpartition(": ")[2].replace("CLAIM", "sets"))
     assert "train: /data/" in objects["ConfigMap/orders-job"].get("data")["job.yaml"]
+
+
+def test_large_data_goes_into_the_default_image(tmp_path):
+    job = table_job(tmp_path, {"big.csv": bytes(180_001)})
+    generate(tmp_path / "out", job, "--set task.train=big.csv")
+    assert '"big.csv"' in (tmp_path / "out/image/Containerfile").read_text()
 
 
 def test_large_data_may_be_in_the_image_that_the_user_names(tmp_path):

@@ -48,6 +48,10 @@ from coterie.serving.loading.source import Source
 class _DataDoesNotFitError(JobError):
     """A ConfigMap cannot hold the job's data."""
 
+    def __init__(self, message: str, is_in_project: bool) -> None:
+        super().__init__(message)
+        self.is_in_project = is_in_project
+
 
 def write_deployment(
     source: str, args: Sequence[str], options: KubernetesOptions, out: Path
@@ -79,24 +83,27 @@ def write_deployment(
         needs = (
             work.plan.needs if isinstance(work, Training) else options.job_needs(job, options.gpu)
         )
-    if options.code == "image":
-        contexts.append(code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
     sources = read_modules(Path(root), [options.model.partition(":")[0]] * bool(options.model))
     sources |= read_sources(job.model_copy(update={"root": root})) if job else {}
-    name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
-    tag = f"{__version__}-cuda" if options.gpu else __version__
-    image_name = options.image or f"localhost/{name}:{tag}"
     data: dict[str, bytes] = {}
     if isinstance(work, Training) and options.code == "files":
         try:
             data = _read_data(work.job)
-        except _DataDoesNotFitError as error:  # The user's image may have the data, under any name.
-            work = replace(work, data_problem=str(error))
-        if sources:
-            known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
-            work = replace(work, lacking_files=other_files(Path(root), known))
+        except _DataDoesNotFitError as error:
+            if options.image or not error.is_in_project:  # The user's image may have the data.
+                work = replace(work, data_problem=str(error))
+            else:
+                options = replace(options, code="image")
+    if options.code == "image":
+        contexts.append(code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
+    elif isinstance(work, Training) and options.code == "files" and sources:
+        known = [Path(source), out, options.runs, *(Path(root, n) for n in (*sources, *data))]
+        work = replace(work, lacking_files=other_files(Path(root), known))
+    name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
+    image_name = options.image or f"localhost/{name}:{__version__}{'-cuda' if options.gpu else ''}"
     settings = _settings(replace(options, name=name, image=image_name), {**sources, **data}, needs)
-    image = Image(find_environment(job, Path(root), sources, extras, options.gpu), contexts)
+    environment = find_environment(job, Path(root), sources, extras, options.gpu)
+    image = Image(f"localhost/{name}-base:{__version__}", environment, contexts)
 
     def make_files(keys: Files) -> Files:
         files = generate(settings, work, image, keys)
@@ -181,7 +188,8 @@ def _read_data(job: Job) -> dict[str, bytes]:
                     f"from the job's folder, up to {MAX_DATA_BYTES // 1000} kB in all. "
                     f"{image if is_inside else 'Move it there, and pass --code image.'} Or put "
                     "it on a volume or into an object store, and pass for example: --data "
-                    f"volume:CLAIM --set task.{key}={DATA}/{Path(name).name} --memory 2Gi"
+                    f"volume:CLAIM --set task.{key}={DATA}/{Path(name).name} --memory 2Gi",
+                    is_inside,
                 )
             with reading(path):
                 files[inner] = path.read_bytes()

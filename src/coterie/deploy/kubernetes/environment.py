@@ -34,15 +34,15 @@ class Environment:
     def describe(self) -> Iterator[str]:
         """Say what is installed, and why."""
         build = "CPUs, as there is no --gpu" if self.torch_build == "cpu" else "CUDA (--gpu)"
-        extras = f"the extras {', '.join(self.extras)}, and " if self.extras else ""
         yield (
-            f"Packages: the image needs PyTorch for {build}. image/requirements.txt adds {extras}"
-            "the installed packages that your code imports, in this environment's versions."
+            f"Packages: the image gets PyTorch for {build}. image/requirements.txt lists the "
+            f"needed extras ({', '.join(self.extras) or 'none'}) and those packages of this "
+            "environment that your code imports."
         )
         if self.omitted:
             yield (
                 "Warning: the image lacks the packages that you have not installed from an index "
-                f"({', '.join(self.omitted)}). Add them in image/Containerfile."
+                f"({', '.join(self.omitted)}). Add them in image/Containerfile.base."
             )
 
 

@@ -178,7 +178,7 @@ def _describe(settings: Settings, origin: Origin, folder: str) -> str:
 
 
 def _build_commands(settings: Settings, image: Image) -> Iterator[str]:
-    yield image.build_command(settings.image, IMAGE_FOLDER)
+    yield from image.build_commands(settings.image, IMAGE_FOLDER)
     if not settings.image.startswith("localhost/"):
         yield shlex.join(["podman", "push", settings.image])
 

@@ -20,12 +20,10 @@ from coterie.transport.control.key_files import COORDINATOR_KEY_FILE
 
 # These files mark the folders of deployments, runs, keys and virtual environments.
 MARKERS = (RECORD_FILE, EVENTS_FILE, COORDINATOR_KEY_FILE, "pyvenv.cfg")
-ENVIRONMENT = """\
-# To add your files to an existing image of Coterie, pass --build-arg BASE=IMAGE.
-ARG BASE=environment
+BASE_FILE = "Containerfile.base"
+BASE = """\
 ARG PYTHON=python:{python}-slim
-
-FROM ${{PYTHON}} AS environment
+FROM ${{PYTHON}}
 # KubeRay's probes call wget.
 RUN apt-get update \\
  && apt-get install --yes --no-install-recommends tini wget \\
@@ -50,8 +48,6 @@ ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia
 USER {user}:{user}
 WORKDIR /app
 ENTRYPOINT ["tini", "--", "coterie"]
-
-FROM ${{BASE}}
 """
 PROJECT = """\
 # The image gets the same Coterie that has written the manifests.
@@ -83,6 +79,7 @@ class BuildContext:
 class Image:
     """The packages and the folders that an image contains."""
 
+    base: str  # the name of the local image that has only the packages
     environment: Environment
     contexts: Sequence[BuildContext]
 
@@ -96,9 +93,9 @@ class Image:
             )
 
     def files(self) -> dict[str, str]:
-        """Return the Containerfile and the files beside it, by name."""
+        """Return the Containerfiles and the files that they copy, by name."""
         build = self.environment.torch_build
-        start = ENVIRONMENT.format(
+        base = BASE.format(
             python=self.environment.python,
             user=USER_ID,
             torch=shlex.join(self.environment.torch),
@@ -106,20 +103,24 @@ class Image:
         )
         copies = [line for each in self.contexts for line in _copy_lines(each)]
         return {
-            "Containerfile": start + "".join(copies),
+            BASE_FILE: base,
+            "Containerfile": "".join([f"ARG BASE={self.base}\n", "FROM ${BASE}\n", *copies]),
             "requirements.txt": "".join(f"{line}\n" for line in self.environment.requirements),
             "pyproject.toml": PROJECT.format(version=coterie.__version__),
             **{name: text for each in self.contexts for name, text in each.rewritten.items()},
         }
 
-    def build_command(self, tag: str, folder: str) -> str:
-        """Return the command that builds the image from its files in `folder`."""
-        folders = {"coterie": Path(coterie.__file__).parent}
+    def build_commands(self, tag: str, folder: str) -> Iterator[str]:
+        """Yield the commands that build the image from its files in `folder`."""
+        source = f"--build-context=coterie={Path(coterie.__file__).parent}"
+        file = f"--file={folder}/{BASE_FILE}"
+        yield shlex.join(["podman", "build", source, file, "-t", self.base, folder])
+        folders = {}
         for context in self.contexts:
             folders[context.name] = context.folder
             folders |= {name: path for path, name in _linked_folders(context).items()}
         options = [f"--build-context={name}={path}" for name, path in folders.items()]
-        return shlex.join(["podman", "build", *options, "-t", tag, folder])
+        yield shlex.join(["podman", "build", *options, "-t", tag, folder])
 
 
 def public_paths(folder: Path, excluded: Collection[Path] = ()) -> list[Path]:

@@ -101,6 +101,7 @@ class Engine(BaseEngine):
         budget = _cache_budget(self._runner.layout, options, model.device)
         context_tokens = budget.longest(wanted_tokens)
         self.cache_bytes = budget.total_bytes
+        self.cache_layout = budget.layout
         default_batch_tokens = CPU_BATCH_TOKENS if model.device.type == "cpu" else GPU_BATCH_TOKENS
         self._scheduler = Scheduler(
             context_tokens,
