@@ -2,9 +2,11 @@
 
 import shlex
 import sys
+import zipfile
 
 import pytest
 
+from coterie.serving.loading.source import Source
 from tests.containers.cluster import ROOT, coterie, exit_code, inspect, logs, run, wait_for
 from tests.containers.hub_model import cache_as_hub_model, generated_text, served_text
 from tests.support import cluster_workloads as workloads
@@ -27,7 +29,7 @@ def build(out):
     run(*own, "--pull-never", cwd=out)
 
 
-@pytest.mark.parametrize("kind", ["hub", "adapter", "fine-tuning"])
+@pytest.mark.parametrize("kind", ["hub", "gguf", "adapter", "fine-tuning"])
 def test_a_language_model_is_served(cluster, tmp_path, monkeypatch, kind):
     project = workloads.write_project(tmp_path / "project")
     monkeypatch.chdir(project)
@@ -35,6 +37,10 @@ def test_a_language_model_is_served(cluster, tmp_path, monkeypatch, kind):
     if kind == "hub":
         source = cache_as_hub_model(base, tmp_path / "hub", monkeypatch)
         expected = generated_text(base)
+    elif kind == "gguf":
+        with zipfile.ZipFile(ROOT / "tests/libraries/gguf_families.zip") as archive:
+            source = archive.extract("llama.gguf")
+        expected = generated_text(Source.find(source).path)
     else:
         coterie("train", "chats.yaml", f"--set=task.model={base}")
         coterie("export", "chats", "--to=huggingface", "--out=adapter")

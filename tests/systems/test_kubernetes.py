@@ -17,6 +17,7 @@ from threading import Event
 
 import psutil
 import pytest
+import yaml
 
 from coterie import __version__
 from coterie.deploy.needs import MIB, parse_quantity
@@ -243,10 +244,30 @@ def test_a_training_outlives_a_node(kubectl, tmp_path, kind):
     run(SCRIPT, "off", "node2" if volume.name.startswith("node1") else "node1")
     assert kubectl.wait_for_end(training.name) == "Complete"
     kubectl.follow(fetch)
-    folder = check_results(kubectl, training, training.run_locally(project))
+    folder = kubectl.folder / "out/results" / training.name
     assert events(folder, "summary")[-1]["kills_survived"] == 1
-    if kind == "job":
+    if kind == "job":  # The lost agent's samples move to a later step, which changes the weights.
         workloads.assert_no_sample_is_lost(folder)
+    else:
+        check_results(kubectl, training, training.run_locally(project))
+
+
+def test_the_head_of_kuberay_has_a_scripts_folder_on_the_volume(kubectl, project):
+    """There is no operator here, so the head's pod runs a shell in place of Ray."""
+    _, fetch = kubectl.prepare(project, "ddp.py", "--using=kuberay", "--memory=1Gi")
+    out = kubectl.folder / "out"
+    job = yaml.safe_load((out / "rayjob.yaml").read_text())
+    pod = job["spec"]["rayClusterSpec"]["headGroupSpec"]["template"]
+    pod["metadata"]["name"] = "head"
+    pod["spec"]["restartPolicy"] = "Never"
+    command = "mkdir out /runs/ddp && cp ddp.py ~/ray_bootstrap_config.yaml out"
+    pod["spec"]["containers"][0]["command"] = ["sh", "-c", command]
+    (out / "rayjob.yaml").write_text(yaml.safe_dump({"apiVersion": "v1", "kind": "Pod", **pod}))
+    kubectl.follow("kubectl apply -k .")
+    wait_for(lambda: kubectl.get("pod/head")["status"]["phase"] in ("Succeeded", "Failed"))
+    kubectl.follow(fetch)
+    written = {path.name for path in (out / "results/ddp-files/out").iterdir()}
+    assert written == {"ddp.py", "ray_bootstrap_config.yaml"}
 
 
 def test_a_hub_model_is_served_on_both_nodes(kubectl, project, tmp_path, monkeypatch):

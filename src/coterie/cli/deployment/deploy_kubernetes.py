@@ -150,7 +150,8 @@ def _training(job: Job, options: KubernetesOptions) -> Training:
             raise JobError(unsupported("agents/kubeedge"))
         awaited = Choice(options.wait, "as given") if options.wait else None
         plan = options.plan(job, count_agents(job, options.agents), options.gpu, awaited)
-        return training(plan, keep_cluster=options.keep_cluster)
+        is_elsewhere = job.script is not None and not Path.cwd().samefile(job.root)
+        return training(plan, keep_cluster=options.keep_cluster, starts_elsewhere=is_elsewhere)
     if options.using == "kuberay":
         raise JobError(unsupported("federation/cluster"))
     if options.address:

@@ -199,6 +199,11 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
             f"Ray: for its own processes, the head requests another {format_bytes(HEAD_BYTES)} and "
             f"each worker {format_bytes(WORKER_BYTES)}."
         )
+    if training.starts_elsewhere:
+        yield (
+            f"Warning: the pods get only {training.job.root}, and relative paths start there "
+            "instead of in your current folder. Move the script if it needs files outside that."
+        )
     if training.lacking_files:
         yield (
             f"Warning: the pods do not get {join_some(training.lacking_files, ', ')}. If your code "

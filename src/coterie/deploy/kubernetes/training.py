@@ -49,6 +49,7 @@ class Training:
     guest_job: Job | None = None  # the part of the job that a federation's guests receive
     guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
     data_problem: str = ""  # why the pods do not get the job's data
+    starts_elsewhere: bool = False  # whether a local run would work outside the script's folder
     lacking_files: Sequence[str] = ()  # those beside the code, which the pods do not get
 
     @property
