@@ -12,6 +12,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from threading import Event
 
@@ -20,11 +21,12 @@ import pytest
 import yaml
 
 from coterie import __version__
+from coterie.deploy.check.report import check_folder
 from coterie.deploy.needs import MIB, parse_quantity
 from tests.containers.cluster import ask, events, run
 from tests.containers.hub_model import cache_as_hub_model, generated_text, served_text
 from tests.support import cluster_workloads as workloads
-from tests.support.deployments import ROOT, printed_steps, run_deploy
+from tests.support.deployments import ROOT, printed_steps, program, run_deploy
 
 FOLDER = os.environ.get("KUBERNETES_FOLDER")
 SCRIPT = Path(__file__).with_name("kubernetes.sh")
@@ -296,11 +298,11 @@ def test_tolerations_selectors_and_secrets_take_effect(kubectl, project):
     kubectl("taint", "node", "node2", "team=ml:NoSchedule")
     try:
         (nodes := kubectl.folder / "nodes.yaml").write_text(kubectl("get", "nodes", "-o", "yaml"))
-        check = ("check", kubectl.folder / "out", "--nodes", nodes)
+        check = partial(check_folder, kubectl.folder / "out", program(), nodes=nodes)
         kubectl.prepare(project, script, *options)
-        assert "the taints team" in run_deploy(*check).output
+        assert "the taints team" in check().problems[0].text
         start, fetch = kubectl.prepare(project, script, *options, "--toleration=team=ml")
-        assert run_deploy(*check).exit_code == 0
+        assert not check().problems
         kubectl.follow(start)
         assert kubectl.wait_for_end("ddp") == "Complete"
         assert {pod["spec"]["nodeName"] for pod in kubectl.get("pods")["items"]} == {"node2"}
