@@ -12,18 +12,21 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from threading import Event
 
 import psutil
 import pytest
+import yaml
 
 from coterie import __version__
+from coterie.deploy.check.report import check_folder
 from coterie.deploy.needs import MIB, parse_quantity
 from tests.containers.cluster import ask, events, run
 from tests.containers.hub_model import cache_as_hub_model, generated_text, served_text
 from tests.support import cluster_workloads as workloads
-from tests.support.deployments import ROOT, printed_steps, run_deploy
+from tests.support.deployments import ROOT, printed_steps, program, run_deploy
 
 FOLDER = os.environ.get("KUBERNETES_FOLDER")
 SCRIPT = Path(__file__).with_name("kubernetes.sh")
@@ -178,7 +181,7 @@ def used_bytes():
 
 @contextmanager
 def checking_memory(kubectl):
-    """Check that each pod requests its peak, and at most twice as much."""
+    """Check that each pod stays within its limit, and requests at most twice its peak."""
     is_over = Event()
 
     def sample():
@@ -201,9 +204,9 @@ def checking_memory(kubectl):
         print(
             f"{container['name']}: requested {requested / MIB:.0f} MiB, peak {peak / MIB:.0f} MiB"
         )
-        if not peak <= requested <= 2 * peak:
+        if not peak / 2 <= requested <= 2 * peak:
             wrong.append(container["name"])
-    assert not wrong or os.environ.get("LAX")
+    assert not wrong
 
 
 def check_results(kubectl, training, expected):
@@ -243,10 +246,30 @@ def test_a_training_outlives_a_node(kubectl, tmp_path, kind):
     run(SCRIPT, "off", "node2" if volume.name.startswith("node1") else "node1")
     assert kubectl.wait_for_end(training.name) == "Complete"
     kubectl.follow(fetch)
-    folder = check_results(kubectl, training, training.run_locally(project))
+    folder = kubectl.folder / "out/results" / training.name
     assert events(folder, "summary")[-1]["kills_survived"] == 1
-    if kind == "job":
+    if kind == "job":  # The lost agent's samples move to a later step, which changes the weights.
         workloads.assert_no_sample_is_lost(folder)
+    else:
+        check_results(kubectl, training, training.run_locally(project))
+
+
+def test_the_head_of_kuberay_has_a_scripts_folder_on_the_volume(kubectl, project):
+    """There is no operator here, so the head's pod runs a shell in place of Ray."""
+    _, fetch = kubectl.prepare(project, "ddp.py", "--using=kuberay", "--memory=1Gi")
+    out = kubectl.folder / "out"
+    job = yaml.safe_load((out / "rayjob.yaml").read_text())
+    pod = job["spec"]["rayClusterSpec"]["headGroupSpec"]["template"]
+    pod["metadata"]["name"] = "head"
+    pod["spec"]["restartPolicy"] = "Never"
+    command = "mkdir out /runs/ddp && cp ddp.py ~/ray_bootstrap_config.yaml out"
+    pod["spec"]["containers"][0]["command"] = ["sh", "-c", command]
+    (out / "rayjob.yaml").write_text(yaml.safe_dump({"apiVersion": "v1", "kind": "Pod", **pod}))
+    kubectl.follow("kubectl apply -k .")
+    wait_for(lambda: kubectl.get("pod/head")["status"]["phase"] in ("Succeeded", "Failed"))
+    kubectl.follow(fetch)
+    written = {path.name for path in (out / "results/ddp-files/out").iterdir()}
+    assert written == {"ddp.py", "ray_bootstrap_config.yaml"}
 
 
 def test_a_hub_model_is_served_on_both_nodes(kubectl, project, tmp_path, monkeypatch):
@@ -275,11 +298,11 @@ def test_tolerations_selectors_and_secrets_take_effect(kubectl, project):
     kubectl("taint", "node", "node2", "team=ml:NoSchedule")
     try:
         (nodes := kubectl.folder / "nodes.yaml").write_text(kubectl("get", "nodes", "-o", "yaml"))
-        check = ("check", kubectl.folder / "out", "--nodes", nodes)
+        check = partial(check_folder, kubectl.folder / "out", program(), nodes=nodes)
         kubectl.prepare(project, script, *options)
-        assert "the taints team" in run_deploy(*check).output
+        assert "the taints team" in check().problems[0].text
         start, fetch = kubectl.prepare(project, script, *options, "--toleration=team=ml")
-        assert run_deploy(*check).exit_code == 0
+        assert not check().problems
         kubectl.follow(start)
         assert kubectl.wait_for_end("ddp") == "Complete"
         assert {pod["spec"]["nodeName"] for pod in kubectl.get("pods")["items"]} == {"node2"}

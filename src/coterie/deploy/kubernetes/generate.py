@@ -178,7 +178,7 @@ def _describe(settings: Settings, origin: Origin, folder: str) -> str:
 
 
 def _build_commands(settings: Settings, image: Image) -> Iterator[str]:
-    yield image.build_command(settings.image, IMAGE_FOLDER)
+    yield from image.build_commands(settings.image, IMAGE_FOLDER)
     if not settings.image.startswith("localhost/"):
         yield shlex.join(["podman", "push", settings.image])
 
@@ -198,6 +198,11 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
         yield (
             f"Ray: for its own processes, the head requests another {format_bytes(HEAD_BYTES)} and "
             f"each worker {format_bytes(WORKER_BYTES)}."
+        )
+    if training.starts_elsewhere:
+        yield (
+            f"Warning: the pods get only {training.job.root}, and relative paths start there "
+            "instead of in your current folder. Move the script if it needs files outside that."
         )
     if training.lacking_files:
         yield (
