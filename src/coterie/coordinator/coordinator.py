@@ -14,6 +14,7 @@ from typing import Any
 from coterie.config.job import Job
 from coterie.coordinator.decisions.guesses import check_guesses, request_profiles
 from coterie.coordinator.decisions.outlier_members import reprobe_left_out
+from coterie.coordinator.decisions.simulators import end_rollouts_if_due
 from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
@@ -168,6 +169,7 @@ class Coordinator(BaseCoordinator[Run]):
         if since_last_tick_s < MIN_MISSED_HEARTBEATS * HEARTBEAT_S:
             self._check_server()
         self._watch.check_group(self._waits.group_work_s(now_s))
+        end_rollouts_if_due(run)
         check_guesses(run)
         request_profiles(run)
         if run.planning.is_timed and not (run.stop_reason or run.reached_limit()):

@@ -291,6 +291,8 @@ def _is_scored(run: Run) -> bool:
     """Return whether the last round was evaluated. Scripts evaluate by themselves."""
     results = run.results
     scored_round = results.scores.round if results.scores and not results.has_lost_best else -1
+    if run.shares_rollouts and run.reached_goal() and not results.has_lost_best:
+        return True  # The run delivers the snapshot that has reached it.
     has_trained_since = results.num_scored_samples not in (None, run.progress.ledger.num_samples)
     if run.planning.is_asynchronous and has_trained_since:
         return False  # A round with a lower number may have been committed later.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -16,6 +17,24 @@ SPEED_WINDOW_S = 10.0
 # The time left is estimated after this much of the remaining work, or after this long.
 MIN_OBSERVED_FRACTION = 0.02
 MIN_OBSERVED_S = 10.0
+ROLLOUT_GRACE_S = 1.0  # in which a rollout may still finish when its run has to stop
+# A policy's last evaluation may exceed a time limit by the larger of these.
+MIN_OVERTIME_S = 5.0
+OVERTIME_FRACTION = 0.1
+NOT_EVALUATED = (
+    "The run had to stop before its last policy was evaluated. Evaluate it with `coterie evaluate "
+    "RUN --step last`, or resume the run."
+)
+
+
+def evaluation_time_s(until: Mapping[str, float], minutes: float) -> float:
+    """Return how much longer a policy may be evaluated after this many minutes of a run.
+
+    >>> evaluation_time_s({"minutes": 10}, 10), evaluation_time_s({}, 10)
+    (60.0, inf)
+    """
+    limit_s = 60 * until.get("minutes", math.inf)
+    return limit_s + max(MIN_OVERTIME_S, OVERTIME_FRACTION * limit_s) - 60 * minutes
 
 
 @dataclass

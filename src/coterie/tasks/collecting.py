@@ -47,6 +47,23 @@ class Collector(Protocol):
 
 
 @runtime_checkable
+class SharingCollector(Protocol):
+    """A collector whose rollouts several agents can collect together, step by step."""
+
+    def share(self, num_agents: int) -> None:
+        """Prepare for a rollout of this many agents."""
+
+    def act(self, max_steps: int) -> int:
+        """Take one step in at most `max_steps` environments, and return in how many."""
+
+    def end_part(self) -> None:
+        """Finish the work on the steps so far, because their episodes may not continue."""
+
+    def take_parts(self) -> list[Any]:
+        """Return the steps since the last call as lists of tensors, which can be sent."""
+
+
+@runtime_checkable
 class CollectingTask(IndexedTask, Protocol):
     """A task that has a collector instead of a dataset."""
 
@@ -71,11 +88,21 @@ def score_model(task: Task, model: nn.Module, until: Mapping[str, float]) -> dic
     scores = task.score(model)
     if not isinstance(task, CollectingTask):
         return scores
-    goals = {name: limit for name, limit in until.items() if name not in (*BUDGETS, PATIENCE)}
+    goals = goals_of(until)
+    check_goals(goals, scores)
+    has_reached = any(scores[name] >= limit for name, limit in goals.items())
+    return task.confirm(model) if has_reached else scores
+
+
+def goals_of(until: Mapping[str, float]) -> dict[str, float]:
+    """Return the limits that are targets of metrics."""
+    return {name: limit for name, limit in until.items() if name not in (*BUDGETS, PATIENCE)}
+
+
+def check_goals(goals: Mapping[str, float], scores: Mapping[str, float]) -> None:
+    """Raise TrainingError if an evaluation lacks the metric of a target."""
     if missing := goals.keys() - scores.keys():
         raise TrainingError(
             f"`until` names {', '.join(missing)}, which the environment does not report. Use one "
             f"of {', '.join(scores)}."
         )
-    has_reached = any(scores[name] >= limit for name, limit in goals.items())
-    return task.confirm(model) if has_reached else scores

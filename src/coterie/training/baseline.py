@@ -83,6 +83,10 @@ class Baseline:
             self._task.batch_losses = losses
         return BASE_MODEL if self._has_base else UNTRAINED, scores
 
+    def set_scores(self, name: str, scores: dict[str, float]) -> None:
+        """Use known scores instead of measuring the task's baseline."""
+        self._own = name, scores
+
     def set_base_scores(self, scores: dict[str, float]) -> None:
         """Take a language model's latest evaluation as that of its initial weights."""
         self._own = BASE_MODEL, scores

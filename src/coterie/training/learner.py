@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -42,7 +42,7 @@ from coterie.tasks.base import (
     as_weighted,
 )
 from coterie.tasks.building.table_task import EncodedTableTask
-from coterie.tasks.collecting import collector_of, score_model
+from coterie.tasks.collecting import SharingCollector, collector_of, score_model
 from coterie.tasks.datasets.columns import row_order_checksum
 from coterie.tasks.datasets.data_signature import describe_training
 from coterie.tasks.fine_tuning import LanguageModel
@@ -51,6 +51,7 @@ from coterie.tasks.host_inputs import pair_to_device
 from coterie.tasks.hub.seq2seq import Seq2Seq
 from coterie.tasks.inputs.pipeline import InputPipeline
 from coterie.tasks.keras import KerasParts, mean_weight
+from coterie.tasks.reinforcement.base import ReinforcementTask, keep_environments
 from coterie.tasks.supervised import Supervised
 from coterie.training.baseline import Baseline
 from coterie.training.batch_parts import BatchParts
@@ -68,6 +69,7 @@ from coterie.training.optimizer_state import (
 )
 from coterie.training.parameter_vector import ParameterVector, TrainedParameters, VoidGradient
 from coterie.training.pipeline_stages import Stage, criterion_on, split_task_model
+from coterie.training.policy_evaluator import PolicyEvaluator, has_simulator
 from coterie.training.random_state import RandomState, initial_seed
 from coterie.training.sample_order import (
     PositionOrder,
@@ -81,7 +83,7 @@ from coterie.training.shared_frozen import SharedFrozen, is_shareable, share_fro
 from coterie.training.sketches import describe_platform
 from coterie.training.user_loop import CountRound, UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
-from coterie.transport.control.messages import TaskReady
+from coterie.transport.control.messages import SimulatorUse, TaskReady
 from coterie.types import Batch, Layout
 
 AMPLE_BYTES = 8 << 30  # of free memory, in which fragmentation does no harm
@@ -114,6 +116,7 @@ class ModelLearner:
 
     def __init__(self, setup: LearnerSetup, frozen_of: nn.Module | None = None) -> None:
         own_loop = setup.user_loop
+        keep_environments(setup.task)
         with initial_seed(setup.seed):  # every agent starts from the same weights
             model = own_loop.model if own_loop else setup.task.build()
             setup = replace(setup, device=device_for(model, setup.device))
@@ -139,6 +142,11 @@ class ModelLearner:
         self.on_new_parameters: Callable[[Layout], None] = lambda old_layout: None
         self.make_room: Callable[[], bool] = lambda: False  # returns whether it freed any memory
         self.collector = collector_of(setup.task, self.model)
+        self.evaluator: PolicyEvaluator | None = None  # if the task has a simulator
+        if has_simulator(task := setup.task, self.collector):
+            self.evaluator = PolicyEvaluator(
+                task, self.model, self.collector, setup.until, self.baseline
+            )
         self.keras_parts = KerasParts(self.model, None if own_loop else self.optimizer)
         self.random_state = RandomState(setup.device, self.keras_parts.generator_states)
         self._send_buffers: list[Tensor] = []
@@ -206,7 +214,29 @@ class ModelLearner:
             and any(map(has_gradient_hooks, self.trained.parameters)),
             platform=describe_platform(self.trained.device),
             libraries=loaded_libraries(),
+            simulator=self._simulator_use(),
         )
+
+    def _simulator_use(self) -> SimulatorUse | None:
+        if self.evaluator is None:
+            return None
+        return SimulatorUse(
+            can_share_rollouts=isinstance(self.collector, SharingCollector),
+            has_adaptive_evaluation=self.evaluator.is_adaptive,
+        )
+
+    @contextmanager
+    def checking_rollouts(self, check: Callable[[], None]) -> Iterator[None]:
+        """Call `check` before each step of a simulator, so that it can raise Aborted."""
+        if not isinstance(self.task, ReinforcementTask):
+            yield
+            return
+        copies = self.task.environment_source.options.copies
+        before, copies.before_step = copies.before_step, check
+        try:
+            yield
+        finally:
+            copies.before_step = before
 
     def _fixed_rounds_cause(self) -> Literal["", "hooks", "stream", "falling-rate"]:
         if self.hooks.may_unfreeze or type(self.hooks).after_step is not TrainingHooks.after_step:
@@ -308,6 +338,22 @@ class ModelLearner:
         Raises:
             NonFiniteError: If the loss is NaN or infinite.
         """
+        batches = self._batches(indices)
+        losses = self.train_on(batches, proximal_mu, global_params_N, gradient_scales, max_momentum)
+        self._add_stated_weight()
+        if is_counted:
+            self.count_step()
+        return losses[0] if losses else 0.0
+
+    def train_on(
+        self,
+        batches: Iterable[Batch],
+        proximal_mu: float = 0.0,
+        global_params_N: Tensor | None = None,
+        gradient_scales: Mapping[str, float] | None = None,
+        max_momentum: float = 1.0,
+    ) -> list[float]:
+        """Step the optimizer on each batch without counting that, and return the losses."""
         losses: list[float] = []
         updating = ExitStack()
 
@@ -326,14 +372,11 @@ class ModelLearner:
             return losses[-1]
 
         with self.random_state:
-            for batch in self._batches(indices):
+            for batch in batches:
                 with updating:
                     step_with_closure(self.optimizer, functools.partial(closure, batch))
                 self.is_updating = False
-        self._add_stated_weight()
-        if is_counted:
-            self.count_step()
-        return losses[0] if losses else 0.0
+        return losses
 
     def gradient(self, indices: Sequence[int]) -> tuple[float, Tensor]:
         """Return the loss on some samples and its gradient as one vector, without stepping."""
@@ -563,6 +606,8 @@ class ModelLearner:
     def score(self) -> dict[str, float]:
         """Evaluate the model on the held-out data."""
         self.random_state.release()
+        if self.evaluator is not None:
+            return self.evaluator.evaluate("required", self.data_epoch)
         scores = score_model(self.task, self.model, self.progress.until)
         return {**scores, **getattr(self.collector, "training_metrics", dict)()}
 
@@ -588,7 +633,7 @@ class ModelLearner:
         # A language model has run while it was checked, and a slow type would delay its warning.
         is_cold = not isinstance(self.task, LanguageModel) and self.allows_trials
         is_cold &= not is_large(self.layout.size)  # Its trial begins with a warm-up anyway.
-        if is_cold and slow_dtype(self.model) is None:
+        if is_cold and self.evaluator is None and slow_dtype(self.model) is None:
             self.scratch_copy().step(indices)
 
     def weights(self) -> dict[str, Tensor]:
@@ -609,6 +654,7 @@ class ModelLearner:
             "draws": self.random_state.state(),
             "trained": list(self.layout.names),
             **({"collected": self.collector.state()} if self.collector else {}),
+            **({"evaluations": self.evaluator.state()} if self.evaluator else {}),
             **optimizer_state(self.optimizer, self.scheduler, self.progress),
         }
 
@@ -625,6 +671,8 @@ class ModelLearner:
             self.setup.user_loop.expect_read_ahead()
         if self.collector is not None:
             self.collector.restore(private["collected"])
+        if self.evaluator is not None:
+            self.evaluator.restore(private.get("evaluations"))
 
 
 class _ScratchLearner(ModelLearner):

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from coterie.agents.frozen_weights import with_own_frozen
+from coterie.agents.group.rollout_lead import RolloutState
 from coterie.agents.group.round_state import (
     NO_RESULT,
     Batches,
@@ -33,7 +34,7 @@ from coterie.agents.group.timed_state import StepQueue
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.file_sender import FileSender
-from coterie.errors import CoterieError, TrainingError
+from coterie.errors import Aborted, CoterieError, TrainingError
 from coterie.leases import Lease
 from coterie.sync import fragments
 from coterie.sync.parser import parse
@@ -54,6 +55,7 @@ from coterie.transport.control.messages import (
     Hello,
     Membership,
     Reconnected,
+    RolloutOrder,
     RoundReport,
     StateChunk,
     reports_to_repeat,
@@ -139,6 +141,8 @@ class GroupMember:
     script_state: CarriedState | None = None
     is_computing: bool = False  # whether a round's update is being computed
     waited_s: float = 0.0  # for other agents, within the current computation
+    rollout_order: RolloutOrder | None = None  # see Block
+    rollouts: RolloutState = field(default_factory=RolloutState)
 
     def __post_init__(self) -> None:
         task = self.learner.task
@@ -218,6 +222,13 @@ class GroupMember:
         """The last uncommitted round that this agent has computed on, or 0."""
         pending = self.pending
         return 0 if pending is None else max(pending.contribution.work.round, pending.next_round)
+
+    def abort_if_discarded(self) -> None:
+        """Raise Aborted if a waiting order discards the round that is being computed."""
+        orders = (each for each in self.get_waiting_orders() if isinstance(each, Membership))
+        is_discarded = any(each.at_once and each.discards_work for each in orders)
+        if is_discarded and not self.membership.is_asynchronous:
+            raise Aborted("the round was discarded")
 
     def adopt_strategy(self, text: str) -> None:
         """Switch to this strategy, starting from the global parameters."""
@@ -513,6 +524,7 @@ class GroupMember:
         elif self.script_state and "script" in snapshot.private:
             self.script_state.load_state_dict(snapshot.private["script"])
         self.learner.restore(snapshot.weights, snapshot.private)
+        self.rollouts = RolloutState()
         agreed_N = as_vector(snapshot.agreed_N)
         self.learner.load_vector(
             agreed_N if snapshot.here_N is None else as_vector(snapshot.here_N)

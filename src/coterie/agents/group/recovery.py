@@ -258,7 +258,7 @@ def _progress_of(member: GroupMember) -> MemberProgress:
     frozen_digest = describe_frozen(member.learner).digest if is_compared else ""
     return MemberProgress(
         member.committed_round,
-        0 if member.repeats_aborted_steps else member.held_round,
+        0 if member.repeats_aborted_steps or member.rollout_order else member.held_round,
         member.pending.contribution.work.round if member.pending else 0,
         member.last_result.round,
         member.full_digest() if member.membership.needs_equal_optimizers else member.digest(),

@@ -27,6 +27,7 @@ from torch import Tensor
 from coterie.agents.group import private_parameters, server_client
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.recovery import wait_for_membership
+from coterie.agents.group.rollouts import share_rollout
 from coterie.agents.group.round_state import (
     NO_RESULT,
     Agreement,
@@ -200,6 +201,8 @@ def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Ou
 def _computation(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
     """Return the path's computation, or the general one if this round cannot take a fast path."""
     grouping = member.active_strategy.worker_grouping
+    if member.rollout_order is not None:
+        return share_rollout(member, work)
     match member.path.computation:
         case Computation.ALONE if work.batches:
             return _step_alone(member, work)
@@ -272,7 +275,8 @@ def _run_steps(
             return math.nan
 
     def run(some: Batches) -> float:
-        return sum(map(step, some))
+        with learner.checking_rollouts(member.abort_if_discarded):
+            return sum(map(step, some))
 
     loss_sum = 0.0
     middle = -(-len(batches) // 2)  # two timings reveal a change of speed
@@ -735,7 +739,7 @@ def update_norms(
     """
     strategy = member.active_strategy
     layout = member.layout
-    if not strategy.exchange.has_consensus or not work.num_samples:
+    if not strategy.exchange.has_consensus or not work.num_samples or member.rollout_order:
         return None
     shared = strategy.shared(layout, work.round)
     counted = {name: weight for name, weight in weights.items() if weight > 0}

@@ -26,6 +26,7 @@ from coterie.agents.group.member import REPORT_INTERVAL_S, GroupMember
 from coterie.agents.group.queued_steps import next_order
 from coterie.agents.group.realignment import realign
 from coterie.agents.group.recovery import Stopped, handle_interrupt, join_group, wait_for_membership
+from coterie.agents.group.rollouts import share_evaluation
 from coterie.agents.group.round_state import Contribution, Outcome
 from coterie.agents.group.server_client import pull_params, push_update
 from coterie.agents.group.step import (
@@ -38,7 +39,7 @@ from coterie.agents.group.step import (
 )
 from coterie.agents.group.timed_rounds import end_round
 from coterie.agents.group.upcoming import upcoming_batches
-from coterie.agents.profiling.speed import probe_steps
+from coterie.agents.profiling.speed import probe_steps, simulator_profile
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileCopy
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
@@ -147,6 +148,9 @@ class Worker(GroupMember):
                 self.take_over(order)
             case WhoAreYou():
                 yield effects.SendMessage(self.reconnect_message())
+            case ProbeSteps(is_baseline=False) if self.learner.evaluator is not None:
+                step_s = self.learner.evaluator.copies.step_s if self.times_input else 0.0
+                yield effects.SendMessage(simulator_profile(self.learner, order, step_s))
             case ProbeSteps():
                 self.batch_in_progress = max(order.batch_sizes)
                 free_bytes = self.hello.memory_bytes if self.hello else math.inf
@@ -211,6 +215,10 @@ class Worker(GroupMember):
         yield from pull_latest_params(self)
         began_s = yield effects.Now()
         try:
+            if order.players:
+                self.best_sender.chunk_bytes = order.chunk_bytes
+                yield from share_evaluation(self, order)
+                return
             if (evaluation := (yield from evaluate(self, order))) is None:
                 return
         except Aborted:
@@ -276,6 +284,7 @@ class Worker(GroupMember):
             self.close_queue()  # A restarted coordinator does not know it.
             self.adopt_strategy(block.strategy)
             self.trust = block.trust
+            self.rollout_order = block.rollout
             self.streams_gradients = block.hands_out
             if (user_loop := self.learner.setup.user_loop) is not None:
                 user_loop.keeps_whole = block.keeps_whole

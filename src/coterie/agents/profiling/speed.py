@@ -35,6 +35,7 @@ MAX_AWAITED_S = 2.0  # while others wait, a longer warm step is extrapolated fro
 MAX_SHORT_S = 0.5  # a shorter small step is timed twice, unless it equals the first pass
 STEP_TOLERANCE = 1.1  # a larger batch may be this much slower per sample
 MIN_STEP_S = 1e-9  # clocks may not resolve shorter steps
+MIN_SIMULATOR_STEP_S = 1e-3  # leaves time for the policy and its updates
 MIN_STEPS = 3
 MAX_STEPS = 50
 STEADY_FRACTION = 0.25  # steady steps are timed for only this fraction of the probe
@@ -107,6 +108,12 @@ def probe_steps(
     by_activations = _held_bytes(learner), _sample_bytes(times.saved_bytes)
     profile = _profile(learner, times.timings, estimate or by_activations, warning)
     return profile.model_copy(update={"chain": times.chain})
+
+
+def simulator_profile(learner: ModelLearner, probe: ProbeSteps, step_s: float) -> StepProfile:
+    """Estimate rollouts from a simulator's latest step. Real rollouts soon correct the times."""
+    timings = tuple((size, size * max(step_s, MIN_SIMULATOR_STEP_S)) for size in probe.batch_sizes)
+    return _profile(learner, timings, (_held_bytes(learner), 0.0))
 
 
 def _profile(

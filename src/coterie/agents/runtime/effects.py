@@ -111,6 +111,11 @@ class ComputeMetrics(Compute):
 
 
 @dataclass(frozen=True)
+class StepSimulators(Compute):
+    """Run a function that steps simulators, and return the number of steps that it reports."""
+
+
+@dataclass(frozen=True)
 class AwaitUserLoop(WorkerEffect):
     """Run a function that waits for the user's own loop, and return its value."""
 

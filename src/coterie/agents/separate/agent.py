@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Any, TypeVar
 
+from coterie.agents.profiling.speed import MIN_SIMULATOR_STEP_S
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileSender
+from coterie.agents.separate.acting.student import ActingStudent
 from coterie.agents.separate.affinity_probe import (
     MIN_STEPS_ALONE,
     PROBE_METHOD,
@@ -37,7 +40,7 @@ from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec, SeparateTask
-from coterie.errors import CoterieError, KnowledgeUpdateError, UserCodeError, quoted
+from coterie.errors import Aborted, CoterieError, KnowledgeUpdateError, UserCodeError, quoted
 from coterie.knowledge.acceptance import AcceptAll, AcceptanceTest
 from coterie.knowledge.affinity_graph import TOO_LATE
 from coterie.knowledge.exchange import (
@@ -51,7 +54,7 @@ from coterie.knowledge.fusion import OuterStepFusion, ParameterFusion
 from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.compute.torch_device import device_time_s
-from coterie.runs.limits import Limits
+from coterie.runs.limits import MIN_OVERTIME_S, NOT_EVALUATED, ROLLOUT_GRACE_S, Limits
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.passes import Streamed
 from coterie.tasks.supervised import Supervised
@@ -61,6 +64,7 @@ from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
     AssignLearners,
+    DataWarning,
     Goodbye,
     Hello,
     LearnerFailed,
@@ -349,6 +353,8 @@ class SeparateAgent:
         )
 
     def _time_steps(self, learner: ModelLearner) -> float:
+        if learner.evaluator is not None:  # A simulator takes no step only for timing.
+            return self.job.batch * max(learner.evaluator.copies.step_s, MIN_SIMULATOR_STEP_S)
         indices = list(range(min(self.job.batch, learner.task.num_train)))
         learner.step(indices)
         began_s = self._clock()
@@ -360,7 +366,9 @@ class SeparateAgent:
         """Take one step of a learner, then share knowledge and report progress if that is due."""
         began_s = yield effects.Now()
         seen_before = slot.student.num_samples_seen
-        loss = yield _user_computation("a step", slot.student.step, self.job.batch)
+        step = yield from self._stoppable(slot, slot.student.step)
+        if (loss := (yield _user_computation("a step", step, self.job.batch))) is None:
+            return
         num_samples = max(1, slot.student.num_samples_seen - seen_before)
         slot.recent_loss.add(loss, num_samples, slot.student.num_steps)
         stepped_s = yield effects.Now()
@@ -376,6 +384,27 @@ class SeparateAgent:
         for message in (*messages, *slot.warning_messages()):
             yield effects.SendMessage(message)
         yield from self._report_progress(slot)
+
+    def _stoppable(
+        self, slot: LearnerSlot, run: Callable[[], T], is_last: bool = False
+    ) -> effects.EffectGenerator[Callable[[], T | None]]:
+        """Wrap a computation, so that it returns None if its simulator delays the run's end."""
+        student = slot.student
+        if not isinstance(student, ActingStudent):
+            return run
+        is_stopped = yield effects.WatchMessages(Stop)
+        until_s = self._clock() + (MIN_OVERTIME_S if is_last else ROLLOUT_GRACE_S)
+
+        def check() -> None:
+            if self._clock() > until_s and (is_last or is_stopped()):
+                raise Aborted("the run has to stop")
+
+        def checked() -> T | None:
+            with suppress(Aborted), student.checking_rollouts(check):
+                return run()
+            return None
+
+        return checked
 
     def _share_knowledge(self, slot: LearnerSlot, now_s: float) -> Messages:
         """Exchange knowledge updates if that is due, and return messages about the outcome."""
@@ -480,7 +509,6 @@ class SeparateAgent:
         is_time_due = now_s - slot.scored_at_s >= max(SCORE_INTERVAL_S, scoring_s)
         if is_done or is_pass_due or (is_time_due and not self.job.has_patience):
             yield from self._evaluate(slot)
-            slot.scored_step = slot.student.num_steps
             slot.scored_at_s = yield effects.Now()
             slot.score_took_s = slot.scored_at_s - now_s
             slot.reported_at_s = -math.inf
@@ -507,12 +535,18 @@ class SeparateAgent:
         # The state is sent first, because the evaluation may fail.
         for message in (*slot.state_messages(self.file_sender), *slot.warning_messages()):
             yield effects.SendMessage(message)
-        yield from self._evaluate(slot)
+        yield from self._evaluate(slot, is_last=True)
         for message in (slot.progress_message(), *slot.best_messages(self.file_sender)):
             yield effects.SendMessage(message)
 
-    def _evaluate(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:
-        metrics = yield _user_computation("its evaluation", slot.student.score)
+    def _evaluate(self, slot: LearnerSlot, is_last: bool = False) -> effects.EffectGenerator[None]:
+        score = yield from self._stoppable(slot, slot.student.score, is_last)
+        if (metrics := (yield _user_computation("its evaluation", score))) is None:
+            if is_last and slot.scored_step != slot.student.num_steps:
+                yield effects.SendMessage(DataWarning(text=f"{slot.student.task}: {NOT_EVALUATED}"))
+            return
+        if not is_last:
+            slot.scored_step = slot.student.num_steps
         best = best_metric_of(self.job.best, self.spec.tasks[slot.student.task].scores)
         slot.note_scores(metrics, best)
 

@@ -43,7 +43,12 @@ from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import handover_fraction, report_delay_s
 from coterie.errors import JobError, StrategyError
 from coterie.planner import decide as choices
-from coterie.planner.candidates import candidate_strategies, has_equal_steps, steps_on_own_gradients
+from coterie.planner.candidates import (
+    candidate_strategies,
+    has_equal_steps,
+    steps_on_own_gradients,
+    with_server_transport,
+)
 from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
@@ -51,10 +56,15 @@ from coterie.planner.deterministic import fixed_decision
 from coterie.planner.exact import approximation_notice, decide_exactly, prefer_exact, quality_notice
 from coterie.runs.log import events
 from coterie.sync.parser import parse
+from coterie.sync.recipes import local_sgd
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 
 FIRST_CAUSE = "first plan"
+SHARED_ROLLOUTS = (
+    "The agents collect each rollout together, each at its own speed, and synchronise their "
+    "parameters after it."
+)
 REPLAN_INTERVAL_S = 2.0
 MAX_BATCH_ERROR = 1.6  # of one agent against another, under timed rounds
 RENEWED_NOTICE_RATIO = 0.85  # of the progress per sample
@@ -184,6 +194,10 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     if run.job.exact or run.planning.is_unstable:
         _check_allows_exact(run)
         return decide_exactly(world, run.layout, number, cause)
+    if run.shares_rollouts:
+        strategy = (with_server_transport(local_sgd(1)) if world.cut_off else None) or local_sgd(1)
+        shared = choices.decide(world, run.layout, number, cause, (strategy,))
+        return replace(shared, reasons=(SHARED_ROLLOUTS,))
     best = choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)
     best = prefer_all_timed(best)
     is_still_exact = not (run.planning.is_approximate or _optimizer_needs(run)[0])

@@ -10,10 +10,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from coterie.config.best_metric import WantedWeights, best_metric_of
+from coterie.config.best_metric import best_metric_of
 from coterie.config.language_model import LanguageModelSpec
 from coterie.coordinator.decisions.measurements import update_estimates
 from coterie.coordinator.decisions.replanning import check_plan
+from coterie.coordinator.decisions.simulators import (
+    evaluation_limit_s,
+    evaluation_players,
+    has_adaptive_evaluation,
+)
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.schedule import (
     drain_rounds,
@@ -22,6 +27,7 @@ from coterie.coordinator.rounds.schedule import (
     missing_reports,
     request_reports,
     train_for,
+    wanted_weights,
 )
 from coterie.coordinator.rounds.timed_rounds import commit_and_close, train_timed_for
 from coterie.coordinator.state.agents import Liveness
@@ -45,6 +51,7 @@ from coterie.planner.partition.evaluation import divide_evaluation
 from coterie.runs.checkpoints.checkpoint import describe_layout
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
+from coterie.runs.limits import NOT_EVALUATED
 from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.file_offers import OfferWeights
@@ -88,7 +95,9 @@ def measure_solo(run: Run) -> Steps:
     measurements.throughput.begin("solo", 0)
     rounds_before = {n: flow.num_rounds for n, flow in measurements.solo_throughput.items()}
     seconds = COMPARISON_S / 2
-    run.send_to_group(messages.ProbeSteps(batch_sizes=(run.job.batch,), seconds=seconds))
+    run.send_to_group(
+        messages.ProbeSteps(batch_sizes=(run.job.batch,), seconds=seconds, is_baseline=True)
+    )
     began_s = run.now_s
 
     def missing() -> list[str]:
@@ -128,6 +137,8 @@ def is_evaluation_due(run: Run) -> bool:
         return True
     if run.job.has_patience:  # Timed evaluations would make a slower machine stop sooner.
         return False
+    if run.simulator:  # Its evaluations follow the steps of training.
+        return False
     num_scored = run.results.num_scored_samples or 0
     if run.planning.is_timed and run.progress.ledger.num_samples == num_scored:
         return False  # The global model has not changed.
@@ -157,6 +168,8 @@ def _until_epoch_scores_s(run: Run) -> float:
 
 def is_score_due_after(run: Run, num_epochs: int) -> bool:
     """Return whether the model is to be evaluated after this many epochs."""
+    if run.shares_rollouts and has_adaptive_evaluation(run):
+        return False  # The agents evaluate during their rollouts.
     return num_epochs - run.results.last_scored_epoch >= run.job.score_every
 
 
@@ -192,6 +205,7 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
     while trains_on and not (run.is_interrupted or is_done()):
         yield keep_members_busy(run, is_done)
     yield scores_wait
+    run.results.awaited_evaluation = None
     if not run.membership.is_aborted:
         run.results.last_scored_s = run.now_s
         run.results.num_scored_samples = num_samples
@@ -219,11 +233,22 @@ def _request_scores(run: Run) -> Wait:
         held_frozen=results.held_frozen,
         chunk_bytes=chunk_sizes_bytes(run, [evaluator])[evaluator],
     )
-    evaluators = list(order.bounds) or [evaluator]
+    if run.simulator:
+        is_required = results.has_lost_best or run.reached_limit()
+        sharing = {
+            "players": evaluation_players(run),
+            "is_optional": has_adaptive_evaluation(run) and not is_required,
+            "max_s": evaluation_limit_s(run),
+        }
+        order = order.model_copy(update=sharing)
+    results.awaited_evaluation = order
+    evaluators = list(order.players or order.bounds) or [evaluator]
     for name in evaluators:
         run.outbox.send(name, order)
 
     def is_done() -> bool:
+        if results.awaited_evaluation is None:  # It has ended without metrics.
+            return True
         scores = results.scores
         return scores is not None and scores is not old_scores and scores.round >= min_round
 
@@ -416,23 +441,6 @@ def _await_reports(run: Run) -> Steps:
     )
 
 
-def wanted_weights(run: Run) -> WantedWeights:
-    """Describe the weights that an agent should send after it has evaluated them.
-
-    A synchronous agent evaluates after the issued rounds, and an asynchronous one at once.
-    """
-    ledger = run.progress.ledger
-    results = run.results
-    awaited = results.awaited_best
-    is_now = run.planning.is_asynchronous
-    return WantedWeights(
-        best=best_metric_of(run.job.best, run.job.task.scores if run.job.task else ()),
-        known_value=results.best_value if awaited is None else awaited.value,
-        num_steps=ledger.num_steps if is_now else ledger.num_issued_steps,
-        num_epochs=round(ledger.num_epochs_learned if is_now else ledger.num_epochs_issued, 3),
-    )
-
-
 def can_best_wait(run: Run) -> bool:
     """Return whether an agent that trains alone may send best weights with its next copy.
 
@@ -448,6 +456,11 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     if not run.speaks_for_all(name):
         return
     results = run.results
+    if run.simulator and not scores.metrics:
+        order, results.awaited_evaluation = results.awaited_evaluation, None
+        if order and not (order.is_optional or run.reached_goal()):
+            run.outbox.log(events.RunWarning(text=NOT_EVALUATED))
+        return
     results.undivided_scores = scores if scores.batches else results.undivided_scores
     results.scores = scores
     results.evaluator = name
@@ -455,13 +468,13 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     if run.planning.is_timed:  # The other agents have trained meanwhile.
         fraction = (1 + len(scores.helpers)) / len(run.membership.group.members)
         run.note_evaluation(fraction * scores.seconds)
-    elif not run.planning.is_asynchronous:
+    elif not run.planning.is_asynchronous and scores.snapshot_steps is None:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
     figures |= scores.model_dump(include={"helpers", "alone_s"}) if scores.helpers else {}
     results.baseline = scores.baseline or results.baseline
     figures["baseline"] = results.baseline or events.OPTIONAL
-    figures["steps"] = run.progress.ledger.num_steps
+    figures["steps"] = scores.snapshot_steps or run.progress.ledger.num_steps
     num_epochs = run.progress.ledger.num_whole_epochs_learned
     run.patience[""].add(figures["steps"], scores.metrics)
     if scores.batch_losses:
@@ -472,7 +485,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
             run.job.best, run.job.task.scores if run.job.task else [*scores.metrics]
         )
         results.awaited_best = AwaitedBest(name, scores.round, scores.metrics[best.metric])
-        for helper in () if run.is_ending else weights_helpers(run, name):
+        for helper in () if run.is_ending or run.simulator else weights_helpers(run, name):
             version = run.membership.group.version
             order = OfferWeights(group_version=version, held_frozen=results.held_frozen)
             run.outbox.send(helper, order)

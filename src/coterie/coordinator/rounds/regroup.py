@@ -15,6 +15,7 @@ from coterie.coordinator.decisions.measurements import is_routine_probe_due
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.preferences import MIN_CHANGE_GAIN
 from coterie.coordinator.decisions.replanning import decide_plan, would_gain
+from coterie.coordinator.decisions.simulators import must_end_rollouts
 from coterie.coordinator.main_process import follow_group, resting_agents
 from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
@@ -164,7 +165,8 @@ def _can_finish_round(run: Run, num_members: int) -> bool:
     """Return whether the scripts still run, and enough agents are left to agree on a result."""
     strategy = run.planning.strategy
     has_enough = strategy is None or num_members >= strategy.exchange.required_members()
-    return has_enough and not (run.progress.script_end_reason or run.final_failure)
+    is_over = run.progress.script_end_reason or run.final_failure or must_end_rollouts(run)
+    return has_enough and not is_over
 
 
 def reprobe_links(run: Run) -> Steps:
@@ -230,6 +232,8 @@ def recover_group(run: Run) -> Steps:
         follow_new_group(run)
     log_ledger(run)
     reason = _take_abort_reason(membership, old_members - membership.members.keys())
+    if run.simulator and run.reached_limit() and old_members == set(survivors) and ledger.is_idle:
+        return  # Only the last rollout was given up.
     yield from replan(run, reason)
 
 

@@ -6,8 +6,10 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping
 
+from coterie.config.best_metric import WantedWeights, best_metric_of
 from coterie.coordinator.decisions.measurements import NUM_AGREEING
 from coterie.coordinator.decisions.replanning import announce_approximation
+from coterie.coordinator.decisions.simulators import has_adaptive_evaluation, trusted_players
 from coterie.coordinator.owners import parts_for_shares
 from coterie.coordinator.rounds.balance import balance_block
 from coterie.coordinator.rounds.compare_weights import (
@@ -67,6 +69,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         return first_round
     kept = _plan_kept(run, shares, num_rounds, num_steps)
     shares = kept.shares if kept else shares
+    rollout = _rollout_order(run)
     leased = _lease(run, shares, num_rounds, num_steps, min_samples)
     if leased is None:
         return first_round
@@ -100,9 +103,35 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         hands_out=not run.progress.edits_gradients,
         anchor_epoch=ledger.anchor_epoch,
         chunks=dict(kept.chunks) if kept else {},
+        rollout=rollout,
     )
     _send_block(run, block)
     return first_round
+
+
+def wanted_weights(run: Run) -> WantedWeights:
+    """Describe the weights that an agent should send after it has evaluated them.
+
+    A synchronous agent evaluates after the issued rounds, and an asynchronous one at once.
+    """
+    ledger = run.progress.ledger
+    results = run.results
+    awaited = results.awaited_best
+    is_now = run.planning.is_asynchronous
+    num_epochs = ledger.num_epochs_learned if is_now else ledger.num_epochs_issued
+    return WantedWeights(
+        best=best_metric_of(run.job.best, run.job.task.scores if run.job.task else ()),
+        known_value=results.best_value if awaited is None else awaited.value,
+        num_steps=ledger.num_steps if is_now else ledger.num_issued_steps,
+        num_epochs=num_epochs if run.simulator else round(num_epochs, 3),
+    )
+
+
+def _rollout_order(run: Run) -> messages.RolloutOrder | None:
+    if not run.shares_rollouts:
+        return None
+    wanted = wanted_weights(run) if has_adaptive_evaluation(run) else None
+    return messages.RolloutOrder(players=trusted_players(run), wanted=wanted)
 
 
 def _plan_kept(
@@ -127,7 +156,7 @@ def _block_size(run: Run) -> tuple[int, int]:
     """Return the next block's number of rounds and steps per round, within the job's step limit."""
     assert run.planning.plan is not None
     block_s = BLOCK_S * _lookahead_s(run) / LOOKAHEAD_S
-    num_rounds = max(1, round(block_s / run.planning.plan.round_s))
+    num_rounds = 1 if run.shares_rollouts else max(1, round(block_s / run.planning.plan.round_s))
     num_steps = _round_steps(run)
     if run.job.script is not None:  # Its plan knows the model's time, but not that of its loop.
         measured_s = run.measurements.throughput.median_round_s()

@@ -26,6 +26,7 @@ from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
     BatchDivision,
+    Evaluate,
     MovePrepared,
     RoundReport,
     Scores,
@@ -74,6 +75,7 @@ class TrainingProgress:
         self.non_training_times: deque[tuple[float, float]] = deque(maxlen=MAX_KEPT_BREAKS)
         self.interrupted_round_s = 0.0  # the usual time of the round that a recovery interrupted
         self.recovery_pauses: list[dict[str, float]] = []  # for each failure, by surviving agent
+        self.stopping_since_s = 0.0  # the last time at which rollouts did not have to end
         # Users' training loops.
         self.num_script_epochs = 0  # epochs that the scripts have started
         self.script_steps: ScriptSteps | None = None  # whose `first` precedes the run's steps
@@ -187,6 +189,7 @@ class RunResults:
     def __init__(self) -> None:
         self.scores: Scores | None = None
         self.evaluator = ""  # the agent that computed them
+        self.awaited_evaluation: Evaluate | None = None
         self.num_scored_samples: int | None = None  # those trained when they were requested
         self.undivided_scores: Scores | None = None  # the last ones that describe their batches
         self.baseline: dict[str, dict[str, list[float]]] = {}

@@ -74,6 +74,17 @@ class Run(BaseRun):
         return any(m.ready and m.ready.stable_shares for m in self.membership.members.values())
 
     @property
+    def simulator(self) -> messages.SimulatorUse | None:
+        """What the task allows, if its environment may be costly."""
+        return next((m.ready.simulator for m in self.membership.members.values() if m.ready), None)
+
+    @property
+    def shares_rollouts(self) -> bool:
+        """Whether the agents collect each rollout together, and one of them trains on it."""
+        is_free = self.planning.requested_strategy is None
+        return is_free and self.simulator is not None and self.simulator.can_share_rollouts
+
+    @property
     def batch_division(self) -> messages.BatchDivision | None:
         """How agents may divide the steps of a script, or None if they may do so freely."""
         stated = (m.ready.division for m in self.membership.members.values() if m.ready)
@@ -156,7 +167,7 @@ class Run(BaseRun):
             cut_off=self.membership.unreachable_pairs(names),
             fluctuation=self.measurements.fluctuation.fluctuation,
             time_factors=self.measurements.prediction_errors.factors,
-            use_all=self.job.agents.use_all,
+            use_all=self.job.agents.use_all or self.shares_rollouts,
             num_whole_parts=self.num_whole_parts,
             share_slack=0.0 if self.job.deterministic else share_slack(costs, batch),
             can_limit_momentum=all(m.ready.can_limit_momentum for m in members if m.ready),

@@ -174,6 +174,12 @@ class EffectEngine(VirtualTimeEngine):
         self, name: str, agent: SimulatedAgent, coroutine: AgentCoroutine, effect: Any
     ) -> None:
         match effect:
+            case effects.StepSimulators(run, _):
+                assert agent.device is not None
+                coroutine.computing_since_s = self._now_s
+                result = value_or_error(run)
+                num_steps = 0 if isinstance(result, CoterieError) else result
+                self._resume_later(name, coroutine, num_steps * agent.device.per_sample_s, result)
             case effects.Compute(run, batches):
                 assert agent.device is not None
                 seconds = sum(map(agent.device.step_s, batches))

@@ -11,6 +11,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from coterie.agents.runtime import effects
@@ -31,6 +32,7 @@ from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.tasks.reinforcement.base import close_environments
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control.messages import SERVER, Heartbeat, Hello
 
@@ -79,6 +81,8 @@ def train_separate_tasks(
         return run.finish(reason, state.summary(), state.failure)
 
     end = train_watched(run, agent_names[0], train, engine.save_sent_states)
+    for setup in (setups or {}).values():
+        close_environments(setup.task)
     save_graph(run.folder)
     if state.failure and state.failure_traceback:
         end.summary["error"] += f"\n{state.failure_traceback}"
@@ -226,9 +230,18 @@ class SeparateTasksEngine:
             case effects.SendMessage(message):
                 self.coordinator.receive(agent.name, message, self.now_s)
                 return None
+            case effects.WatchMessages():
+                return partial(self._is_stopping, device_time_s())
             case effects.ReceiveMessage() | effects.PollMessage():
                 return agent.inbox.popleft() if agent.inbox else None
         raise AssertionError(f"unknown effect of an agent with separate tasks: {effect}")
+
+    def _is_stopping(self, began_s: float) -> bool:
+        """Return whether the coordinator will stop the run after the current computation."""
+        self._flush()
+        run = self.coordinator.run
+        minutes = run.trained.total_s(run.elapsed_s + device_time_s() - began_s) / 60
+        return bool(self._stop_reason or run.is_ending or run.limits.reached({"minutes": minutes}))
 
     def _compute(self, agent: _ClockedAgent, effect: effects.Compute) -> None:
         began_s = device_time_s()

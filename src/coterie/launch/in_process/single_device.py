@@ -16,6 +16,7 @@ from coterie.agents.runtime.raised_error import describe_raised, with_fitting_ba
 from coterie.config.job import Job
 from coterie.coordinator.message_handlers import failure_text
 from coterie.coordinator.progress_watch import train_watched
+from coterie.errors import Aborted
 from coterie.launch.start.command_clock import command_age_s
 from coterie.machine.compute.torch_device import best_device
 from coterie.monitor.keras_callbacks import KerasCallbacks
@@ -24,10 +25,12 @@ from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import copy_parts
 from coterie.runs.epoch_record import EpochRecord
-from coterie.runs.limits import INTERRUPTED
+from coterie.runs.limits import INTERRUPTED, NOT_EVALUATED, ROLLOUT_GRACE_S, evaluation_time_s
 from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
 from coterie.tasks.datasets.data_signature import describe_training
+from coterie.tasks.reinforcement.base import close_environments
+from coterie.tasks.reinforcement.evaluation_schedule import Occasion
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
 from coterie.training.optimizer_state import followed_by, learning_rate_of
 from coterie.training.random_state import repeatable
@@ -60,6 +63,11 @@ class SingleDeviceRun:
         self._last_saved_step = 0
         self._is_saved = False  # whether nothing has changed since the last checkpoint
         self._compute_s = self._padding_s = self._baseline_s = 0.0
+        self._stopping_since_s = math.inf
+        self._needs_scores = followed_by(self.learner.scheduler) == "scores"
+        is_regular = self.job.has_patience or self.job.score_every > 1 or self._needs_scores
+        evaluator = self.learner.evaluator
+        self._is_adaptive = bool(evaluator and evaluator.is_adaptive) and not is_regular
         show = self.run.show
         self._callbacks = show if isinstance(show, KerasCallbacks) else KerasCallbacks([])
 
@@ -90,7 +98,10 @@ class SingleDeviceRun:
             num_steps=math.ceil(self._record.num_train / self.job.batch),
         )
         self._log_start(warning)
-        return train_watched(run, AGENT_NAME, partial(self._train, began_cpu_s), self._rescue)
+        try:
+            return train_watched(run, AGENT_NAME, partial(self._train, began_cpu_s), self._rescue)
+        finally:
+            close_environments(self.learner.task)
 
     def _train(self, began_cpu_s: float) -> RunEnd:
         run = self.run
@@ -103,6 +114,8 @@ class SingleDeviceRun:
         is_scored = self._record.is_evaluated or run.is_interrupted
         if self._end_callbacks() or not is_scored:
             self._evaluate()
+        if not (self._record.is_evaluated or run.is_interrupted):
+            run.warn(NOT_EVALUATED)
         if self._is_saved:
             run.log_written(wait=True)  # Only then is it known whether the write has failed.
         if not self._is_saved or run.write_error:
@@ -136,19 +149,26 @@ class SingleDeviceRun:
             self._is_saved = False
             self._callbacks.begin_batch(index)
             began_s = time.perf_counter()
-            loss = learner.step(batch)
+            try:
+                with learner.checking_rollouts(self._check_rollout):
+                    loss = learner.step(batch)
+            except Aborted:
+                break
             self._compute_s += (step_s := time.perf_counter() - began_s)
             self._padding_s += step_s * learner.padding_fraction([batch])
             record.add_step(self.num_steps, len(batch), loss)
             self._callbacks.end_batch(index, record.epoch_loss)
             self._between_steps()
+            if not record.is_epoch_complete:
+                self._evaluate_if_worthwhile()
             if self._stop_reason():
                 break
         self._log_committed()
         if record.is_epoch_complete:
             self._is_saved = False
             self.run.log(epoch := record.end_epoch())
-            if record.is_evaluation_due or followed_by(learner.scheduler) == "scores":
+            self._evaluate_if_worthwhile()
+            if (record.is_evaluation_due or self._needs_scores) and not self._is_adaptive:
                 self._evaluate()
             learner.end_epoch(record.data_epoch + 1, epoch.loss, record.metrics)
 
@@ -161,13 +181,16 @@ class SingleDeviceRun:
         if committed := self._record.commit():
             self.run.log(committed)
 
+    def _report_progress(self) -> None:
+        self._log_progress()
+        self._log_data_warnings()
+        self.run.log_written()
+        self._memory.record(AGENT_NAME, psutil.Process().memory_info().rss)
+
     def _between_steps(self) -> None:
         run = self.run
         if run.is_progress_due():
-            self._log_progress()
-            self._log_data_warnings()
-            run.log_written()
-            self._memory.record(AGENT_NAME, psutil.Process().memory_info().rss)
+            self._report_progress()
         run.poll_requests()
         if run.is_checkpoint_due() and not run.is_interrupted:  # A stopping run saves at its end.
             run.log_written()
@@ -184,15 +207,48 @@ class SingleDeviceRun:
         for text in self._data_warnings.new_remarks():
             self.run.warn(text)
 
-    def _evaluate(self) -> None:
+    def _check_rollout(self) -> None:
+        """Abort a rollout that keeps the run from stopping."""
+        run = self.run
+        run.poll_requests()
+        if run.is_progress_due():
+            self._report_progress()
+        if self._stop_reason():
+            self._stopping_since_s = min(self._stopping_since_s, run.elapsed_s)
+        if run.elapsed_s > self._stopping_since_s + ROLLOUT_GRACE_S:
+            raise Aborted("the run has to stop")
+
+    def _must_end_evaluation(self) -> bool:
+        self.run.poll_requests()
+        minutes = self._record.trained.total_s(self.run.elapsed_s) / 60
+        return self.run.is_interrupted or evaluation_time_s(self.job.until, minutes) <= 0
+
+    def _evaluate_if_worthwhile(self) -> None:
+        evaluator = self.learner.evaluator
+        occasion = evaluator.occasion(self._record.epochs_done) if evaluator else None
+        if occasion and self._is_adaptive and not self._stop_reason():
+            self._evaluate(occasion)
+
+    def _score(self, occasion: Occasion) -> dict[str, float] | None:
+        """Return the metrics, or None if the evaluation of a policy has ended without any."""
+        if (evaluator := self.learner.evaluator) is None:
+            return self.learner.score()
+        return (
+            evaluator.evaluate(occasion, self._record.epochs_done, self._must_end_evaluation)
+            or None
+        )
+
+    def _evaluate(self, occasion: Occasion = "required") -> None:
         self._log_data_warnings()
         began_s = time.monotonic()
         self._is_saved = False
         try:
-            metrics = self.learner.score()
+            metrics = self._score(occasion)
         except BaseException:  # keep the training progress after a faulty metric or Ctrl-C
             self._save()
             raise
+        if metrics is None:
+            return
         baseline = self.learner.baseline.scores()
         duration_s, self._baseline_s = time.monotonic() - began_s + self._baseline_s, 0.0
         if losses := self.learner.baseline.batch_losses():

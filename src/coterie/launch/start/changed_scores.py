@@ -112,6 +112,8 @@ def _can_stay(job: Job, name: str, setup: Any, best: Path) -> bool:
     from coterie.machine.compute.torch_device import best_device, fork_random_state
     from coterie.tasks.building.kinds import from_spec
     from coterie.tasks.collecting import score_model
+    from coterie.tasks.reinforcement.base import ReinforcementTask, close_environments
+    from coterie.training.policy_evaluator import NUM_EPISODES, repeat_evaluation
     from coterie.training.random_state import initial_seed
 
     with suppress(Exception), fork_random_state():  # Training reports errors of the user's code.
@@ -129,6 +131,10 @@ def _can_stay(job: Job, name: str, setup: Any, best: Path) -> bool:
             ):
                 return True  # The checkpoint does not fit either, so the resume will be refused.
             model.load_state_dict(weights)
+            if isinstance(task, ReinforcementTask) and NUM_EPISODES in score.metrics:
+                value = repeat_evaluation(task, model, score.metrics)[score.metric]
+                close_environments(task)
+                return math.isclose(value, score.value, rel_tol=1e-3)
             untils = [{}, {score.metric: -math.inf}]  # A return may have been confirmed.
             values = (score_model(task, model, until)[score.metric] for until in untils)
             return any(math.isclose(value, score.value, rel_tol=1e-3) for value in values)

@@ -57,7 +57,7 @@ from coterie.tasks.lightning import Lightning
 from coterie.tasks.multi_task.task import MultiTask, UnfitTask
 from coterie.tasks.multi_task.weighing import Balance, GradientConflictRule, LossWeighting
 from coterie.tasks.prototypes import Prototypes
-from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.base import ReinforcementTask, keep_environments
 from coterie.tasks.sharing.loading import load_dataset
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.unsupervised.autoencoder import Autoencoder
@@ -271,6 +271,7 @@ def validate_task(task: T) -> T:
     if isinstance(task, MultiTask):
         reasons = {name: reason for name in task.tasks if (reason := _find_problem(task, name))}
         return cast("T", task.without(reasons))
+    keep_environments(task)
     with fork_random_state():  # validation must not change a seeded run
         model = task.build()
         try:

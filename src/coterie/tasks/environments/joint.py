@@ -304,7 +304,8 @@ def calls_of(game: Any) -> ParallelCalls:
         found = type(getattr(game, "unwrapped", game)).__name__
         raise JobError(
             f"{found} is not a PettingZoo game, because it lacks `possible_agents` or "
-            "`action_space(agent)`. For a single-agent environment, use `ppo`."
+            "`action_space(agent)`. If it returns a reward for each player, wrap it as a "
+            "PettingZoo `ParallelEnv`. For a single-agent environment, use `ppo`."
         )
     is_unity = hasattr(game, "side_channel")
     has_turns = hasattr(game, "agent_iter")

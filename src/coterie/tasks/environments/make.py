@@ -7,7 +7,7 @@ import importlib.util
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from coterie.config.installed import require_package
@@ -79,16 +79,18 @@ class Game:
 
     def players(self) -> Players:
         """Return the spaces of each player, or raise JobError if the source is not a game."""
-        with _explaining_errors(self):
-            game: Any = make_environments(self, 1, seed=0) if is_array_native(self) else self()
-            game.close()
+        game: Any = make_environments(self, 1, seed=0)
+        game.close()
         return dict(game.players)
 
 
-def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environments:
+def make_environments(
+    source: EnvironmentSource, num: int, seed: int, is_training: bool = False
+) -> Environments:
     """Create `num` parallel environments, or raise JobError.
 
-    An array-native implementation replaces Gymnasium's if one exists.
+    An array-native implementation replaces Gymnasium's if one exists. Evaluations may borrow
+    copies that are created with `is_training`.
 
     >>> type(make_environments("CartPole-v1", 2, seed=0)).__name__
     'CartPole'
@@ -96,7 +98,8 @@ def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environ
     with _explaining_errors(source):
         if (native := _array_native(source)) is None:
             make = functools.partial(make_single, source)
-            return SingleEnvironments(make, num, seed, space_version_of(source), options_of(source))
+            options = replace(options_of(source), is_training=is_training)
+            return SingleEnvironments(make, num, seed, space_version_of(source), options)
         environments = native(num, seed)
     is_game = hasattr(environments, "players")
     name = describe(source)

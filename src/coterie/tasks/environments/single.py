@@ -10,6 +10,7 @@ import functools
 import inspect
 import math
 import sys
+import time
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,10 +21,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
-from coterie.errors import CheckpointError, JobError, TrainingError, quoted
+from coterie.errors import Aborted, CheckpointError, JobError, TrainingError, quoted
 from coterie.machine.processes.signals import Alarm
 from coterie.tasks.environments.base import Indices, Outcome
 from coterie.tasks.environments.layouts import Choices, Factors
+from coterie.tasks.environments.open_copies import OpenCopies
 from coterie.tasks.environments.spaces import (
     MASK,
     ActionMap,
@@ -50,12 +52,17 @@ IGNORED = (
     "The policy ignores the observation's `{}`, because its space has no numeric form. If the task "
     "depends on it, encode it with a wrapper."
 )
+SEVERAL_REWARDS = (
+    "The environment returns several rewards for one step. If they belong to several players, wrap "
+    "it as a PettingZoo `ParallelEnv`, and use `ippo` or `mappo`. To train one policy on their "
+    "sum, wrap it in `gymnasium.wrappers.TransformReward(env, sum)`."
+)
 ONE_PER_PROCESS = {"libsumo"}  # libraries whose simulation is global
 MAX_ACTIONS = 20_000  # the longest episode that can be replayed
 
 
-class _UnfitMask(JobError):
-    """An action mask has the wrong size, which a restart cannot fix."""
+class _UnfitResult(JobError):
+    """An action mask or a reward has the wrong size, which a restart cannot fix."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -67,6 +74,8 @@ class CopyOptions:
     subprocesses: bool | None = None
     idle: IdleWorkers = field(default_factory=IdleWorkers)
     warnings: list[str] = field(default_factory=list)  # including those of evaluations
+    copies: OpenCopies = field(default_factory=lambda: OpenCopies(_close_all))
+    is_training: bool = False  # whether evaluations may borrow these copies
 
     def needs_subprocesses(self) -> bool:
         if self.subprocesses is None:
@@ -80,9 +89,11 @@ class _Description(NamedTuple):
     timeout_s: float
     normalisers: frozenset[str]
     problems: list[str]
+    players: Any  # of a game
 
 
 def _open_copy(make: Callable[[], Any], space_version: int) -> tuple[Any, _Description]:
+    from coterie.tasks.environments.joint import JointEnvironment
     from coterie.tasks.environments.wrappers import find_normalisers, without_normalisers
 
     with Deadline(START_TIMEOUT_S):
@@ -97,7 +108,8 @@ def _open_copy(make: Callable[[], Any], space_version: int) -> tuple[Any, _Descr
     inner_timeout_s = getattr(getattr(made, "unwrapped", None), "timeout_s", STEP_TIMEOUT_S)
     timeout_s = float(getattr(made, "timeout_s", inner_timeout_s))
     spaces = made.observation_space, made.action_space
-    return with_gymnasium_calls(made), _Description(*spaces, timeout_s, removed, problems)
+    players = made.players if isinstance(made, JointEnvironment) else None
+    return with_gymnasium_calls(made), _Description(*spaces, timeout_s, removed, problems, players)
 
 
 def _apply(function: Callable[..., Any], environment: Any, *args: Any) -> Any:
@@ -124,12 +136,14 @@ class SingleEnvironments:
         self._space_version = space_version
         self._open = functools.partial(_open_copy, make, space_version)
         self._options = options or CopyOptions()
+        self._copies = self._options.copies
         self._seeds = np.random.default_rng(seed)
         self._environments: list[Any] = []
         # Simulators are separate processes, so close them on garbage collection and at exit too.
-        self._close = weakref.finalize(self, _close_all, self._environments, STEP_TIMEOUT_S)
+        self._close = weakref.finalize(self, self._copies.give_back, self._environments)
         self._environments.extend(self._start() for _ in range(num))
-        first = self._description
+        first: _Description = self._copies.description
+        self.players = first.players
         self._timeout_s = first.timeout_s
         self._observations = ObservationMap.of(first.observation_space, space_version)
         self._actions = ActionMap.of(first.action_space, space_version, self._options.can_factor)
@@ -143,17 +157,63 @@ class SingleEnvironments:
         blank = np.zeros(self._observations.shape, self._observations.dtype)
         self._last_observations = [blank] * num
         self._logs = [EpisodeLog() for _ in range(num)]
+        self._lent: set[int] = set()  # indices whose episodes have to be replayed
+        self._can_replay = True
+        if self._options.is_training:
+            self._copies.add_lender(self)
 
     def _start(self) -> Any:
-        self._description: _Description
+        copies = self._copies
+        num_held = sum(each is not None for each in self._environments)
+        if (kept := copies.take(num_held, not self._options.is_training)) is not None:
+            return kept
         if not self._options.needs_subprocesses():
-            environment, self._description = self._open()
+            environment, copies.description = self._open()
             if not self._options.needs_subprocesses():  # It may just have loaded its simulator.
                 return environment
             _close_all([environment], STEP_TIMEOUT_S)
         environment = SubprocessEnvironment(self._open, self._options.idle, START_TIMEOUT_S)
-        self._description = environment.description
+        copies.description = environment.description
         return environment
+
+    def replay_costs(self) -> dict[int, int]:
+        """Return the steps of the running episode in each open copy, by the copy's index."""
+        copies = enumerate(self._environments)
+        return {at: len(self._logs[at].actions) for at, each in copies if each is not None}
+
+    def lend(self, index: int) -> Any:
+        """Give up a copy until `reclaim` is called. Its episode stays in `state`."""
+        environment, self._environments[index] = self._environments[index], None
+        self._lent.add(index)
+        # The environment may write its next observation into the same array.
+        self._last_observations[index] = self._last_observations[index].copy()
+        return environment
+
+    def reclaim(self, num: int) -> list[int]:
+        """Replay the lent episodes among the first `num`, and return those that need a reset."""
+        lent = sorted(index for index in self._lent if index < num)
+        failed = [index for index in lent if not self._try_replay(index)]
+        self._lent.difference_update(lent)
+        for index in failed:  # It must not continue with the random numbers of an evaluation.
+            self._is_seeded[index] = False
+        return failed
+
+    def _try_replay(self, index: int) -> bool:
+        log = self._logs[index]
+        expected = self._last_observations[index]
+        if not (self._can_replay and log.is_complete):
+            return False
+        try:
+            if self._environments[index] is None:
+                self._environments[index] = self._start()
+            self._play_again(index, log)
+            self._can_replay = np.array_equal(self._last_observations[index], expected)
+        except Aborted:
+            self._last_observations[index] = expected
+            raise
+        except Exception:  # raised by the user's code, for example after an earlier end
+            self._can_replay = False
+        return self._can_replay
 
     def reset(self, which: Indices) -> NDArray[Any]:
         return np.stack([self._reset(index) for index in which.tolist()])
@@ -196,7 +256,7 @@ class SingleEnvironments:
         except ValueError as error:
             if self._space_version == 1:  # existing runs with such masks must still open
                 return
-            raise _UnfitMask(
+            raise _UnfitResult(
                 f"The environment's `{MASK}` does not fit its action space: {error}. Return a 1 "
                 "for each allowed action and a 0 for each forbidden one."
             ) from error
@@ -209,6 +269,8 @@ class SingleEnvironments:
         return None if self._masks_VA is None else self._masks_VA[which]
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
+        self._copies.before_step()
+        began_s = time.perf_counter()
         rewards_K = np.zeros(len(which), dtype=np.float32)
         terminated_K, truncated_K = np.zeros((2, len(which)), dtype=bool)
         successes: dict[int, bool] = {}
@@ -225,6 +287,8 @@ class SingleEnvironments:
                     deadline.renew()
                     step = self._environments[index].step
                     given = started[index]() if index in started else step(self._actions(action))
+                    if hasattr(given[1], "__len__") and np.size(given[1]) > 1:
+                        raise _UnfitResult(SEVERAL_REWARDS)
                     observation, rewards_K[at], terminated_K[at], truncated_K[at], info = given
                     self._observe(index, observation, info, rewards_K[at])
                 except Exception as error:  # raised by the user's code
@@ -239,6 +303,7 @@ class SingleEnvironments:
                 if info and (terminated_K[at] or truncated_K[at]):
                     success = info.get("is_success", info.get("success"))
                     successes |= {} if success is None else {at: bool(success)}
+        self._copies.step_s = (time.perf_counter() - began_s) / max(1, len(which))
         observations = np.array([self._last_observations[index] for index in which.tolist()])
         return Outcome(observations, rewards_K, terminated_K, truncated_K, successes, tuple(lost))
 
@@ -248,7 +313,7 @@ class SingleEnvironments:
 
     def _discard(self, index: int, call: str, error: Exception) -> None:
         """Close a failed environment so that `reset` replaces it. Raise if it keeps failing."""
-        if isinstance(error, _UnfitMask):
+        if isinstance(error, _UnfitResult):
             raise error
         self._num_failures[index] += 1
         if self._num_failures[index] >= MAX_FAILURES:
@@ -282,6 +347,8 @@ class SingleEnvironments:
         for index, checksum in enumerate(state["checksums"]):
             try:
                 self._play_again(index, EpisodeLog(**state["logs"][index]))
+            except Aborted:
+                raise
             except Exception as error:  # raised by the user's code
                 raise CheckpointError(f"Replaying them failed with {quoted(error)}") from error
             if zlib.crc32(self._last_observations[index].tobytes()) != checksum:
@@ -292,6 +359,7 @@ class SingleEnvironments:
         _apply(log.rewind, environment)
         self._begin(index, log)
         for action in np.array(log.actions, dtype=np.float32):
+            self._copies.before_step()
             with Deadline(self._timeout_s):
                 observation, *_, info = environment.step(self._actions(action))
             self._observe(index, observation, info)
@@ -300,7 +368,7 @@ class SingleEnvironments:
         self._close()
 
 
-def _close_all(environments: Sequence[Any], timeout_s: float) -> None:
+def _close_all(environments: Sequence[Any], timeout_s: float = STEP_TIMEOUT_S) -> None:
     for environment in environments:
         with contextlib.suppress(Exception), Deadline(timeout_s):
             environment.close()

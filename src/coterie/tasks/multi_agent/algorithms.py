@@ -36,7 +36,7 @@ from coterie.tasks.environments.games import (
 )
 from coterie.tasks.environments.make import Game
 from coterie.tasks.environments.probe import random_policy, resolve_bytes_of_players
-from coterie.tasks.multi_agent.matches import Choose, Matches, play_matches
+from coterie.tasks.multi_agent.matches import Choose, Matches, step_matches
 from coterie.tasks.multi_agent.policies import (
     GamePolicies,
     Sharing,
@@ -46,16 +46,19 @@ from coterie.tasks.multi_agent.policies import (
     policy_teams,
     two_sides,
 )
-from coterie.tasks.reinforcement.episodes import record_episode
-from coterie.tasks.reinforcement.networks import suitable_threads
+from coterie.tasks.reinforcement.episodes import Stepping, record_episode, to_end
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.ppo import PPO
 from coterie.tasks.reinforcement.segments import (
     Experience,
     Horizon,
+    OnPolicyCollector,
+    Part,
     Segment,
     advantages,
+    copy_of,
     discounted_sums,
+    join_parts,
     minibatches,
 )
 from coterie.types import Batch
@@ -75,8 +78,10 @@ class _Played:
         self.is_over_TV, self.is_valid_TV = np.zeros((2, *shape), dtype=bool)
 
 
-class GameCollector:
+class GameCollector(OnPolicyCollector):
     """Collects rollouts with the current policies. A batch is a team's index and its experience."""
+
+    _model: GamePolicies
 
     def __init__(
         self,
@@ -86,68 +91,76 @@ class GameCollector:
         minibatches: Callable[[Experience], Iterator[Batch]],
         opponents: PastOpponents | None = None,
     ) -> None:
-        self._model = model
-        self._episodes = episodes
+        super().__init__(model, episodes)
         self._horizon = horizon
         self._minibatches = minibatches
         self._opponents = opponents
         self._sums_VP = np.zeros((episodes.num, len(model.players)), dtype=np.float32)
-        self._device = device_of(model)
-        self.remarks = episodes.remarks
+        self._opponent: GamePolicies | None = None
         self.training_metrics = dict if opponents else episodes.metrics  # Rivals cancel out.
 
-    def collect(self, num_samples: int) -> Iterator[Batch]:
-        """Take `num_samples` game steps, and yield the minibatches of each team in turn."""
-        with suitable_threads(self._model):  # also covers the optimizer's steps
-            for number, experience in enumerate(self.experiences(num_samples)):
-                for batch in self._minibatches(experience):
-                    yield replace(batch, data=(number, batch.data))
+    def share(self, num_agents: int) -> None:
+        super().share(1 if self._opponents else num_agents)  # Each game has its own seating.
+
+    def batches(self, parts: Sequence[Part]) -> Iterator[Batch]:
+        """Yield the minibatches of each team in turn."""
+        for number, own in enumerate(zip(*parts, strict=True)):
+            for batch in self._minibatches(join_parts(own, self._device)):
+                yield replace(batch, data=(number, batch.data))
 
     def example(self) -> Batch:
-        experiences = self.experiences(NUM_EXAMPLE_STEPS * self._episodes.num)
+        experiences = self.experiences(NUM_EXAMPLE_STEPS * self.episodes.num)
         number, largest = max(enumerate(experiences), key=lambda each: len(each[1].actions_N))
         return Batch((number, largest), len(largest.actions_N))
 
-    @torch.no_grad()
     def experiences(self, num_samples: int) -> list[Experience]:
         """Take `num_samples` game steps, and return the experience of each team."""
-        played = self._play(num_samples)
+        (part,) = self._play(num_samples)
+        return [Experience(*each) for each in part]
+
+    def _part_of(self, steps: list[Any]) -> Part:
+        played = self._played(steps)
         experiences = [self._experience(team, played) for team in self._model.teams]
         tables_BPW = self._tensor(played.before_TVPW[played.is_valid_TV])
         for team in self._model.teams:  # last, because the rollout used the old statistics
             is_acting_N = tables_BPW[:, team.rows, ACTING].flatten() > 0
             if is_acting_N.any():
                 team.scaled.update(team.observations(tables_BPW)[is_acting_N])
-        return experiences
+        return [list(each) for each in experiences]
 
-    def _play(self, num_samples: int) -> _Played:
-        episodes = self._episodes
+    def _step(self, num_acting: int) -> Any:
+        episodes = self.episodes
         opponents = self._opponents
-        episodes.begin()
-        firsts = range(0, num_samples, episodes.num)
-        played = _Played(len(firsts), episodes.num, self._model)
-        opponent = opponents.draw() if opponents else None
-        for step, first in enumerate(firsts):
-            played.before_TVPW[step] = episodes.observations_V
-            tables_VPW = self._tensor(played.before_TVPW[step])
-            actions_VPX = played.actions_TVPX[step]
-            actions_VPX[:] = self._model.choose(tables_VPW, TeamPolicy.draw).cpu().numpy()
-            if opponents and opponent:
-                others_VPX = opponent.choose(tables_VPW, TeamPolicy.draw).cpu().numpy()
-                actions_VPX[opponents.seats_VP] = others_VPX[opponents.seats_VP]
-            num = min(episodes.num, num_samples - first)
-            outcome = episodes.step(actions_VPX[:num].reshape(num, -1))
+        if opponents and not (self._steps or self._parts):
+            self._opponent = opponents.draw()
+        before_VPW = episodes.observations_V[: episodes.num_active].astype(np.float32)
+        tables_VPW = self._tensor(before_VPW)
+        actions_VPX = self._model.choose(tables_VPW, TeamPolicy.draw).float().cpu().numpy()
+        if opponents and self._opponent:
+            others_VPX = self._opponent.choose(tables_VPW, TeamPolicy.draw).cpu().numpy()
+            actions_VPX[opponents.seats_VP] = others_VPX[opponents.seats_VP]
+        outcome = episodes.step(actions_VPX[:num_acting].reshape(num_acting, -1))
+        return before_VPW, actions_VPX, copy_of(outcome)
+
+    def _played(self, steps: list[Any]) -> _Played:
+        episodes = self.episodes
+        opponents = self._opponents
+        played = _Played(len(steps), episodes.num_active, self._model)
+        for step, (before_VPW, actions_VPX, outcome) in enumerate(steps):
+            num = len(outcome.rewards)
+            played.before_TVPW[step] = before_VPW
+            played.actions_TVPX[step] = actions_VPX
             played.after_TVPW[step, :num] = outcome.observations
             played.is_over_TV[step, :num] = outcome.terminated | outcome.truncated
             played.is_valid_TV[step, :num] = True
             played.is_valid_TV[step, list(outcome.lost)] = False
-        played.before_TVPW[-1] = episodes.observations_V
+        played.before_TVPW[-1] = episodes.observations_V[: episodes.num_active]
         if opponents:  # do not train on the actions of past policies
             played.before_TVPW[:, opponents.seats_VP, ACTING] = 0.0
         return played
 
     def _experience(self, team: TeamPolicy, played: _Played) -> Experience:
-        steps = self._steps(team, played)
+        steps = self._segment(team, played)
         inputs_N = self._model.inputs(team, self._tensor(played.before_TVPW).flatten(0, 1))
         values_TC = team.values(inputs_N).reshape(steps.rewards_TV.shape).cpu().numpy()
         is_acting_TC = _column(played.before_TVPW, team, ACTING) > 0
@@ -164,7 +177,7 @@ class GameCollector:
             self._tensor((advantages_TC + values_TC)[counts_TC]),
         )
 
-    def _steps(self, team: TeamPolicy, played: _Played) -> Segment:
+    def _segment(self, team: TeamPolicy, played: _Played) -> Segment:
         """Return a team's rollout with scaled rewards, in which truncated episodes are
         bootstrapped.
         """
@@ -178,9 +191,9 @@ class GameCollector:
         steps.has_ended_TV[:] = is_terminated_TC | is_cut_TC
         steps.is_valid_TV[:] = played.is_valid_TV.repeat(size, axis=1)
         if team.returns.is_normalised:
-            sums_C = self._sums_VP[:, team.rows].ravel()
+            sums_C = self._sums_VP[: self.episodes.num_active, team.rows].ravel()
             sums_TC = discounted_sums(steps, sums_C, self._horizon.gamma)
-            self._sums_VP[:, team.rows] = sums_C.reshape(-1, size)
+            self._sums_VP[: self.episodes.num_active, team.rows] = sums_C.reshape(-1, size)
             team.returns.update(self._tensor(sums_TC[:-1].ravel()))
             steps.rewards_TV /= float(team.returns.variance.sqrt()) + 1e-8
         if is_cut_TC.any():
@@ -195,13 +208,14 @@ class GameCollector:
         return torch.from_numpy(values).to(self._device)
 
     def state(self) -> dict[str, Any]:
-        state = {**self._episodes.state(), "sums": torch.from_numpy(self._sums_VP.copy())}
+        state = {**self.episodes.state(), "sums": torch.from_numpy(self._sums_VP.copy())}
         if opponents := self._opponents:
             state |= {"versions": list(opponents.versions), "num_versions": opponents.num_seen}
         return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self._episodes.restore(state)
+        self._forget_steps()
+        self.episodes.restore(state)
         if state["sums"].shape == self._sums_VP.shape:
             self._sums_VP = state["sums"].numpy().copy()
         if self._opponents and "versions" in state:
@@ -209,7 +223,7 @@ class GameCollector:
             self._opponents.num_seen = state["num_versions"]
 
     def restart(self) -> None:
-        self._episodes.restore({})
+        self.episodes.restore({})
         self._sums_VP[:] = 0.0
 
 
@@ -366,9 +380,9 @@ class IPPO(PPO):
         team = cast("GamePolicies", model).teams[number]
         return super().loss(team, replace(batch, data=experience))
 
-    def play(self, model: nn.Module, num_episodes: int, seed: int) -> Matches:
+    def stepping(self, model: nn.Module, num_episodes: int, seed: int) -> Stepping[Matches]:
         """Play complete games, and report the mean return of all players and of each kind."""
-        returns_EP, matches = self._play(model, _preferred(model), num_episodes, seed)
+        returns_EP, matches = yield from self._play(_preferred(model), num_episodes, seed)
         kinds = grouped(self.players, kind_of)
         by_kind = {f"{k}/return": float(returns_EP[:, rows].mean()) for k, rows in kinds.items()}
         further = by_kind if len(kinds) > 1 else {}
@@ -376,7 +390,7 @@ class IPPO(PPO):
 
     def _random_scores(self, num_episodes: int) -> dict[str, float]:
         choose = random_policy(self.spaces, self.players)
-        returns_EP, _ = self._play(nn.Module(), choose, num_episodes, seed=0)
+        returns_EP, _ = to_end(self._play(choose, num_episodes, seed=0))
         if isinstance(self, SelfPlay):
             return {"return": fmean(returns_EP[:, rows].mean() for rows in two_sides(self.players))}
         is_zero_sum = np.ptp(returns_EP.mean(1)) < 1e-6 * np.ptp(returns_EP)  # All policies tie.
@@ -388,8 +402,8 @@ class IPPO(PPO):
             return record_episode(self.policy(model), Game(self.environment_source), seed, path)
 
     def _play(
-        self, model: nn.Module, choose: Choose, num_episodes: int, seed: int
-    ) -> tuple[NDArray[np.float64], Matches]:
+        self, choose: Choose, num_episodes: int, seed: int
+    ) -> Stepping[tuple[NDArray[np.float64], Matches]]:
         counts = []
 
         def counting(tables_KPW: NDArray[Any], episodes_K: Indices) -> NDArray[Any]:
@@ -398,8 +412,9 @@ class IPPO(PPO):
 
         game = Game(self.environment_source)
         max_games = self.num_environments
-        with eval_mode(model), suitable_threads(model):
-            returns_EP, lengths_E = play_matches(counting, game, num_episodes, seed, max_games)
+        returns_EP, lengths_E = yield from step_matches(
+            counting, game, num_episodes, seed, max_games
+        )
         return returns_EP, Matches(lengths=lengths_E.tolist(), num_masked=sum(counts))
 
     def _central_size(self) -> int:
@@ -463,11 +478,12 @@ class SelfPlay(IPPO):
         self._check_fractions("against_past")
         self._check_counts("num_versions")
 
-    def play(self, model: nn.Module, num_episodes: int, seed: int) -> Matches:
+    def stepping(self, model: nn.Module, num_episodes: int, seed: int) -> Stepping[Matches]:
         """Play a random opponent on alternating sides. A higher return than its counts as a
         success.
         """
-        is_own_EP = alternating_seats(two_sides(self.players), num_episodes)
+        first = seed % 2 if num_episodes % 2 else 0  # Consecutive seeds share an odd game fairly.
+        is_own_EP = alternating_seats(two_sides(self.players), first + num_episodes)[first:]
         preferred = _preferred(model)
         random = np.random.default_rng([seed, 1])
 
@@ -476,7 +492,7 @@ class SelfPlay(IPPO):
             own_KPX = preferred(tables_KPW, episodes_K)
             return np.where(is_own_EP[episodes_K, :, None], own_KPX, others_KPX)
 
-        returns_EP, matches = self._play(model, choose, num_episodes, seed)
+        returns_EP, matches = yield from self._play(choose, num_episodes, seed)
         own_E, other_E = (returns_EP.mean(1, where=each) for each in (is_own_EP, ~is_own_EP))
         further = {"defeats": float(np.mean(own_E < other_E))}
         wins = (own_E > other_E).tolist()

@@ -18,7 +18,13 @@ from coterie.errors import TrainingError
 from coterie.tasks.environments import Environments, games, make_environments
 from coterie.tasks.environments.base import Indices
 from coterie.tasks.environments.make import Game, is_array_native
-from coterie.tasks.reinforcement.episodes import MAX_ENVIRONMENTS, MAX_EPISODE_STEPS, Episodes
+from coterie.tasks.reinforcement.episodes import (
+    MAX_ENVIRONMENTS,
+    MAX_EPISODE_STEPS,
+    Episodes,
+    Stepping,
+    to_end,
+)
 
 MAX_TRIES = 20  # attempts at an episode in which the game fails
 
@@ -64,13 +70,22 @@ def play_matches(
     >>> returns_EP.shape, lengths_E.tolist()
     ((2, 3), [25, 25])
     """
+    return to_end(step_matches(choose, game, num_episodes, seed, max_games))
+
+
+def step_matches(
+    choose: Choose, game: Game, num_episodes: int, seed: int, max_games: int
+) -> Stepping[tuple[NDArray[np.float64], Indices]]:
+    """Play the games of `play_matches` step by step."""
     num = num_episodes if is_array_native(game) else min(num_episodes, max_games)
     with closing(make_environments(game, num, seed)) as environments:
         returns_EP = np.zeros((num_episodes, environments.spaces.observation_shape[0]))
         lengths_E = np.zeros(num_episodes, dtype=np.intp)
         for _ in range(MAX_TRIES * -(-num_episodes // num)):
             episodes = np.flatnonzero(lengths_E == 0)[:num]
-            returns_EP[episodes], lengths_E[episodes] = _play_once(choose, environments, episodes)
+            returns_EP[episodes], lengths_E[episodes] = yield from _play_once(
+                choose, environments, episodes
+            )
             if lengths_E.all():
                 return returns_EP, lengths_E
     raise TrainingError(
@@ -81,7 +96,7 @@ def play_matches(
 
 def _play_once(
     choose: Choose, environments: Environments, episodes: Indices
-) -> tuple[NDArray[np.float64], Indices]:
+) -> Stepping[tuple[NDArray[np.float64], Indices]]:
     """Play one episode in each game. A failed episode has the length 0."""
     which = np.arange(len(episodes))
     tables_KPW = environments.reset(which)
@@ -91,6 +106,7 @@ def _play_once(
     while len(which) and lengths_E.max() < MAX_EPISODE_STEPS:
         actions_KPX = choose(tables_KPW, episodes[which])
         outcome = environments.step(which, actions_KPX.reshape(len(which), -1))
+        yield len(which)
         after_KPW = outcome.observations
         returns_EP[which] += counts_EP[which] * after_KPW[..., games.REWARD]
         counts_EP[which] &= ~after_KPW[..., [games.TERMINATED, games.TRUNCATED]].any(2)

@@ -190,14 +190,14 @@ class AlgorithmCollector:
     def __init__(self, algorithm: Algorithm, model: nn.Module) -> None:
         self._algorithm = algorithm
         self._model = model
-        self._episodes = OngoingEpisodes(algorithm.environment_source, algorithm.num_environments)
+        self.episodes = OngoingEpisodes(algorithm.environment_source, algorithm.num_environments)
         self._memory: dict[str, Any] = {}
-        self.remarks = self._episodes.remarks
-        self.training_metrics = self._episodes.metrics
+        self.remarks = self.episodes.remarks
+        self.training_metrics = self.episodes.metrics
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
         """Yield the algorithm's batches, and raise JobError if it leaves leased steps untaken."""
-        actor = Actor(num_samples, self._memory, self._episodes, device_of(self._model))
+        actor = Actor(num_samples, self._memory, self.episodes, device_of(self._model))
         with suitable_threads(self._model):
             batches: object = self._algorithm.collect(self._model, actor)
             if not isinstance(batches, Iterator | list):
@@ -222,11 +222,11 @@ class AlgorithmCollector:
         )
 
     def state(self) -> dict[str, Any]:
-        return {**self._episodes.state(), "memory": self._memory}
+        return {**self.episodes.state(), "memory": self._memory}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self._episodes.restore(state)
+        self.episodes.restore(state)
         self._memory = copy.deepcopy(state["memory"])
 
     def restart(self) -> None:
-        self._episodes.restore({})
+        self.episodes.restore({})

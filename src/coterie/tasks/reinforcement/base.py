@@ -33,15 +33,16 @@ from coterie.tasks.reinforcement.episodes import (
     MAX_EPISODE_STEPS,
     MAX_IDLE_STEPS,
     Episodes,
-    play_episodes,
+    Stepping,
     record_episode,
+    step_episodes,
+    to_end,
 )
+from coterie.tasks.reinforcement.evaluation import MIN_EPISODES, NUM_CONFIRMING
 from coterie.tasks.reinforcement.masks import Act, call_policy
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.types import Batch
 
-NUM_CONFIRMING = 50  # minimum number of episodes that confirm a target return
-MIN_EPISODES = 4  # of an evaluation, however long they are
 STEPS_PER_EVALUATION = 4_000
 CUT_OFF = (
     "Evaluation cut off episodes that failed, were too long, or had neither a reward nor a new "
@@ -69,12 +70,15 @@ class ReinforcementTask(abc.ABC):
         model: A feature extractor from observations to one row of features each, or a function that
             returns one. By default, images get a CNN and other observations an MLP.
         name: The name of the run. It defaults to the name of the environment.
-        num_environments: The number of parallel environments of each agent.
-        steps_per_epoch: The number of environment steps between two evaluations.
-        test_episodes: The maximum number of episodes in each evaluation.
-        steps_per_evaluation: The budget of an evaluation. After its first four episodes, it plays
-            only as many as are expected to fit. The default is 4,000 steps, with no limit if
-            `test_episodes` is above 20 or the environment is array-native.
+        num_environments: The number of copies of the environment that each agent opens. Training
+            and evaluation share them.
+        steps_per_epoch: The number of environment steps in an epoch, which is the shortest
+            interval between routine evaluations.
+        test_episodes: The maximum number of episodes in an evaluation, unless it confirms a target.
+            If it is above 20, all of them are played after each epoch.
+        steps_per_evaluation: The budget of an evaluation, which then follows each epoch. After its
+            first four episodes, it plays only as many as are expected to fit. By default, the
+            budget grows with the training steps, and array-native environments have none.
         max_idle_steps: The number of steps without a reward or a new observation after which an
             evaluation episode is cut off.
         subprocesses: Whether each copy of the environment runs in its own process. By default,
@@ -207,24 +211,28 @@ class ReinforcementTask(abc.ABC):
     def score(self, model: nn.Module) -> dict[str, float]:
         """Evaluate the policy within its budget, and return the statistics of its episodes."""
         play = partial(self.play, model)
-        seed = _seed_of(model)
+        seed = seed_of(model)
         return self._scores(model, lambda: self._within_budget(play, self.test_episodes, seed))
 
     def confirm(self, model: nn.Module) -> dict[str, float]:
         """Evaluate the policy again, on at least 50 episodes that `score` did not use."""
         num_episodes = max(NUM_CONFIRMING, self.test_episodes)
-        return self._scores(model, lambda: self.play(model, num_episodes, _seed_of(model) + 1))
+        return self._scores(model, lambda: self.play(model, num_episodes, seed_of(model) + 1))
 
     def _scores(self, model: nn.Module, play: Callable[[], Episodes]) -> dict[str, float]:
-        episodes = play()
+        return self.metrics_of(play())
+
+    def metrics_of(self, episodes: Episodes) -> dict[str, float]:
+        """Return the statistics of evaluation episodes, and warn if some were cut off."""
+        warnings = self.environment_source.options.warnings
         text = CUT_OFF.format(self.max_idle_steps)
         expects_cuts = hasattr(self, "max_test_steps")
-        if episodes.num_unfinished and not expects_cuts and text not in self.remarks(model):
-            self.environment_source.options.warnings.append(text)
+        if episodes.num_unfinished and not expects_cuts and text not in warnings:
+            warnings.append(text)
         return episodes.scores()
 
     @property
-    def _num_modes(self) -> int:
+    def num_modes(self) -> int:
         """The number of ways of acting that share the budget of an evaluation."""
         return 1
 
@@ -234,7 +242,7 @@ class ReinforcementTask(abc.ABC):
         if num <= MIN_EPISODES or (is_exempt and self.steps_per_evaluation is None):
             return play(num, seed)
         first = play(MIN_EPISODES, seed)
-        budget = (self.steps_per_evaluation or STEPS_PER_EVALUATION) // self._num_modes
+        budget = (self.steps_per_evaluation or STEPS_PER_EVALUATION) // self.num_modes
         num_left = min(num, MIN_EPISODES * budget // sum(first.lengths)) - MIN_EPISODES
         return first.joined(play(num_left, seed + 2)) if num_left > 0 else first
 
@@ -248,17 +256,24 @@ class ReinforcementTask(abc.ABC):
         def act(observations: Tensor, action_mask: Tensor | None = None) -> Tensor:
             return torch.from_numpy(choose(observations, action_mask))
 
-        return self._within_budget(partial(self._play_with, act), num_episodes, 0).scores()
+        def play(num: int, seed: int) -> Episodes:
+            return to_end(self._step_with(act, num, seed))
+
+        return self._within_budget(play, num_episodes, 0).scores()
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
         """Play complete episodes with the policy."""
         with eval_mode(model), original_forward(model), suitable_threads(model):
-            return self._play_with(self.policy(model), num_episodes, seed)
+            return to_end(self.stepping(model, num_episodes, seed))
 
-    def _play_with(self, act: Act, num_episodes: int, seed: int) -> Episodes:
+    def stepping(self, model: nn.Module, num_episodes: int, seed: int) -> Stepping[Episodes]:
+        """Play complete episodes step by step, with a model in evaluation mode."""
+        return self._step_with(self.policy(model), num_episodes, seed)
+
+    def _step_with(self, act: Act, num_episodes: int, seed: int) -> Stepping[Episodes]:
         max_steps = getattr(self, "max_test_steps", MAX_EPISODE_STEPS)
         limits = max_steps, self.num_environments, self.max_idle_steps
-        return play_episodes(act, self.environment_source, num_episodes, seed, *limits)
+        return step_episodes(act, self.environment_source, num_episodes, seed, *limits)
 
     def record(self, model: nn.Module, seed: int, path: Path) -> int:
         """Write one episode of the policy to a GIF, and return the number of frames."""
@@ -268,6 +283,18 @@ class ReinforcementTask(abc.ABC):
     def policy(self, model: nn.Module) -> Act:
         """Return the policy that is used for evaluation."""
         return greedy_policy(model)
+
+
+def keep_environments(task: object) -> None:
+    """Keep a task's environments open between their uses, if it has any."""
+    if isinstance(task, ReinforcementTask):
+        task.environment_source.options.copies.limit = task.num_environments
+
+
+def close_environments(task: object) -> None:
+    """Close the environments that a task has kept open."""
+    if isinstance(task, ReinforcementTask):
+        task.environment_source.options.copies.close()
 
 
 def greedy_policy(model: nn.Module) -> Act:
@@ -289,7 +316,7 @@ def _default_name(environment: EnvironmentSource) -> str:
     return name if SLUG.fullmatch(name) else name.strip("-_")[:64] or "policy"
 
 
-def _seed_of(model: nn.Module) -> int:
+def seed_of(model: nn.Module) -> int:
     """Derive a seed from the weights, so that evaluations vary but runs stay reproducible."""
     return zlib.crc32(next(model.parameters()).detach().cpu().numpy().tobytes())
 

@@ -102,13 +102,13 @@ class DQN(ReplayTask):
         width: The width of the hidden layers.
         buffer_size: The number of transitions in each agent's replay buffer. The buffer is saved in
             checkpoints.
-        learning_starts: The number of random steps that each agent takes before training starts.
+        learning_starts: The number of random steps before training starts.
         updates_per_step: The number of gradient updates per environment step.
         replay_batch: The number of transitions in each update.
         n_step: The number of steps in an n-step return.
         tau: The Polyak coefficient. The target network is updated after every gradient update.
         priority: The exponent α of prioritised replay. 0 samples uniformly.
-        exploration_steps: The number of steps of each agent, after `learning_starts`, over which ε
+        exploration_steps: The number of steps after `learning_starts` over which ε
             falls from 1 to `exploration`.
         exploration: The final probability ε of a random action.
         double: Whether to use double Q-learning.

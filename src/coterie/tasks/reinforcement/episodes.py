@@ -9,10 +9,11 @@ import functools
 import statistics
 import zlib
 from collections import defaultdict
+from collections.abc import Generator
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Protocol, Self, runtime_checkable
+from typing import Any, Protocol, Self, TypeVar, runtime_checkable
 
 import numpy as np
 import torch
@@ -44,6 +45,19 @@ MAX_IDLE_STEPS = 1_000
 
 FRAME_MS = 40  # viewers slow down GIFs with shorter frames
 MAX_FRAMES = 1_000
+
+T = TypeVar("T")
+Stepping = Generator[int, None, T]  # pauses after each step, and yields how many copies took it
+
+
+def to_end(stepping: Stepping[T]) -> T:
+    """Take all steps, and return the result."""
+    try:
+        while True:
+            next(stepping)
+    except StopIteration as end:
+        result: T = end.value
+        return result
 
 
 @runtime_checkable
@@ -127,7 +141,21 @@ def play_episodes(
     max_environments: int = MAX_ENVIRONMENTS,
     max_idle_steps: int = MAX_EPISODE_STEPS,
 ) -> Episodes:
-    """Play `num_episodes` complete episodes.
+    """Play `num_episodes` complete episodes."""
+    limits = max_steps, max_environments, max_idle_steps
+    return to_end(step_episodes(act, source, num_episodes, seed, *limits))
+
+
+def step_episodes(
+    act: Act,
+    source: EnvironmentSource,
+    num_episodes: int,
+    seed: int,
+    max_steps: int,
+    max_environments: int,
+    max_idle_steps: int = MAX_EPISODE_STEPS,
+) -> Stepping[Episodes]:
+    """Play complete episodes step by step.
 
     Each environment plays a fixed quota, because taking the first episodes to finish would favour
     short ones.
@@ -138,7 +166,9 @@ def play_episodes(
         results: list[Episodes] = [Episodes() for _ in range(environments.num)]
         quotas_V = np.full(environments.num, num_episodes // environments.num)
         quotas_V[: num_episodes % environments.num] += 1
-        num_masked = _play_quotas(act, environments, quotas_V, results, max_steps, max_idle_steps)
+        num_masked = yield from _play_quotas(
+            act, environments, quotas_V, results, max_steps, max_idle_steps
+        )
     return functools.reduce(Episodes.joined, results, Episodes(num_masked=num_masked))
 
 
@@ -149,7 +179,7 @@ def _play_quotas(
     results: list[Episodes],
     max_steps: int,
     max_idle_steps: int,
-) -> int:
+) -> Stepping[int]:
     """Fill in `results`, and return the number of steps in which an action was forbidden."""
     num_masked = 0
     watch = IdleWatch(environments.num, max_idle_steps)
@@ -164,6 +194,7 @@ def _play_quotas(
             actions_K = call_policy(act, torch.from_numpy(observations_K), masks_KA).cpu().numpy()
         num_masked += 0 if masks_KA is None else int((~masks_KA).any(1).sum())
         outcome = environments.step(which, actions_K)
+        yield len(which)
         returns_V[which] += outcome.rewards
         lengths_V[which] += 1
         observations_K = outcome.observations
@@ -223,6 +254,7 @@ def _frames(act: Act, source: EnvironmentSource, seed: int) -> list[Any]:
     which = np.arange(1)
     try:
         options = replace(options_of(source), subprocesses=False)
+        options.copies.close()  # The open ones cannot render.
         environments = SingleEnvironments(make, 1, seed, space_version_of(source), options)
         observations = environments.reset(which)
         has_ended = False

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from coterie.errors import CheckpointError
+from coterie.errors import Aborted, CheckpointError
 from coterie.tasks.environments import (
     Environments,
     EnvironmentSource,
@@ -23,6 +23,8 @@ from coterie.tasks.environments import (
     make_environments,
 )
 from coterie.tasks.environments.base import masks_of
+from coterie.tasks.environments.make import options_of
+from coterie.tasks.environments.single import SingleEnvironments
 from coterie.tasks.reinforcement.episodes import MAX_EPISODE_STEPS
 
 MASK_IGNORED = (
@@ -30,6 +32,7 @@ MASK_IGNORED = (
     "that you pass to actor.play a parameter `action_mask`, and choose only allowed actions."
 )
 NUM_RECENT = 100  # episodes in `train_return`
+MAX_ENDED = 10_000  # episodes that wait for `take_ended`
 LONG_EPISODE_STEPS = 1_000  # the time limit of MuJoCo's environments
 NO_EPISODE_ENDED = (
     f"No episode has ended within {LONG_EPISODE_STEPS:,} steps. Evaluation plays each episode for "
@@ -49,6 +52,7 @@ class OngoingEpisodes:
 
     def __init__(self, source: EnvironmentSource, num: int, expects_ends: bool = True) -> None:
         self.num = num
+        self.num_active = num  # The others rest.
         self.observations_V: NDArray[Any] = np.empty(0)
         self.is_first_V = np.ones(num, dtype=bool)  # whether an episode has just started
         # The action masks after the last step, from before any reset.
@@ -61,16 +65,33 @@ class OngoingEpisodes:
         self._num_steps = 0
         self._returns_V = np.zeros(num)  # NaN if a part of the episode is unknown
         self._recent_returns = deque[float](maxlen=NUM_RECENT)
+        self._lengths_V = np.zeros(num, dtype=np.int64)
+        self._ended = deque[tuple[float, int]](maxlen=MAX_ENDED)
+
+    def share(self, num_agents: int) -> None:
+        """Run only this agent's part of the episodes, unless its copies step at the same time.
+
+        More episodes at once would each advance less in a rollout, and end much later.
+        """
+        is_parallel = options_of(self._source).needs_subprocesses()
+        self.num_active = self.num if is_parallel else -(-self.num // num_agents)
+        if self._environments is None:
+            self.begin()
 
     def begin(self) -> None:
-        """Create the environments if necessary, and resume any restored episodes."""
-        if self._environments is not None or self._resume():
+        """Create the environments if necessary, and resume any restored or lent episodes."""
+        copies = self._environments
+        if isinstance(copies, SingleEnvironments) and (lost := copies.reclaim(self.num_active)):
+            self.observations_V[lost] = copies.reset(np.array(lost))
+            self.is_first_V[lost] = True
+            self._returns_V[lost] = self._lengths_V[lost] = 0
+        if copies is not None or self._resume():
             return
         seed = int(torch.randint(2**31, ()))  # follows the learner's seed
-        self._environments = make_environments(self._source, self.num, seed)
+        self._environments = make_environments(self._source, self.num, seed, is_training=True)
         self.observations_V = self._environments.reset(np.arange(self.num))
         self.is_first_V[:] = True
-        self._returns_V[:] = 0.0
+        self._returns_V[:] = self._lengths_V[:] = 0
 
     def _resume(self) -> bool:
         """Try to resume the stored episodes, and return whether that worked.
@@ -80,9 +101,12 @@ class OngoingEpisodes:
         stored = self._stored
         if stored.get("episodes") is None or len(stored["observations"]) != self.num:
             return False
-        environments = make_environments(self._source, self.num, seed=0)
+        environments = make_environments(self._source, self.num, seed=0, is_training=True)
         try:
             environments.restore(stored["episodes"])
+        except Aborted:
+            environments.close()
+            raise
         except CheckpointError as error:
             environments.close()
             self._problems.append(
@@ -93,6 +117,7 @@ class OngoingEpisodes:
         self.observations_V = stored["observations"].numpy().copy()
         self.is_first_V[:] = stored.get("is_first", False)
         self._returns_V[:] = stored["returns"].numpy() if "returns" in stored else np.nan
+        self._lengths_V[:] = stored.get("lengths", 0)
         return True
 
     @property
@@ -120,17 +145,26 @@ class OngoingEpisodes:
         self.is_first_V[which] = has_ended_K = outcome.terminated | outcome.truncated
         self._num_steps += 1
         self._returns_V[: len(which)] += outcome.rewards
+        self._lengths_V[: len(which)] += 1
         if has_ended_K.any():
             self._awaits_first_end = False
             ended = np.flatnonzero(has_ended_K)
             self._returns_V[list(outcome.lost)] = np.nan
-            returns = self._returns_V[ended]
-            self._recent_returns.extend(returns[~np.isnan(returns)].tolist())
-            self._returns_V[ended] = 0.0
+            known = ended[~np.isnan(self._returns_V[ended])]
+            returns = self._returns_V[known].tolist()
+            self._recent_returns.extend(returns)
+            self._ended.extend(zip(returns, self._lengths_V[known].tolist(), strict=True))
+            self._returns_V[ended] = self._lengths_V[ended] = 0
             self.observations_V[ended] = self._environments.reset(ended)
         elif self._awaits_first_end and self._num_steps == LONG_EPISODE_STEPS + 1:
             self._problems.append(NO_EPISODE_ENDED)
         return outcome
+
+    def take_ended(self) -> list[tuple[float, int]]:
+        """Return the return and the length of each episode that has ended since the last call."""
+        ended = list(self._ended)
+        self._ended.clear()
+        return ended
 
     def metrics(self) -> dict[str, float]:
         """Return the mean return of the latest training episodes, if any have ended."""
@@ -151,6 +185,7 @@ class OngoingEpisodes:
             "observations": observations,
             "is_first": self.is_first_V.tolist(),
             "returns": torch.from_numpy(self._returns_V.copy()),
+            "lengths": self._lengths_V.tolist(),
             "recent_returns": list(self._recent_returns),
         }
 

@@ -6,10 +6,8 @@ Legend: N samples.
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from statistics import fmean, variance
 from typing import ClassVar, cast
 
 import torch
@@ -27,9 +25,10 @@ from coterie.tasks.reinforcement.actor_critic import (
     RecurrentActorCritic,
     RecurrentPolicy,
 )
-from coterie.tasks.reinforcement.base import MIN_EPISODES, GradientClipping, ReinforcementTask
+from coterie.tasks.reinforcement.base import GradientClipping, ReinforcementTask
 from coterie.tasks.reinforcement.cells import is_recurrent
 from coterie.tasks.reinforcement.episodes import Episodes
+from coterie.tasks.reinforcement.evaluation import MIN_EPISODES, preferred
 from coterie.tasks.reinforcement.masks import Act
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.segments import (
@@ -66,8 +65,8 @@ class PPO(ReinforcementTask):
             one of Gymnasium's normalising wrappers.
         sequence_length: The number of steps of backpropagation through time for a recurrent model.
         deterministic: Whether the trained policy takes the most probable discrete actions instead
-            of sampling them. By default, each evaluation tries both, and the policy samples if
-            that is clearly better.
+            of sampling them. By default, the policy samples if an evaluation shows that to be
+            clearly better.
 
     Raises:
         JobError: If an argument is invalid.
@@ -149,12 +148,12 @@ class PPO(ReinforcementTask):
             return replace(super().play(model, num_episodes, seed), is_sampled=True)
 
     @property
-    def _num_modes(self) -> int:
+    def num_modes(self) -> int:
         is_open = self.deterministic is None and self.test_episodes >= MIN_EPISODES
         return 2 if is_open and self.spaces.is_discrete else 1
 
     def _scores(self, model: nn.Module, play: Callable[[], Episodes]) -> dict[str, float]:
-        if self._num_modes == 1 or not isinstance(model, ActorCritic):
+        if self.num_modes == 1 or not isinstance(model, ActorCritic):
             return super()._scores(model, play)
         before = model.is_sampled
         try:
@@ -189,11 +188,3 @@ class PPO(ReinforcementTask):
         values_N = policy.values(data.observations_N)
         loss = self.vf_coef * F.mse_loss(values_N, data.returns_N) - gains_N.mean()
         return loss - self.ent_coef * entropy if self.ent_coef else loss
-
-
-def preferred(greedy: Episodes, sampled: Episodes) -> Episodes:
-    """Prefer sampling if it gains two standard errors, or gets stuck less often at no loss."""
-    gain = fmean(sampled.returns) - fmean(greedy.returns)
-    error = math.sqrt(sum(variance(each.returns) / len(each.returns) for each in (greedy, sampled)))
-    is_unstuck = gain >= 0 and sampled.num_unfinished < greedy.num_unfinished
-    return sampled if gain > 2 * error or is_unstuck else greedy

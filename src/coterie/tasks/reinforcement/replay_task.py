@@ -83,6 +83,10 @@ class Replay:
     def __len__(self) -> int:
         return min(self._num_added, self._size)
 
+    @property
+    def num_added(self) -> int:
+        return self._num_added
+
     def add(self, *columns_V: NDArray[Any], next_masks_VA: NDArray[Any] | None = None) -> None:
         """Add steps as observations, actions, rewards, next observations and terminations."""
         *values, is_over_V = columns_V
@@ -122,6 +126,18 @@ class Replay:
         """
         positions = np.arange(self._num_added - min(num, len(self)), self._num_added) % self._size
         return [column[positions] for column in self._columns]
+
+    def part_since(self, num_added: int) -> list[Tensor]:
+        """Return the steps after the first `num_added`, in the form that `add_part` takes."""
+        num = min(self.num_added - num_added, len(self))
+        gaps = self._gaps[np.arange(self.num_added - num, self.num_added) % self._size]
+        return [torch.from_numpy(each) for each in (gaps, *self.newest(num))]
+
+    def add_part(self, part: Sequence[Tensor]) -> None:
+        """Add steps from another buffer, with the links within their episodes."""
+        gaps, *columns = (each.numpy() for each in part)
+        self.add(*columns[:4], columns[4] == 0, next_masks_VA=columns[5] if columns[5:] else None)
+        self._gaps[np.arange(self.num_added - len(gaps), self.num_added) % self._size] = gaps
 
     def draw(self, num: int) -> tuple[NDArray[np.intp], Transitions]:
         """Sample `num` transitions, and return their positions and the batch."""
@@ -240,29 +256,66 @@ class ReplayCollector:
         self._scalers = [each for each in model.modules() if isinstance(each, Scaled)]
         self._task = task
         self._exploration = task.schedule()
-        self._episodes = OngoingEpisodes(task.environment_source, task.num_environments)
+        self.episodes = OngoingEpisodes(task.environment_source, task.num_environments)
         self.replay = Replay(task.buffer_size, task.priority, task.n_step, task.gamma)
         self._num_steps = 0
         self._num_due = 0.0  # carries fractions of an update over
-        self.remarks = self._episodes.remarks
-        self.training_metrics = self._episodes.metrics
+        self._num_shared = 0  # of the steps in the buffer, including overwritten ones
+        self.remarks = self.episodes.remarks
+        self.training_metrics = self.episodes.metrics
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
         """Take `num_samples` steps, and yield a batch whenever an update is due."""
         with suitable_threads(self._model):  # also covers the optimizer's steps
             while num_samples > 0:
-                num_acting = min(num_samples, self._episodes.num)
+                num_acting = min(num_samples, self.episodes.num)
                 self._step(num_acting)
                 num_samples -= num_acting
                 if self._num_steps < self._exploration.learning_starts or not self.replay:
                     continue
                 self._num_due += num_acting * self._task.updates_per_step
-                while self._num_due >= 1:
-                    self._num_due -= 1
-                    yield from self._draw()
+                yield from self.due_batches()
+
+    @property
+    def has_due_updates(self) -> bool:
+        return self._num_due >= 1
+
+    def due_batches(self) -> Iterator[Batch]:
+        """Yield a batch for each update that the steps so far have earned."""
+        while self.has_due_updates:
+            self._num_due -= 1
+            yield from self._draw()
+
+    def share(self, num_agents: int) -> None:
+        self.episodes.share(num_agents)
+
+    def act(self, max_steps: int) -> int:
+        num_acting = min(max_steps, self.episodes.num_active)
+        self._step(num_acting)
+        return num_acting
+
+    def end_part(self) -> None:
+        """Do nothing, because each step is complete once it is in the buffer."""
+
+    def take_parts(self) -> list[Any]:
+        first, self._num_shared = self._num_shared, self.replay.num_added
+        return [self.replay.part_since(first)] if first < self._num_shared else []
+
+    def end_shared_rollout(self, num_steps: int, num_own: int, parts: list[Any] | None) -> None:
+        """Count the steps of all agents. Only the agent that trains gets the others' `parts`."""
+        self._num_steps += num_steps - num_own
+        if parts is None:
+            self._explorer.follow(1.0)  # It may have to take over the training.
+            return
+        for part in parts:
+            self.replay.add_part(part)
+        self._num_shared = self.replay.num_added
+        num_learning = min(num_steps, self._num_steps - self._exploration.learning_starts)
+        if num_learning > 0 and self.replay:
+            self._num_due += num_learning * self._task.updates_per_step
 
     def _step(self, num_acting: int) -> None:
-        episodes = self._episodes
+        episodes = self.episodes
         episodes.begin()
         self.replay.end_episodes(np.flatnonzero(episodes.is_first_V).tolist())
         before_V = episodes.observations_V[:num_acting].copy()
@@ -294,25 +347,27 @@ class ReplayCollector:
         self._explorer.follow(self._task.tau)
 
     def example(self) -> Batch:
-        for _ in range(-(-NUM_EXAMPLES // self._episodes.num)):
-            self._step(self._episodes.num)
+        for _ in range(-(-NUM_EXAMPLES // self.episodes.num)):
+            self._step(self.episodes.num)
         return next(self._draw())
 
     def state(self) -> dict[str, Any]:
         return {
-            **self._episodes.state(),
+            **self.episodes.state(),
             "replay": self.replay.state(),
             "num_steps": self._num_steps,
             "num_due": self._num_due,
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self._episodes.restore(state)
+        self.episodes.restore(state)
         self.replay.restore(state["replay"])
+        self._num_shared = self.replay.num_added
         self._num_steps, self._num_due = state["num_steps"], state["num_due"]
 
     def restart(self) -> None:
-        self._episodes.restore({})
+        self.episodes.restore({})
+        self._num_due %= 1  # The other learner makes these updates itself.
 
 
 @with_former_attributes

@@ -150,7 +150,7 @@ class SAC(ReplayTask):
         width: The width of the hidden layers.
         buffer_size: The number of transitions in each agent's replay buffer. The buffer is saved in
             checkpoints.
-        learning_starts: The number of random steps that each agent takes before training starts.
+        learning_starts: The number of random steps before training starts.
         updates_per_step: The number of gradient updates per environment step.
         replay_batch: The number of transitions in each update.
         n_step: The number of steps in an n-step return.

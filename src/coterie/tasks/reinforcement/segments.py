@@ -7,14 +7,15 @@ sequences, L steps of a sequence, S state size.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import abc
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 
 from coterie.machine.dependencies.torch_modules import device_of
 from coterie.tasks.environments import Outcome
@@ -73,10 +74,7 @@ class Segment:
         self.rewards_TV = np.zeros(shape, dtype=np.float32)
         self.has_ended_TV = np.zeros(shape, dtype=bool)
         self.is_valid_TV = np.zeros(shape, dtype=bool)
-        self.raw_observations: list[NDArray[Any]] = []  # one (V, ...) array per step
-        self.observations: list[Tensor] = []  # the networks' inputs
-        self.actions: list[Tensor] = []
-        self.masks: list[NDArray[np.bool_] | None] = []
+        self.observations: Sequence[Tensor] = ()  # the networks' inputs in each step
         self.cut_episodes: list[CutEpisode] = []
 
     def add(self, step: int, outcome: Outcome) -> None:
@@ -98,37 +96,6 @@ class Horizon:
 
     gamma: float
     gae_lambda: float
-
-
-@torch.no_grad()
-def play(
-    model: ActorCritic,
-    episodes: OngoingEpisodes,
-    num_samples: int,
-    inputs_of: Callable[[Tensor, int], Tensor],
-) -> Segment:
-    """Collect a rollout of `num_samples` steps over all environments.
-
-    In the last step, only as many environments act as are needed. `inputs_of` receives the scaled
-    observations and the number of acting environments, and returns the networks' inputs.
-    """
-    episodes.begin()
-    num = episodes.num
-    segment = Segment(-(-num_samples // num), num)
-    device = device_of(model)
-    for step in range(len(segment.rewards_TV)):
-        raw_V = episodes.observations_V.copy()
-        num_acting = min(num, num_samples - step * num)
-        inputs_V = inputs_of(model.scaled(torch.from_numpy(raw_V).to(device)), num_acting)
-        masks_VA = episodes.masks(num)
-        actions_V = model.draw(inputs_V, as_tensor(masks_VA, device))
-        outcome = episodes.step(actions_V[:num_acting].cpu().numpy())
-        segment.raw_observations.append(raw_V)
-        segment.observations.append(inputs_V)
-        segment.actions.append(actions_V)
-        segment.masks.append(masks_VA)
-        segment.add(step, outcome)
-    return segment
 
 
 def advantages(
@@ -191,8 +158,92 @@ def minibatches(experience: Experience, num_passes: int, num_minibatches: int) -
             yield Batch(chosen.with_normal_advantages(), len(chosen.advantages_N))
 
 
-class SegmentCollector:
+Part = list[Any]  # the training data of consecutive steps, as tensors
+
+
+def copy_of(outcome: Outcome) -> Outcome:
+    """Copy the arrays of an outcome, which an array-native environment may write to again."""
+    return Outcome._make([*(each.copy() for each in outcome[:4]), *outcome[4:]])
+
+
+def join_parts(parts: Sequence[Part], device: torch.device) -> Experience:
+    """Concatenate parts that hold the fields of `Experience`."""
+    if len(parts) == 1:
+        return Experience(*parts[0]).map(lambda values: values.to(device))
+    *columns, masks = zip(*parts, strict=True)
+    if (known := next((each for each in masks if each is not None), None)) is not None:
+        allow_all = (known.new_ones(len(rows), *known.shape[1:]) for rows in columns[0])
+        pairs = zip(masks, allow_all, strict=True)
+        columns.append(tuple(default if own is None else own for own, default in pairs))
+    return Experience(*(torch.cat([each.to(device) for each in column]) for column in columns))
+
+
+class OnPolicyCollector(abc.ABC):
+    """Collects a rollout in parts, and trains on the parts of one or several agents."""
+
+    def __init__(self, model: nn.Module, episodes: OngoingEpisodes) -> None:
+        self.episodes = episodes
+        self.remarks = episodes.remarks
+        self._model = model
+        self._device = device_of(model)
+        self._steps: list[Any] = []  # of the unfinished part
+        self._parts: list[Part] = []
+
+    @abc.abstractmethod
+    def _step(self, num_acting: int) -> Any:
+        """Step the first environments, and return a record of that."""
+
+    @abc.abstractmethod
+    def _part_of(self, steps: list[Any]) -> Part:
+        """Compute the training data of the latest steps."""
+
+    @abc.abstractmethod
+    def batches(self, parts: Sequence[Part]) -> Iterator[Batch]:
+        """Yield the minibatches of a rollout."""
+
+    def collect(self, num_samples: int) -> Iterator[Batch]:
+        with suitable_threads(self._model):  # also covers the optimizer's steps
+            yield from self.batches(self._play(num_samples))
+
+    def _play(self, num_samples: int) -> list[Part]:
+        self._forget_steps()  # of an aborted rollout
+        while num_samples:
+            num_samples -= self.act(num_samples)
+        return self.take_parts()
+
+    def share(self, num_agents: int) -> None:
+        self.end_part()
+        self.episodes.share(num_agents)
+
+    @torch.no_grad()
+    def act(self, max_steps: int) -> int:
+        self.episodes.begin()
+        num_acting = min(max_steps, self.episodes.num_active)
+        self._steps.append(self._step(num_acting))
+        if num_acting < self.episodes.num_active:  # The other episodes would have a gap.
+            self.end_part()
+        return num_acting
+
+    @torch.no_grad()
+    def end_part(self) -> None:
+        steps, self._steps = self._steps, []
+        if steps:
+            self._parts.append(self._part_of(steps))
+
+    def take_parts(self) -> list[Part]:
+        self.end_part()
+        parts, self._parts = self._parts, []
+        return parts
+
+    def _forget_steps(self) -> None:
+        self._steps = []
+        self._parts = []
+
+
+class SegmentCollector(OnPolicyCollector):
     """Collects a rollout with the current policy, and yields it in minibatches."""
+
+    _model: ActorCritic
 
     def __init__(
         self,
@@ -202,49 +253,56 @@ class SegmentCollector:
         num_passes: int,
         num_minibatches: int,
     ) -> None:
-        self._model = model
-        self._episodes = episodes
+        super().__init__(model, episodes)
         self._horizon = horizon
         self._num_passes = num_passes
         self._num_minibatches = num_minibatches
         self._sums_V = np.zeros(episodes.num, dtype=np.float32)  # running discounted rewards
-        self.remarks = episodes.remarks
         self.training_metrics = episodes.metrics
 
-    def collect(self, num_samples: int) -> Iterator[Batch]:
-        with suitable_threads(self._model):  # also covers the optimizer's steps
-            yield from self._minibatches(num_samples)
-
-    def _minibatches(self, num_samples: int) -> Iterator[Batch]:
-        return minibatches(self._play(num_samples), self._num_passes, self._num_minibatches)
+    def batches(self, parts: Sequence[Part]) -> Iterator[Batch]:
+        return minibatches(join_parts(parts, self._device), self._num_passes, self._num_minibatches)
 
     def example(self) -> Batch:
-        experience = self._play(NUM_EXAMPLES)
+        experience = join_parts(self._play(NUM_EXAMPLES), self._device)
         return Batch(experience, len(experience.advantages_N))
 
-    def _play(self, num_samples: int) -> Experience:
-        """Collect a rollout, and return its valid steps."""
-        experience, segment = self._play_segment(num_samples)
-        if segment.is_valid_TV.all():
-            return experience
-        is_valid_N = _tensor(segment.is_valid_TV.reshape(-1), experience.actions_N)
-        return experience.map(lambda values_N: values_N[is_valid_N])
+    def _step(self, num_acting: int) -> Any:
+        episodes = self.episodes
+        raw_V = episodes.observations_V[: episodes.num_active].copy()
+        scaled_V = self._model.scaled(torch.from_numpy(raw_V).to(self._device))
+        inputs_V = self._inputs(scaled_V, num_acting)
+        masks_VA = episodes.masks(len(raw_V))
+        actions_V = self._model.draw(inputs_V, as_tensor(masks_VA, self._device))
+        outcome = episodes.step(actions_V[:num_acting].cpu().numpy())
+        return raw_V, inputs_V, actions_V, masks_VA, copy_of(outcome)
 
-    @torch.no_grad()
-    def _play_segment(self, num_samples: int) -> tuple[Experience, Segment]:
+    def _part_of(self, steps: list[Any]) -> Part:
+        experience, segment = self._segment_of(steps)
+        if segment.is_valid_TV.all():
+            return list(experience)
+        is_valid_N = _tensor(segment.is_valid_TV.reshape(-1), experience.actions_N)
+        return list(experience.map(lambda values_N: values_N[is_valid_N]))
+
+    def _segment_of(self, steps: list[Any]) -> tuple[Experience, Segment]:
         model = self._model
-        segment = play(model, self._episodes, num_samples, self._inputs)
-        num_steps, num = segment.rewards_TV.shape
-        next_V = self._inputs(self._scaled(self._episodes.observations_V), num_acting=0)
-        scaled_N = torch.cat([*segment.observations, next_V])
-        actions_N = torch.cat(segment.actions)
+        raw, inputs, actions, masks, outcomes = zip(*steps, strict=True)
+        num_steps = len(steps)
+        num = self.episodes.num_active
+        segment = Segment(num_steps, num)
+        segment.observations = inputs
+        for step, outcome in enumerate(outcomes):
+            segment.add(step, outcome)
+        next_V = self._inputs(self._scaled(self.episodes.observations_V[:num]), num_acting=0)
+        scaled_N = torch.cat([*inputs, next_V])
+        actions_N = torch.cat(actions)
         values_TV = model.values(scaled_N).reshape(num_steps + 1, num).cpu().numpy()
-        masks_NA = as_tensor(join_masks(segment.masks, [num] * num_steps), scaled_N.device)
+        masks_NA = as_tensor(join_masks(masks, [num] * num_steps), scaled_N.device)
         logs_N, _ = model.log_probabilities(scaled_N[:-num], actions_N, masks_NA)
         self._scale_rewards(segment)
         self._add_what_was_cut(segment)
         if model.scaled.is_normalised:  # last, because the rollout used the old statistics
-            model.scaled.update(_tensor(np.concatenate(segment.raw_observations), scaled_N))
+            model.scaled.update(_tensor(np.concatenate(raw), scaled_N))
         advantages_TV = advantages(segment, values_TV[:-1], values_TV[-1], self._horizon)
         experience = Experience(
             scaled_N[:-num],
@@ -273,7 +331,8 @@ class SegmentCollector:
         """Divide rewards by the running standard deviation of their discounted sums."""
         returns = self._model.returns
         if returns.is_normalised:
-            sums_TV = discounted_sums(segment, self._sums_V, self._horizon.gamma)
+            sums_V = self._sums_V[: self.episodes.num_active]
+            sums_TV = discounted_sums(segment, sums_V, self._horizon.gamma)
             returns.update(_tensor(sums_TV.reshape(-1), returns.mean))
             segment.rewards_TV /= float(returns.variance.sqrt()) + 1e-8
 
@@ -288,15 +347,16 @@ class SegmentCollector:
             segment.rewards_TV[each.step, each.environment] += self._horizon.gamma * value
 
     def state(self) -> dict[str, Any]:
-        return {**self._episodes.state(), "sums": torch.from_numpy(self._sums_V.copy())}
+        return {**self.episodes.state(), "sums": torch.from_numpy(self._sums_V.copy())}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self._episodes.restore(state)
+        self._forget_steps()
+        self.episodes.restore(state)
         if "sums" in state and len(state["sums"]) == len(self._sums_V):
             self._sums_V = state["sums"].numpy().copy()
 
     def restart(self) -> None:
-        self._episodes.restore({})
+        self.episodes.restore({})
         self._sums_V[:] = 0.0
 
 
@@ -327,8 +387,8 @@ class SequenceCollector(SegmentCollector):
         self._states_VS = torch.zeros(episodes.num, size, device=device_of(model))
 
     def _inputs(self, scaled_V: Tensor, num_acting: int) -> Tensor:
-        self._states_VS[torch.from_numpy(self._episodes.is_first_V)] = 0.0
-        inputs_V = torch.cat([scaled_V.flatten(1), self._states_VS], dim=1)
+        self._states_VS[torch.from_numpy(self.episodes.is_first_V)] = 0.0
+        inputs_V = torch.cat([scaled_V.flatten(1), self._states_VS[: len(scaled_V)]], dim=1)
         if num_acting:
             self._states_VS[:num_acting] = self._model.next_states(inputs_V[:num_acting])
         return inputs_V
@@ -337,13 +397,25 @@ class SequenceCollector(SegmentCollector):
         states_KS = self._model.next_states(torch.stack(list(before)))
         return torch.cat([scaled_K.flatten(1), states_KS], dim=1)
 
-    def _minibatches(self, num_samples: int) -> Iterator[Batch]:
-        experience, segment = self._play_segment(num_samples)
+    def example(self) -> Batch:
+        return next(self.batches(self._play(NUM_EXAMPLES)))
+
+    def _part_of(self, steps: list[Any]) -> Part:
+        experience, segment = self._segment_of(steps)
         is_first_TV = torch.from_numpy(segment.has_ended_TV).roll(1, dims=0)
         is_first_TV[0] = False  # these inputs already hold the right states
         is_first_BL = self._sequences(is_first_TV.flatten())
         is_valid_BL = self._sequences(torch.from_numpy(segment.is_valid_TV).flatten())
-        inputs_BL, *columns = (self._sequences(each) for each in experience if each is not None)
+        return [is_first_BL, is_valid_BL, *experience.map(self._sequences)]
+
+    def batches(self, parts: Sequence[Part]) -> Iterator[Batch]:
+        length = max(part[0].shape[1] for part in parts)
+        parts = [[_padded(values, length) for values in part] for part in parts]
+        is_first_BL = torch.cat([part[0].to(self._device) for part in parts])
+        is_valid_BL = torch.cat([part[1].to(self._device) for part in parts])
+        joined = join_parts([part[2:] for part in parts], self._device)
+        inputs_BL, *columns = (each for each in joined if each is not None)
+        num_samples = int(is_valid_BL.sum())
         num_parts = max(1, min(self._num_minibatches, num_samples // MIN_MINIBATCH))
         for _ in range(self._num_passes):
             for part in torch.randperm(len(inputs_BL)).tensor_split(num_parts):
@@ -356,7 +428,7 @@ class SequenceCollector(SegmentCollector):
     def _sequences(self, values_N: Tensor) -> Tensor:
         """Split each environment's steps into sequences, and pad the last one with zeros."""
         values_TV = torch.unflatten(
-            values_N.to(self._states_VS.device), 0, (-1, self._episodes.num)
+            values_N.to(self._states_VS.device), 0, (-1, self.episodes.num_active)
         )
         length = min(self._length, len(values_TV))
         filling = values_TV.new_zeros(-len(values_TV) % length, *values_TV.shape[1:])
@@ -370,3 +442,10 @@ class SequenceCollector(SegmentCollector):
         super().restore(state)
         if state["states"].shape == self._states_VS.shape:
             self._states_VS.copy_(state["states"])
+
+
+def _padded(values_BL: Tensor | None, length: int) -> Tensor | None:
+    if values_BL is None or values_BL.shape[1] == length:
+        return values_BL
+    filling = values_BL.new_zeros(len(values_BL), length - values_BL.shape[1], *values_BL.shape[2:])
+    return torch.cat([values_BL, filling], dim=1)

@@ -24,7 +24,7 @@ from coterie.tasks.environments.make import describe, is_array_native
 from coterie.tasks.environments.native import Grids
 from coterie.tasks.environments.spaces import MASK
 from coterie.tasks.reinforcement.base import ReinforcementTask
-from coterie.tasks.reinforcement.episodes import Episodes, play_episodes
+from coterie.tasks.reinforcement.episodes import Episodes, Stepping, step_episodes
 from coterie.tasks.reinforcement.masks import best_allowed
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.types import Batch
@@ -49,7 +49,7 @@ class Walk:
     """Steps through any environment with `Discrete` observations, and resets it automatically."""
 
     def __init__(self, source: EnvironmentSource) -> None:
-        self._episodes = episodes = OngoingEpisodes(source, 1, expects_ends=False)
+        self.episodes = episodes = OngoingEpisodes(source, 1, expects_ends=False)
         self.remarks = episodes.remarks
         self.state = episodes.state
         self.restore = episodes.restore
@@ -57,23 +57,23 @@ class Walk:
 
     def position(self) -> int:
         """Return the current state, or raise JobError if the observation is not one-hot."""
-        self._episodes.begin()
-        seen_S = self._episodes.observations_V[0, state_columns(self._episodes.spaces)]
+        self.episodes.begin()
+        seen_S = self.episodes.observations_V[0, state_columns(self.episodes.spaces)]
         state = int(seen_S.argmax())
         if seen_S[state] != 1 or np.count_nonzero(seen_S) != 1:
             raise JobError(
                 "Tabular algorithms need `Discrete` observations. Use `dqn` for this environment."
             )
-        self._note_mask(state, self._episodes.masks(1))
+        self._note_mask(state, self.episodes.masks(1))
         return state
 
     def move(self, state: int, choice: int, _draw: float) -> Step | None:
         """Take a step and return the transition, or None if the environment failed."""
-        outcome = self._episodes.step(np.array([choice]))
+        outcome = self.episodes.step(np.array([choice]))
         if outcome.lost:
             return None
-        reached = int(outcome.observations[0, state_columns(self._episodes.spaces)].argmax())
-        self._note_mask(reached, self._episodes.next_masks_KA)
+        reached = int(outcome.observations[0, state_columns(self.episodes.spaces)].argmax())
+        self._note_mask(reached, self.episodes.next_masks_KA)
         return state, choice, outcome.rewards.item(), reached, outcome.terminated.item()
 
     def _note_mask(self, state: int, masks: NDArray[np.bool_] | None) -> None:
@@ -260,6 +260,10 @@ class TableCollector(TableLearner):
 
     _walk: Walk | GridWalk
 
+    @property
+    def episodes(self) -> OngoingEpisodes | None:
+        return self._walk.episodes if isinstance(self._walk, Walk) else None
+
     def remarks(self) -> Sequence[str]:
         return self._walk.remarks()
 
@@ -338,7 +342,7 @@ class QLearning(ReinforcementTask):
         values_SA = cast("Table", model).values
         return torch.as_tensor(batch.data).to(values_SA).square().mean() + 0.0 * values_SA[0, 0]
 
-    def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
+    def stepping(self, model: nn.Module, num_episodes: int, seed: int) -> Stepping[Episodes]:
         source = self.environment_source
         max_steps = self.max_test_steps
         if grids := as_grids(source, num_episodes, seed):
@@ -346,7 +350,8 @@ class QLearning(ReinforcementTask):
             returns, lengths = grids.follow(choices_S, max_steps)
             return Episodes(returns.tolist(), lengths.tolist())
         act = self.policy(model)
-        return play_episodes(act, source, num_episodes, seed, max_steps, self.num_environments)
+        limits = max_steps, self.num_environments
+        return (yield from step_episodes(act, source, num_episodes, seed, *limits))
 
 
 @dataclass(frozen=True, eq=False)

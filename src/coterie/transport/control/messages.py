@@ -142,6 +142,13 @@ class ScriptSteps(WireMessage):
     per_epoch: Count = 0
 
 
+class SimulatorUse(WireMessage):
+    """What a task allows whose environment may be costly."""
+
+    can_share_rollouts: bool
+    has_adaptive_evaluation: bool  # whether it may skip evaluations, and evaluate within an epoch
+
+
 class TaskReady(WireMessage):
     """The agent has built the task."""
 
@@ -173,6 +180,7 @@ class TaskReady(WireMessage):
     has_gradient_hooks: bool = False  # of the user, on any parameter
     platform: str = ""  # differs between agents that are known to round differently
     libraries: dict[str, str] = Field(default_factory=dict)  # the versions that built the task
+    simulator: SimulatorUse | None = None
 
 
 class JobRefused(WireMessage):
@@ -370,7 +378,10 @@ class ScoreBatchInfo(NamedTuple):
 
 
 class Scores(WireMessage):
-    """The evaluation metrics of the synchronised model after `round`."""
+    """The evaluation metrics of the synchronised model after `round`.
+
+    A policy has none if its evaluation was optional or ran out of time.
+    """
 
     kind: Literal["scores"] = "scores"
     round: Count
@@ -382,6 +393,7 @@ class Scores(WireMessage):
     helpers: tuple[str, ...] = ()
     batch_losses: BatchLosses | None = None
     has_best_weights: bool = False  # If true, the weights follow as a file.
+    snapshot_steps: Count | None = None  # of the evaluated weights, if training has continued
 
 
 class RunFailed(WireMessage):
@@ -509,6 +521,7 @@ class ProbeSteps(WireMessage):
     """Asks an agent to time steps of these batch sizes on a model copy, for `seconds` each."""
 
     kind: Literal["probe-steps"] = "probe-steps"
+    is_baseline: bool = False  # whether the job has asked for these times
     batch_sizes: tuple[int, ...]
     seconds: float
     cuts: tuple[str, ...] = ()  # the requested pipeline's cuts, whose stages are timed too
@@ -605,6 +618,13 @@ class ChunksHeld(WireMessage):
     chunks: Annotated[tuple[Count, ...], Field(max_length=MAX_CHUNKS)]
 
 
+class RolloutOrder(WireMessage):
+    """Asks agents to collect a rollout together, and to let one of them train on it."""
+
+    players: tuple[str, ...]  # the agents that may play evaluation episodes
+    wanted: WantedWeights | None  # set if they may evaluate the weights with which they collect
+
+
 class Block(WireMessage):
     """Assigns the next rounds: the sample positions, each agent's share, and the strategy."""
 
@@ -630,6 +650,7 @@ class Block(WireMessage):
     hands_out: bool = True  # whether gradients are reduced as they are computed, or all at the end
     anchor_epoch: int | None = None  # see `epoch_order`
     chunks: dict[str, tuple[int, ...]] = Field(default_factory=dict)  # that agents keep
+    rollout: RolloutOrder | None = None
 
     @cached_property
     def rounds(self) -> Sequence[dict[str, Lease]]:
@@ -655,6 +676,9 @@ class Evaluate(WireMessage):
     bounds: dict[str, tuple[int, ...]] = Field(default_factory=dict)
     includes_start: bool = False  # whether the initial weights are evaluated on these batches too
     needs_baseline: bool = True
+    players: tuple[str, ...] = ()  # that share the episodes of a simulator. The first one responds.
+    is_optional: bool = False  # whether they may skip it
+    max_s: NonNegative | None = None  # after which they stop
     holds_best: bool = False  # whether to hold the weights until the next SendState or Membership
     held_frozen: str = ""  # see SendState
     chunk_bytes: ChunkBytes = CHUNK_BYTES

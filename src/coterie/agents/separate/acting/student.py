@@ -53,6 +53,7 @@ class ActingStudent(TaskStudent):
         super().__init__(replace(setup, until=until), settings)
         assert isinstance(setup.task, ReinforcementTask)
         self._task = setup.task
+        self.checking_rollouts = self._learner.checking_rollouts
         self.num_test_steps = 0  # of the environment, for knowledge updates
         self._returns: dict[int, Tensor] = {}  # since its last step, by a checksum of the policy
         self._num_episodes = 0  # of each of these tests

@@ -1,0 +1,92 @@
+"""Decides from the returns of training when an evaluation is worth its simulator steps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Literal
+
+from coterie.tasks.reinforcement.evaluation import MIN_EPISODES
+
+# These are fractions of the training steps.
+EVALUATION_FRACTION = 0.1
+WATCHED_FRACTION = 0.025  # for routine evaluations, while training returns are watched for a target
+
+MIN_RECENT, MAX_RECENT = 8, 100  # training episodes that describe the current policy
+RECENT_STEPS = 2_000
+UNKNOWN_LENGTH = 1_000  # of an episode, until one has ended
+
+Occasion = Literal["routine", "check", "required"]
+
+
+@dataclass
+class EvaluationSchedule:
+    """What training and the earlier evaluations have shown. Checkpoints store its fields."""
+
+    has_seen_start: bool = True  # whether the first returns are those of the untrained policy
+    first_returns: list[float] = field(default_factory=list)
+    returns: list[float] = field(default_factory=list)  # of the latest training episodes
+    lengths: list[int] = field(default_factory=list)
+    spent_steps: int = 0  # by all evaluations
+    # The remaining fields describe the last evaluation.
+    evaluated_steps: int = 0  # of training before it
+    training_return: float | None = None
+    test_return: float | None = None
+    test_length: float = 0.0
+
+    def add_training(self, episodes: Iterable[tuple[float, int]]) -> None:
+        """Record the returns and lengths of training episodes."""
+        is_start = len(self.first_returns) < MIN_RECENT
+        for value, length in episodes:
+            if is_start and len(self.first_returns) < MAX_RECENT:
+                self.first_returns.append(value)
+            self.returns.append(value)
+            self.lengths.append(length)
+        del self.returns[:-MAX_RECENT], self.lengths[:-MAX_RECENT]
+        while len(self.returns) > MIN_RECENT and sum(self.lengths[1:]) >= RECENT_STEPS:
+            del self.returns[0], self.lengths[0]
+
+    def begin(self, trained_steps: int) -> None:
+        """Record the start of an evaluation."""
+        self.evaluated_steps = trained_steps
+        self.training_return = fmean(self.returns) if self.returns else None
+
+    @property
+    def expected_length(self) -> float:
+        """The steps that an evaluation episode is expected to take."""
+        return max(fmean(self.lengths or [0]), self.test_length) or UNKNOWN_LENGTH
+
+    def spare_steps(self, trained_steps: int) -> float:
+        """Return the steps that evaluations have left of their share."""
+        return EVALUATION_FRACTION * trained_steps - self.spent_steps
+
+    def routine_steps(self, trained_steps: int, target: float | None) -> float:
+        """Return the steps that a routine evaluation may take now."""
+        fraction = EVALUATION_FRACTION if target is None else WATCHED_FRACTION
+        return fraction * (trained_steps - self.evaluated_steps)
+
+    def occasion(
+        self, trained_steps: int, epoch_steps: int, target: float | None
+    ) -> Occasion | None:
+        """Return the evaluation that is due, given a target that training returns can predict."""
+        if trained_steps <= self.evaluated_steps or self.spare_steps(trained_steps) <= 0:
+            return None
+        if target is not None and self.returns and fmean(self.returns) >= self._promising(target):
+            return "check"
+        has_epoch_ended = trained_steps // epoch_steps > self.evaluated_steps // epoch_steps
+        cost_steps = MIN_EPISODES * self.expected_length
+        if has_epoch_ended and cost_steps <= self.routine_steps(trained_steps, target):
+            return "routine"
+        return None
+
+    def _promising(self, target: float) -> float:
+        """Return the training return from which the policy may reach the target.
+
+        Training returns include exploration and older weights, so they are lower by an unknown
+        amount. It suffices that they halve their distance, or gain what the last evaluation lacked.
+        """
+        before = fmean(self.first_returns) if self.training_return is None else self.training_return
+        lacking = math.inf if self.test_return is None else target - self.test_return
+        return before + min((target - before) / 2, lacking)
