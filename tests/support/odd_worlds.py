@@ -109,3 +109,32 @@ class Panel(Still):
 
 
 gymnasium.register("odd/Still-v0", Still)
+
+
+class Counted(Still):
+    """Pays for naming the sign of a random observation, and counts its copies in this process."""
+
+    observation_space = Box(-1, 1, (1,))
+    num_opened = num_closed = 0
+
+    def __init__(self, length=10):
+        super().__init__(length)
+        Counted.num_opened += 1
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        return self.observe(), {}
+
+    def step(self, action):
+        _, *results = super().step(action)
+        return self.observe(), *results
+
+    def observe(self):
+        self.seen = self.np_random.uniform(-1, 1, 1).astype(np.float32)
+        return self.seen
+
+    def pay(self, action):
+        return float(action == (self.seen[0] > 0))
+
+    def close(self):
+        Counted.num_closed += 1

@@ -23,7 +23,7 @@ MIN_OVERTIME_S = 5.0
 OVERTIME_FRACTION = 0.1
 NOT_EVALUATED = (
     "The run had to stop before its last policy was evaluated. Evaluate it with `coterie evaluate "
-    "RUN --step last`, or resume the run."
+    "RUN --step latest`, or resume the run."
 )
 
 

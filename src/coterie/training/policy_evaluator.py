@@ -38,6 +38,8 @@ from coterie.training.baseline import Baseline
 from coterie.training.random_state import RandomState
 
 MIN_BUDGET_STEPS = 500  # of a required evaluation
+MAX_CONFIRMING_STEPS = 1_500
+UNWATCHED_INTERVAL_STEPS = 2_000
 NUM_EPISODES = "episodes"  # the metric that shows the size of an evaluation
 
 
@@ -76,7 +78,7 @@ class TrialPlayer:
             self._running = None
         self.trials = trials
 
-    def step(self) -> int:
+    def step(self, min_steps: int = 1) -> int:
         """Advance the first trial, and return the number of simulator steps that this took."""
         trial = self.trials[0]
         if self._running is None:
@@ -84,15 +86,16 @@ class TrialPlayer:
                 self.snapshot.is_sampled = trial.is_sampled
             self._random_state.seed(trial.seed)
             self._running = self._task.stepping(self.snapshot, trial.num_episodes, trial.seed)
+        num_steps = 0
         try:
             with self._random_state, torch.no_grad(), suitable_threads(self.snapshot):
-                num_steps = next(self._running)
+                while num_steps < min_steps:
+                    num_steps += next(self._running)
         except StopIteration as end:
             end.value.is_sampled = trial.is_sampled
             self._finished.append((trial, end.value))
             self.assign(self.trials[1:])
             self._random_state.release()
-            return 0
         self._num_steps += num_steps
         return num_steps
 
@@ -164,8 +167,11 @@ class PolicyEvaluator:
     def occasion(self, num_epochs: float) -> Occasion | None:
         """Return the evaluation that is due after this much training."""
         self.schedule.add_training(self.training.take_ended())
-        epoch_steps = self.task.steps_per_epoch
-        return self.schedule.occasion(round(num_epochs * epoch_steps), epoch_steps, self._target)
+        interval_steps = self.task.steps_per_epoch
+        trained_steps = round(num_epochs * interval_steps)
+        if self._goals and self._target is None:  # Only evaluations can notice such a target.
+            interval_steps = min(interval_steps, UNWATCHED_INTERVAL_STEPS)
+        return self.schedule.occasion(trained_steps, interval_steps, self._target)
 
     def begin(
         self, occasion: Occasion, num_epochs: float, weights: Mapping[str, Tensor]
@@ -186,6 +192,7 @@ class PolicyEvaluator:
             self._goals,
             task.test_episodes,
             budget_steps,
+            confirming_steps=min(MAX_CONFIRMING_STEPS, EVALUATION_FRACTION * trained_steps),
             is_check=occasion == "check",
             spare_steps=schedule.spare_steps(trained_steps) if occasion == "check" else math.inf,
             expected_length=schedule.expected_length,

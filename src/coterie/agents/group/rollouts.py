@@ -47,6 +47,7 @@ from coterie.types import Batch
 MAX_SENT_VALUES = 1 << 23  # in a rollout's observations; larger ones are trained on where they are
 UPDATES_AT_ONCE = 16  # between two signs of progress
 NUM_TIMED_STEPS = 16  # that replace the earlier estimate of a step's time
+BURST_S = 0.1  # of steps between two looks at the clock
 NOW = effects.Now(awaits_device=False)
 
 Lead = Callable[[Mapping[str, Status]], EffectGenerator[dict[str, Assignment]]]
@@ -165,10 +166,12 @@ def _work(member: GroupMember, num_steps: int, until_s: float) -> EffectGenerato
     num_taken = 0
     while (player.trials or num_steps) and (now_s < until_s or not num_taken):
         yield effects.PollCollective(None)  # It raises Aborted if the group has ended.
+        num_burst = int(min(BURST_S, until_s - now_s) / state.step_s) if state.step_s else 1
+        num_burst = max(1, min(NUM_TIMED_STEPS, num_burst))
         if player.trials:
-            num = yield effects.StepSimulators(player.step, ())
+            num = yield effects.StepSimulators(partial(player.step, num_burst), ())
         else:
-            act = partial(_as_learner, member, collector.act, num_steps)
+            act = partial(_as_learner, member, _act, collector, num_burst, num_steps)
             num = yield effects.StepSimulators(act, ())
             num_steps -= num
             state.num_collected += num
@@ -177,6 +180,13 @@ def _work(member: GroupMember, num_steps: int, until_s: float) -> EffectGenerato
     if num_taken:
         weight = min(1.0, num_taken / NUM_TIMED_STEPS) if state.step_s else 1.0
         state.step_s += weight * ((now_s - began_s) / num_taken - state.step_s)
+
+
+def _act(collector: SharingCollector, min_steps: int, max_steps: int) -> int:
+    num = 0
+    while num < min(min_steps, max_steps):
+        num += collector.act(max_steps - num)
+    return num
 
 
 def _train(member: GroupMember, work: RoundWork, batches: Iterator[Batch]) -> EffectGenerator[None]:

@@ -49,6 +49,7 @@ from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.sync.fragments import is_large
+from coterie.tasks.reinforcement.base import close_environments
 from coterie.tracebacks import is_of_user_code
 from coterie.training.parameter_vector import return_freed_memory
 from coterie.training.serialization import tensor_parts
@@ -116,6 +117,7 @@ class Worker(GroupMember):
                     self.learner.load_vector(self.global_params_N)
                 yield from self._catch_up(is_final=True)
                 yield effects.AwaitUserLoop(user_loop.end)
+            close_environments(self.learner.task)  # The process may be ended after its goodbye.
             yield effects.SendMessage(Goodbye(reason=self.raised_reason))
             return str(stop)
         except CoterieError as error:

@@ -57,6 +57,7 @@ from coterie.machine.compute.torch_device import device_time_s
 from coterie.runs.limits import MIN_OVERTIME_S, NOT_EVALUATED, ROLLOUT_GRACE_S, Limits
 from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tasks.datasets.passes import Streamed
+from coterie.tasks.reinforcement.base import close_environments
 from coterie.tasks.supervised import Supervised
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_for_task
@@ -527,6 +528,8 @@ class SeparateAgent:
         """Send the final metrics and state of each learner."""
         for name, slot in () if stop.at_once else list(self.slots.items()):
             yield from self._isolate_errors(name, self._finish_learner(slot))
+        for setup in self._setups.values():
+            close_environments(setup.task)
         yield effects.SendMessage(Goodbye())
 
     def _finish_learner(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:

@@ -457,8 +457,8 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
         return
     results = run.results
     if run.simulator and not scores.metrics:
-        order, results.awaited_evaluation = results.awaited_evaluation, None
-        if order and not (order.is_optional or run.reached_goal()):
+        request, results.awaited_evaluation = results.awaited_evaluation, None
+        if request and not (request.is_optional or run.reached_goal()):
             run.outbox.log(events.RunWarning(text=NOT_EVALUATED))
         return
     results.undivided_scores = scores if scores.batches else results.undivided_scores

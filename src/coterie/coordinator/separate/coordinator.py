@@ -357,6 +357,9 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
 
     def _handle_progress(self, name: str, learner: LearnerState, message: LearnerProgress) -> None:
         run = self.run
+        if run.is_ending and "return" in learner.metrics and run.limits.reached({}, run.metrics):
+            # A later, unconfirmed return would contradict the reason why the run has stopped.
+            message = message.model_copy(update={"metrics": learner.metrics, "is_evaluated": False})
         was_done = learner.has_reached_limit(self.run.limits)
         if message.is_evaluated if run.job.has_patience else message.metrics != learner.metrics:
             run.patience[learner.name].add(message.num_steps, message.metrics)

@@ -32,7 +32,6 @@ from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.recorder import RunEnd, RunRecorder
-from coterie.tasks.reinforcement.base import close_environments
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control.messages import SERVER, Heartbeat, Hello
 
@@ -81,8 +80,6 @@ def train_separate_tasks(
         return run.finish(reason, state.summary(), state.failure)
 
     end = train_watched(run, agent_names[0], train, engine.save_sent_states)
-    for setup in (setups or {}).values():
-        close_environments(setup.task)
     save_graph(run.folder)
     if state.failure and state.failure_traceback:
         end.summary["error"] += f"\n{state.failure_traceback}"

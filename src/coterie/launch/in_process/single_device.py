@@ -227,6 +227,7 @@ class SingleDeviceRun:
         evaluator = self.learner.evaluator
         occasion = evaluator.occasion(self._record.epochs_done) if evaluator else None
         if occasion and self._is_adaptive and not self._stop_reason():
+            self._log_committed()
             self._evaluate(occasion)
 
     def _score(self, occasion: Occasion) -> dict[str, float] | None:

@@ -14,6 +14,7 @@ MIN_EPISODES = 4  # of an evaluation, however long they are
 MIN_CONFIRMING = 5  # episodes that confirm a target, if they are long and agree
 NUM_CONFIRMING = 50  # episodes whose mean confirms a target without a margin
 NUM_STANDARD_ERRORS = 2.0  # by which fewer episodes have to exceed it
+GROWTH = 1.3  # of the episodes that are requested while the result is open
 
 
 class Trial(NamedTuple):
@@ -31,6 +32,7 @@ class EvaluationRules:
     goals: Mapping[str, float]
     max_episodes: int  # unless a target has to be confirmed
     budget_steps: float
+    confirming_steps: float = 0.0  # Short episodes are cheap, so a target needs more of them.
     is_check: bool = False  # whether it only tests the targets, and may end without a result
     spare_steps: float = math.inf  # that may be spent before any result is known
     expected_length: float = 1.0
@@ -67,7 +69,7 @@ class Evaluation:
             num_played = len(self.episodes.returns)
             num = self._size(fmean(self.episodes.lengths))
             if num <= num_played or (rules.is_check and self._margin(0.0) < 0):
-                num = num_played + min(num_players, -(-num_played // 2))
+                num = math.ceil(GROWTH * num_played)
         num_trials = -(-num // self.first.num_episodes)
         self._num_requested = max(self._num_requested, self._num_counted + 1, num_trials)
         trials = map(self._trial, range(self._num_counted, self._num_requested))
@@ -108,12 +110,13 @@ class Evaluation:
         rules = self.rules
         num = len(episodes.returns)
         is_full = num >= self._size(fmean(episodes.lengths))
-        if is_full and num >= MIN_CONFIRMING:
+        num_steps = sum(episodes.lengths)
+        if is_full and num >= MIN_CONFIRMING and num_steps >= rules.confirming_steps:
             num_errors = NUM_STANDARD_ERRORS if num < NUM_CONFIRMING else 0.0
             self.is_confirmed = self._margin(-num_errors) >= 0
         has_missed = is_full and self._margin(0.0) < 0
         if rules.is_check:  # More training settles a close call more cheaply than more episodes.
-            is_costly = is_full and sum(episodes.lengths) >= 2 * rules.budget_steps
+            is_costly = is_full and num_steps >= 2 * rules.budget_steps
             has_missed = has_missed or is_costly or self._margin(1.0) < 0
         self.is_done = self.is_confirmed or has_missed
         if self.is_done and not self.is_confirmed and self._may_sampling_win(episodes):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -13,6 +12,10 @@ from coterie.tasks.reinforcement.evaluation import MIN_EPISODES
 # These are fractions of the training steps.
 EVALUATION_FRACTION = 0.1
 WATCHED_FRACTION = 0.025  # for routine evaluations, while training returns are watched for a target
+
+# These are fractions of the distance from the training return to a target.
+FIRST_APPROACH = 0.6
+NEXT_APPROACH = 0.4
 
 MIN_RECENT, MAX_RECENT = 8, 100  # training episodes that describe the current policy
 RECENT_STEPS = 2_000
@@ -68,16 +71,18 @@ class EvaluationSchedule:
         return fraction * (trained_steps - self.evaluated_steps)
 
     def occasion(
-        self, trained_steps: int, epoch_steps: int, target: float | None
+        self, trained_steps: int, interval_steps: int, target: float | None
     ) -> Occasion | None:
         """Return the evaluation that is due, given a target that training returns can predict."""
         if trained_steps <= self.evaluated_steps or self.spare_steps(trained_steps) <= 0:
             return None
         if target is not None and self.returns and fmean(self.returns) >= self._promising(target):
             return "check"
-        has_epoch_ended = trained_steps // epoch_steps > self.evaluated_steps // epoch_steps
+        has_interval_ended = (
+            trained_steps // interval_steps > self.evaluated_steps // interval_steps
+        )
         cost_steps = MIN_EPISODES * self.expected_length
-        if has_epoch_ended and cost_steps <= self.routine_steps(trained_steps, target):
+        if has_interval_ended and cost_steps <= self.routine_steps(trained_steps, target):
             return "routine"
         return None
 
@@ -85,8 +90,10 @@ class EvaluationSchedule:
         """Return the training return from which the policy may reach the target.
 
         Training returns include exploration and older weights, so they are lower by an unknown
-        amount. It suffices that they halve their distance, or gain what the last evaluation lacked.
+        amount. They must cover a part of their distance, or gain what the last evaluation lacked.
         """
-        before = fmean(self.first_returns) if self.training_return is None else self.training_return
-        lacking = math.inf if self.test_return is None else target - self.test_return
-        return before + min((target - before) / 2, lacking)
+        if self.training_return is None or self.test_return is None:
+            first = fmean(self.first_returns)
+            return first + FIRST_APPROACH * (target - first)
+        approach = NEXT_APPROACH * (target - self.training_return)
+        return self.training_return + min(approach, target - self.test_return)

@@ -285,8 +285,7 @@ def suitable_threads(model: nn.Module) -> Iterator[None]:
     1
     """
     before = torch.get_num_threads()
-    is_small = sum(p.numel() for p in model.parameters()) <= MAX_SMALL_PARAMETERS
-    if not is_small or before == 1:
+    if before == 1 or sum(p.numel() for p in model.parameters()) > MAX_SMALL_PARAMETERS:
         yield
         return
     torch.set_num_threads(1)

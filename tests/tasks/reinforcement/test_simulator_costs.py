@@ -1,0 +1,132 @@
+"""A run opens its simulators once, evaluates sparingly, and can stop within a rollout."""
+
+import itertools
+import math
+from functools import partial
+
+import pytest
+import torch
+
+import coterie
+from coterie.agents.separate import agent
+from coterie.errors import JobError
+from coterie.launch.in_process import single_device
+from coterie.tasks.building.kinds import validate_task
+from coterie.tasks.reinforcement import Adam
+from coterie.tasks.reinforcement.episodes import Episodes
+from coterie.tasks.reinforcement.evaluation import Evaluation, EvaluationRules, Trial
+from coterie.tasks.reinforcement.evaluation_schedule import EvaluationSchedule
+from coterie.tasks.reinforcement.replay_task import Replay
+from coterie.training.learner import LearnerSetup, ModelLearner
+from coterie.training.policy_evaluator import repeat_evaluation
+from tests.support.odd_worlds import Counted, Lock, Still
+
+ppo = partial(coterie.PPO, n_epochs=1, minibatches=1, width=8, num_environments=2, test_episodes=4)
+
+
+def learner_of(task):
+    return ModelLearner(LearnerSetup(task, Adam))
+
+
+def train(task, folder, batch, until):
+    return coterie.train(task, batch=batch, until=until, runs=folder, show=lambda event: None)
+
+
+def test_simulators_are_opened_once_and_closed_at_the_end(tmp_path):
+    task = ppo(Counted, steps_per_epoch=32, steps_per_evaluation=40)
+    Counted.num_opened = Counted.num_closed = 0
+    result = train(task, tmp_path, 32, {"epochs": 3})
+    assert (result.exit_code, Counted.num_opened) == (0, 2)
+    assert Counted.num_closed >= 2
+
+
+def test_lending_a_simulator_does_not_change_training():
+    vectors = []
+    for evaluates in (False, True):
+        learner = learner_of(ppo(Counted))
+        learner.step(range(26))
+        if evaluates:
+            learner.score()
+        learner.step(range(26))
+        vectors.append(learner.vector())
+    assert torch.equal(*vectors)
+
+
+def test_an_episode_that_cannot_be_replayed_starts_again():
+    numbers = itertools.count()
+
+    class Unrepeatable(Counted):
+        def observe(self):
+            return super().observe() + next(numbers)
+
+    learner = learner_of(ppo(Unrepeatable, num_environments=1))
+    learner.step(range(4))
+    learner.score()
+    learner.step(range(19))
+    assert [length for _, length in learner.collector.episodes.take_ended()] == [10]
+
+
+@pytest.mark.parametrize("make", [Counted, Lock])
+def test_the_weights_reproduce_their_metrics(make):
+    learner = learner_of(ppo(make))
+    metrics = learner.score()
+    assert repeat_evaluation(ppo(make), learner.model, metrics).items() <= metrics.items()
+    assert make is not Lock or metrics["sampled"]
+
+
+@pytest.mark.parametrize("names", ["a", "ab"], ids=["single", "separate"])
+def test_a_time_limit_ends_a_rollout(names, tmp_path, monkeypatch):
+    for module in (single_device, agent):
+        monkeypatch.setattr(module, "ROLLOUT_GRACE_S", 0.0)
+    Still.num_steps = 0
+    tasks = [ppo(Still, name=name, steps_per_epoch=200_000) for name in names]
+    assert train(tasks, tmp_path, 200_000, {"minutes": 0.001}).exit_code == 0
+    assert Still.num_steps < 100_000
+
+
+def check(returns, length=100):
+    rules = EvaluationRules({"return": 10}, 20, 500, 500, is_check=True, training_returns=(4, 6))
+    evaluation = Evaluation(rules, Trial(0, 1, False))
+    while trials := evaluation.open_trials(num_players=4):
+        trial = trials[-1]  # The order in which episodes end must not matter.
+        evaluation.add(trial, Episodes([returns[trial.seed % len(returns)]], [length]))
+    return evaluation.is_confirmed, len(evaluation.episodes.returns), bool(evaluation.result())
+
+
+def test_a_check_ends_once_the_evidence_suffices():
+    assert check([12]) == (True, 5, True)
+    assert check([12], length=5) == (True, 100, True)
+    assert check([2, 99]) == (False, 1, False)
+    assert check([20, 1]) == (False, 10, False)  # A mean above the target may be luck.
+
+
+def test_training_returns_decide_when_a_target_is_checked():
+    schedule = EvaluationSchedule()
+    occasions = []
+    for value in (0, 40, 70):
+        schedule.add_training([(value, 500)] * 8)
+        occasions.append(schedule.occasion(20_000, 10_000, target=100))
+    assert occasions == [None, None, "check"]
+    assert schedule.occasion(20_000, 10_000, target=None) == "routine"
+    assert schedule.occasion(90_000, 10_000, target=math.inf) == "routine"
+    schedule.spent_steps = 2_000
+    assert schedule.occasion(20_000, 10_000, target=100) is None
+
+
+def test_received_steps_keep_their_n_step_returns():
+    learner = learner_of(coterie.DQN(Counted, num_environments=2, width=8))
+    learner.step(range(30))
+    own = learner.collector.replay
+    other = Replay(100, 0.6, n_step=5, gamma=0.99)
+    other.add_part(*learner.collector.take_parts())
+    drawn = []
+    for replay in (own, other):
+        torch.manual_seed(0)
+        drawn.append(replay.draw(40)[1][:5])
+    assert all(map(torch.equal, *drawn))
+
+
+@pytest.mark.parametrize("algorithm", [coterie.PPO, coterie.IPPO])
+def test_a_list_of_rewards_is_refused_with_a_remedy(algorithm):
+    with pytest.raises(JobError, match="wrap it as a PettingZoo `ParallelEnv`"):
+        validate_task(algorithm(partial(Still, reward=[1.0, 0.0])))
