@@ -141,7 +141,7 @@ def test_large_rollouts_are_trained_on_where_they_are(monkeypatch):
         (partial(coterie.SelfPlay, Nim, **FEW_UPDATES), {}),
         (partial(coterie.QLearning, Doors, **SMALL), {}),
         (ppo, {"strategy": "local-sgd(2)"}),
-        (ppo, {"strategy": "asynchronous"}),
+        (ppo, {"strategy": "asynchronous(1, 4)"}),
         (ppo, {"score_every": 2}),
         (ppo, {"cut_off": (("b", "c"),)}),
     ],

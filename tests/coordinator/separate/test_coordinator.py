@@ -364,3 +364,16 @@ def test_a_restarted_coordinator_remembers_gains_and_latecomers() -> None:
         restore(second, json.loads(json.dumps({"kind": kind, **fields})))
     assert not update_groups(second)
     assert second.groups == (("greek", "latin"),)
+
+
+def test_the_return_that_has_reached_the_target_is_the_one_reported() -> None:
+    task = SeparateSpec(tasks={"taxi": {"kind": "reinforcement", "environment": "Taxi-v4"}})
+    job = Job(name="x", task=task, optimizer="torch.optim:SGD", batch=8, until={"return": 4})
+    run = SeparateCoordinator(job, num_agents=1)
+    run.start(0.0)
+    connect(run, "a", 0.0)
+    for step, value in enumerate([4.5, -3.5], start=1):
+        message = learned("taxi", step).model_copy(update={"metrics": {"return": value}})
+        run.receive("a", message, 0.1 * step)
+    assert run.run.is_ending
+    assert run.run.metrics["return"] == 4.5

@@ -97,7 +97,7 @@ def test_a_check_ends_once_the_evidence_suffices():
     assert check([12]) == (True, 5, True)
     assert check([12], length=5) == (True, 100, True)
     assert check([2, 99]) == (False, 1, False)
-    assert check([20, 1]) == (False, 10, False)  # A mean above the target may be luck.
+    assert check([20, 1]) == (False, 8, False)  # A mean above the target may be luck.
 
 
 def test_training_returns_decide_when_a_target_is_checked():
@@ -109,7 +109,7 @@ def test_training_returns_decide_when_a_target_is_checked():
     assert occasions == [None, None, "check"]
     assert schedule.occasion(20_000, 10_000, target=None) == "routine"
     assert schedule.occasion(90_000, 10_000, target=math.inf) == "routine"
-    schedule.spent_steps = 2_000
+    schedule.spent_steps = 4_000
     assert schedule.occasion(20_000, 10_000, target=100) is None
 
 

@@ -13,7 +13,9 @@ from coterie.tasks.reinforcement.episodes import Episodes
 MIN_EPISODES = 4  # of an evaluation, however long they are
 MIN_CONFIRMING = 5  # episodes that confirm a target, if they are long and agree
 NUM_CONFIRMING = 50  # episodes whose mean confirms a target without a margin
-NUM_STANDARD_ERRORS = 2.0  # by which fewer episodes have to exceed it
+# From each number of episodes on, their mean must exceed a target by so many standard errors.
+MARGINS = {MIN_CONFIRMING: 2.0, 20: 1.0, NUM_CONFIRMING: 0.0}
+MAX_OVERRUN = 1.5  # of a check's budget
 GROWTH = 1.3  # of the episodes that are requested while the result is open
 
 
@@ -112,11 +114,11 @@ class Evaluation:
         is_full = num >= self._size(fmean(episodes.lengths))
         num_steps = sum(episodes.lengths)
         if is_full and num >= MIN_CONFIRMING and num_steps >= rules.confirming_steps:
-            num_errors = NUM_STANDARD_ERRORS if num < NUM_CONFIRMING else 0.0
+            num_errors = min(margin for least, margin in MARGINS.items() if num >= least)
             self.is_confirmed = self._margin(-num_errors) >= 0
         has_missed = is_full and self._margin(0.0) < 0
         if rules.is_check:  # More training settles a close call more cheaply than more episodes.
-            is_costly = is_full and num_steps >= 2 * rules.budget_steps
+            is_costly = is_full and num_steps >= MAX_OVERRUN * rules.budget_steps
             has_missed = has_missed or is_costly or self._margin(1.0) < 0
         self.is_done = self.is_confirmed or has_missed
         if self.is_done and not self.is_confirmed and self._may_sampling_win(episodes):

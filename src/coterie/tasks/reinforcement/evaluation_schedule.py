@@ -74,7 +74,11 @@ class EvaluationSchedule:
         self, trained_steps: int, interval_steps: int, target: float | None
     ) -> Occasion | None:
         """Return the evaluation that is due, given a target that training returns can predict."""
-        if trained_steps <= self.evaluated_steps or self.spare_steps(trained_steps) <= 0:
+        since_steps = trained_steps - self.evaluated_steps
+        share_steps = EVALUATION_FRACTION * trained_steps
+        # After a pause, the share is doubled, so that a costly near miss does not delay the end.
+        allowed_steps = 2 * share_steps if since_steps >= share_steps else share_steps
+        if since_steps <= 0 or self.spent_steps >= allowed_steps:
             return None
         if target is not None and self.returns and fmean(self.returns) >= self._promising(target):
             return "check"
