@@ -18,6 +18,7 @@ import json
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
@@ -57,10 +58,10 @@ class Task(NamedTuple):
 
 
 TASKS = {
-    "cartpole": Task("CartPole-v1", "ppo", 475, 0.4, (1, 4, 8, SB3), 24),
-    "acrobot": Task("Acrobot-v1", "ppo", -100, 0.4, (1, 4, 8, SB3), 64),
+    "cartpole": Task("CartPole-v1", "ppo", 475, 0.4, (1, 4, 8, SB3), 100),
+    "acrobot": Task("Acrobot-v1", "ppo", -100, 0.4, (1, 4, 8, SB3), 100),
     "reacher": Task("Reacher-v5", "ppo", -6, 0.5, (1, 4, 8, SB3), 100),  # not used for tuning
-    "dqn": Task("Acrobot-v1", "dqn", -100, 0.06, (1, 4), 64),
+    "dqn": Task("Taxi-v4", "dqn", 0, 0.06, (1, 4), 100),
     "game": Task(slow.TIC_TAC_TOE, "self-play", 0.7, 0.1, (1, 4), 400),
 }
 
@@ -90,14 +91,20 @@ def figures(task: Task, events: Any, seconds: float, num_steps: int) -> dict[str
     }
 
 
+def true_return(task: Task, algorithm: Any, policy: torch.nn.Module) -> float:
+    if task.environment == "CartPole-v1":  # The array-native one plays all episodes at once.
+        algorithm = replace(algorithm, environment=task.environment)
+    return float(algorithm.play(policy, task.test_episodes, TEST_SEED).scores()["return"])
+
+
 def count_alone(task: Task, job: Job) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as runs:
         events: list[Any] = []
         result = launch(job, Path(runs), None, events.append)
         seconds = START_S + STEP_S * slow.num_steps + task.update_s * result.summary["steps"]
         row = figures(task, events, seconds, slow.num_steps)
-        tested = TrainedAgent.of(result.folder).test(task.test_episodes, TEST_SEED)
-    return {**row, "true_return": tested["return"]}
+        trained = TrainedAgent.of(result.folder)
+    return {**row, "true_return": true_return(task, trained.task, trained.model)}
 
 
 class Hosts(Simulation):
@@ -119,8 +126,7 @@ def simulate(task: Task, job: Job, num_hosts: int) -> dict[str, Any]:
     evaluator: Any = result.workers[names[0]].learner.evaluator
     policy = evaluator.player.snapshot
     policy.is_sampled = "sampled" in result.summary["metrics"]
-    tested = evaluator.task.play(policy, task.test_episodes, TEST_SEED).scores()
-    return {**row, "true_return": tested["return"]}
+    return {**row, "true_return": true_return(task, evaluator.task, policy)}
 
 
 def count_sb3(task: Task, seed: int) -> dict[str, Any]:

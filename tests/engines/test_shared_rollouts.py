@@ -29,7 +29,8 @@ ppo = partial(coterie.PPO, Counted, **FEW_UPDATES)
 dqn = partial(coterie.DQN, Counted, **REPLAY)
 
 
-def simulation(task, faults=(), until=None, resume=None, own=None, cut_off=(), **keys):
+def simulation(task, faults=(), until=None, resume=None, own=None, names="abc", **keys):
+    cut_off = keys.pop("cut_off", ())
     job = Job(
         name="s",
         task={"kind": "reinforcement", "environment": "unused"},
@@ -42,7 +43,7 @@ def simulation(task, faults=(), until=None, resume=None, own=None, cut_off=(), *
     links = tuple(Link(x, y, 1e-4, 1e9) for x, y in ("ab", "ac", "bc"))
     setup = LearnerSetup(task, partial(Adam, lr=0.03), until=job.until)
     Still.num_steps = 0
-    world = World(devices, links, BATCH, EPOCH, cut_off=cut_off)
+    world = World(devices, links, BATCH, EPOCH, cut_off=cut_off).subset(tuple(names))
     return Simulation(job, setup, world, faults, resume, own)
 
 
@@ -100,6 +101,26 @@ def test_training_continues_while_a_snapshot_confirms_the_target():
     assert Still.num_steps - result.workers["a"].learner.evaluator.schedule.spent_steps > (
         scores["steps"] * BATCH
     )
+
+
+@pytest.mark.parametrize("make", [ppo, dqn])
+@pytest.mark.parametrize("change", ["kill", "slow", "resume"])
+def test_another_trainer_goes_on_to_reach_the_target(make, change):
+    until = {"return": 9, "epochs": 20}
+    if change == "resume":  # with fewer agents, and without the trainer
+        saved = run(make(), until={"steps": 2}).checkpoints[-1]
+        state = ResumeState(saved.files, saved.meta)
+        result = simulation(make(), until=until, resume=state, names="bc").run()
+    else:
+        result = run(make(), [Fault("a", 4.1, kind=change, factor=4)], until)
+    assert result.summary["metrics"]["return"] >= 9
+    assert num_updates(result.workers["b"])
+
+
+def test_all_agents_normalise_with_the_same_statistics():
+    first, *others = (w.learner.weights() for w in run(ppo(normalise=True)).workers.values())
+    assert first["scaled.count"] > 1
+    assert all(torch.equal(first[key], other[key]) for other in others for key in first)
 
 
 def test_untrusted_agents_do_not_evaluate():

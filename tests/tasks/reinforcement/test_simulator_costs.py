@@ -100,6 +100,14 @@ def test_a_check_ends_once_the_evidence_suffices():
     assert check([20, 1]) == (False, 8, False)  # A mean above the target may be luck.
 
 
+@pytest.mark.parametrize(("value", "is_reported"), [(9, True), (11, False)])
+def test_an_evaluation_that_runs_out_of_time_claims_no_target(value, is_reported):
+    evaluation = Evaluation(EvaluationRules({"return": 10}, 20, 500), Trial(0, 1, False))
+    for trial in evaluation.open_trials(num_players=3):
+        evaluation.add(trial, Episodes([value], [100]))
+    assert bool(evaluation.result()) == is_reported
+
+
 def test_training_returns_decide_when_a_target_is_checked():
     schedule = EvaluationSchedule()
     occasions = []

@@ -141,7 +141,7 @@ class GroupMember:
     script_state: CarriedState | None = None
     is_computing: bool = False  # whether a round's update is being computed
     waited_s: float = 0.0  # for other agents, within the current computation
-    rollout_order: RolloutOrder | None = None  # see Block
+    rollout_order: RolloutOrder | None = None  # set while the group shares its rollouts
     rollouts: RolloutState = field(default_factory=RolloutState)
 
     def __post_init__(self) -> None:

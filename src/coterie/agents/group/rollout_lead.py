@@ -19,7 +19,7 @@ PlainTrial = tuple[Any, ...]  # the fields of a `Trial`
 
 
 class Status(NamedTuple):
-    """What an agent tells the lead before each slice."""
+    """An agent's report to the lead before each slice of a rollout."""
 
     num_collected: int  # steps that have not been handed to the trainer
     step_s: float  # or 0 if it is unknown
@@ -31,7 +31,7 @@ class Status(NamedTuple):
 
 
 class Assignment(NamedTuple):
-    """What an agent does in the next slice. It plays its trials before it collects."""
+    """An agent's work in the next slice. It plays its trials before it collects."""
 
     num_steps: int
     seconds: float  # or 0 if no slice follows
@@ -53,7 +53,7 @@ class SharedEvaluation:
 
 @dataclass
 class RolloutState:
-    """What an agent keeps from one shared rollout to the next."""
+    """The state that an agent keeps from one shared rollout to the next."""
 
     group_version: int = 0
     num_collected: int = 0

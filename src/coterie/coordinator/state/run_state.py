@@ -75,7 +75,7 @@ class Run(BaseRun):
 
     @property
     def simulator(self) -> messages.SimulatorUse | None:
-        """What the task allows, if its environment may be costly."""
+        """How agents can divide the work on the task's simulator, or None if it has none."""
         return next((m.ready.simulator for m in self.membership.members.values() if m.ready), None)
 
     @property

@@ -90,7 +90,11 @@ class Evaluation:
         episodes = self.episodes
         if self.is_confirmed:
             return episodes
+        if not self.is_done and self.rules.is_check:
+            return None
         if not self.is_done:  # A time limit has ended it.
+            if self._greedy is None and episodes and self._margin(0.0) >= 0:
+                return None  # The run would claim a target that is not confirmed.
             episodes = self._greedy or episodes
             return episodes if episodes and len(episodes.returns) > 1 else None
         assert episodes is not None

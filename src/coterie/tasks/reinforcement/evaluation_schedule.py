@@ -14,7 +14,7 @@ EVALUATION_FRACTION = 0.1
 WATCHED_FRACTION = 0.025  # for routine evaluations, while training returns are watched for a target
 
 # These are fractions of the distance from the training return to a target.
-FIRST_APPROACH = 0.6
+FIRST_APPROACH = 0.5
 NEXT_APPROACH = 0.4
 
 MIN_RECENT, MAX_RECENT = 8, 100  # training episodes that describe the current policy
@@ -26,7 +26,7 @@ Occasion = Literal["routine", "check", "required"]
 
 @dataclass
 class EvaluationSchedule:
-    """What training and the earlier evaluations have shown. Checkpoints store its fields."""
+    """Tracks training returns and the cost of evaluations. Checkpoints store its fields."""
 
     has_seen_start: bool = True  # whether the first returns are those of the untrained policy
     first_returns: list[float] = field(default_factory=list)

@@ -143,7 +143,7 @@ class ScriptSteps(WireMessage):
 
 
 class SimulatorUse(WireMessage):
-    """What a task allows whose environment may be costly."""
+    """Describes how agents can divide the work of a task that steps a simulator."""
 
     can_share_rollouts: bool
     has_adaptive_evaluation: bool  # whether it may skip evaluations, and evaluate within an epoch
