@@ -60,7 +60,7 @@ class Task(NamedTuple):
 TASKS = {
     "cartpole": Task("CartPole-v1", "ppo", 475, 0.4, (1, 4, 8, SB3), 100),
     "acrobot": Task("Acrobot-v1", "ppo", -100, 0.4, (1, 4, 8, SB3), 100),
-    "reacher": Task("Reacher-v5", "ppo", -6, 0.5, (1, 4, 8, SB3), 100),  # not used for tuning
+    "held-out": Task("InvertedDoublePendulum-v5", "ppo", 500, 0.5, (1, 4, 8, SB3), 100),
     "dqn": Task("Taxi-v4", "dqn", 0, 0.06, (1, 4), 100),
     "game": Task(slow.TIC_TAC_TOE, "self-play", 0.7, 0.1, (1, 4), 400),
 }

@@ -26,7 +26,7 @@ SMALL = {"steps_per_epoch": EPOCH, "width": 8, "test_episodes": 6}
 FEW_UPDATES = {"n_epochs": 2, "minibatches": 1, **SMALL}
 REPLAY = {"learning_starts": 120, "replay_batch": 8, "updates_per_step": 0.05, **SMALL}
 ppo = partial(coterie.PPO, Counted, **FEW_UPDATES)
-dqn = partial(coterie.DQN, Counted, **REPLAY)
+dqn = partial(coterie.DQN, Counted, gamma=0.0, **REPLAY)
 
 
 def simulation(task, faults=(), until=None, resume=None, own=None, names="abc", **keys):

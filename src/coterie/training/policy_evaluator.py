@@ -38,7 +38,6 @@ from coterie.training.baseline import Baseline
 from coterie.training.random_state import RandomState
 
 MIN_BUDGET_STEPS = 500  # of a required evaluation
-MAX_CONFIRMING_STEPS = 1_500
 UNWATCHED_INTERVAL_STEPS = 2_000
 NUM_EPISODES = "episodes"  # the metric that shows the size of an evaluation
 
@@ -192,7 +191,7 @@ class PolicyEvaluator:
             self._goals,
             task.test_episodes,
             budget_steps,
-            confirming_steps=min(MAX_CONFIRMING_STEPS, EVALUATION_FRACTION * trained_steps),
+            confirming_steps=schedule.confirming_steps(trained_steps),
             is_check=occasion == "check",
             spare_steps=schedule.spare_steps(trained_steps) if occasion == "check" else math.inf,
             expected_length=schedule.expected_length,

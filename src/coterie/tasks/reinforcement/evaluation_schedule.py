@@ -12,12 +12,15 @@ from coterie.tasks.reinforcement.evaluation import MIN_EPISODES
 # These are fractions of the training steps.
 EVALUATION_FRACTION = 0.1
 WATCHED_FRACTION = 0.025  # for routine evaluations, while training returns are watched for a target
+CONFIRMING_FRACTION = 0.04
 
 # These are fractions of the distance from the training return to a target.
 FIRST_APPROACH = 0.5
 NEXT_APPROACH = 0.4
 
 MIN_RECENT, MAX_RECENT = 8, 100  # training episodes that describe the current policy
+CHEAP_STEPS = 1_500  # of a confirmation
+AMPLE_EPISODES = 100
 RECENT_STEPS = 2_000
 UNKNOWN_LENGTH = 1_000  # of an episode, until one has ended
 
@@ -64,6 +67,13 @@ class EvaluationSchedule:
     def spare_steps(self, trained_steps: int) -> float:
         """Return the steps that evaluations have left of their share."""
         return EVALUATION_FRACTION * trained_steps - self.spent_steps
+
+    def confirming_steps(self, trained_steps: int) -> float:
+        """Return the fewest steps that confirm a target. Longer runs have more chances of luck."""
+        ample_steps = min(
+            CONFIRMING_FRACTION * trained_steps, AMPLE_EPISODES * self.expected_length
+        )
+        return min(EVALUATION_FRACTION * trained_steps, max(CHEAP_STEPS, ample_steps))
 
     def routine_steps(self, trained_steps: int, target: float | None) -> float:
         """Return the steps that a routine evaluation may take now."""
