@@ -11,6 +11,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from coterie.agents.runtime import effects
@@ -226,9 +227,18 @@ class SeparateTasksEngine:
             case effects.SendMessage(message):
                 self.coordinator.receive(agent.name, message, self.now_s)
                 return None
+            case effects.WatchMessages():
+                return partial(self._is_stopping, device_time_s())
             case effects.ReceiveMessage() | effects.PollMessage():
                 return agent.inbox.popleft() if agent.inbox else None
         raise AssertionError(f"unknown effect of an agent with separate tasks: {effect}")
+
+    def _is_stopping(self, began_s: float) -> bool:
+        """Return whether the coordinator will stop the run after the current computation."""
+        self._flush()
+        run = self.coordinator.run
+        minutes = run.trained.total_s(run.elapsed_s + device_time_s() - began_s) / 60
+        return bool(self._stop_reason or run.is_ending or run.limits.reached({"minutes": minutes}))
 
     def _compute(self, agent: _ClockedAgent, effect: effects.Compute) -> None:
         began_s = device_time_s()
