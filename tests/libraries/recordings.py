@@ -118,8 +118,15 @@ def tag(num_bytes):
     return b"ID3\4\0\0" + size + bytes(num_bytes)
 
 
+def cover():
+    """Return a tag with random bytes, some of which look like the start of a frame."""
+    return tag(30000)[:10] + np.random.RandomState(0).bytes(30000)
+
+
 RECORDINGS = {
     "mp3 joined": lambda: 2 * encode("mp3", 2),
+    "mp3 joined, with covers": lambda: 3 * (cover() + bare_mp3(1) + b"TAG" + bytes(125)),
+    "mp3 joined and cut": lambda: encode("mp3", 2) + cut(encode("mp3")),
     "mp3 mono then stereo": lambda: bare_mp3() + bare_mp3(layout="stereo"),
     "mp3 with two rates": lambda: bare_mp3(2, 44100) + bare_mp3(),
     "mp3 with two bit rates": lambda: bare_mp3(6) + bare_mp3(2, layout="stereo") * 2,
@@ -168,7 +175,9 @@ RECORDINGS = {
     "avi cut": lambda: cut(encode("avi")),
     "mpeg": lambda: encode("mpeg"),
     "mpeg joined": lambda: 2 * encode("mpeg", 2),
+    "mpeg cut in a header": lambda: encode("mpeg")[: 4 * 2048 + 5],
     "ts cut": lambda: cut(encode("mpegts")),
+    "ts with a bad start": lambda: spoil(encode("mpegts"), 0.014),
     "ts with a gap": lambda: encode("mpegts", shift=(2, 3)),
     "ts whose clock jumps": lambda: encode("mpegts", shift=(2, 3600)),
 }

@@ -14,7 +14,9 @@ from tests.libraries.recordings import CODECS, RATE_HZ, RECORDINGS, beeps, encod
 
 # The duration and the times of the beeps according to FFmpeg 5.1, and a part of our warning.
 EXPECTED = {
-    "mp3 joined": (4.11, [0.5, 1.5, 2.59, 3.59], "skipped at 2.0 s"),
+    "mp3 joined": (4.11, [0.5, 1.5, 2.59, 3.59], ""),
+    "mp3 joined, with covers": (3.67, [0.57, 1.86, 3.16], ""),
+    "mp3 joined and cut": (4.25, [0.5, 1.5, 2.59, 3.59], "joined recordings ends early"),
     "mp3 mono then stereo": (4.18, [0.57, 1.57, 2.65, 3.65], ""),
     "mp3 with two rates": (4.1, [0.52, 1.52, 2.58, 3.58], ""),
     "mp3 with two bit rates": (
@@ -66,6 +68,8 @@ EXPECTED = {
     "avi cut": (2.13, [0.5, 1.5], "bytes that its header"),
     "mpeg": (4.03, [0.53, 1.53, 2.53, 3.53], ""),
     "mpeg joined": (4.03, [0.53, 1.53, 2.54, 3.54], "timestamps jump at 2.0 s"),
+    "mpeg cut in a header": (2.09, [0.53, 1.53], "incomplete packet"),
+    "ts with a bad start": (3.89, [0.39, 1.39, 2.39, 3.39], "incomplete packet"),
     "ts cut": (2.16, [0.53, 1.53], "incomplete packet"),
     "ts with a gap": (7.03, [0.53, 1.53, 5.53, 6.53], "Silence replaces 3.0 s"),
     "ts whose clock jumps": (4.03, [0.53, 1.53, 2.53, 3.53], "timestamps jump at 2.1 s"),
@@ -91,6 +95,15 @@ def test_a_recording_that_ffmpeg_cannot_read_is_refused():
 @pytest.mark.parametrize("form", CODECS)
 def test_a_whole_recording_has_no_warning(form):
     assert audio.decode_audio(encode(form, 1, 48000, "stereo"), RATE_HZ).warnings == []
+
+
+@pytest.mark.parametrize("rate_hz", [16000, 44100])
+def test_joined_flac_files_are_read_one_after_the_other(rate_hz):
+    content = encode("flac", 2) + encode("flac", 2, rate_hz)
+    recording = audio.decode_audio(content, RATE_HZ)
+    assert (measure(recording.samples), recording.warnings) == ((4, [0.5, 1.5, 2.5, 3.5]), [])
+    (warning,) = audio.decode_audio(content + RECORDINGS["flac cut"](), RATE_HZ).warnings
+    assert "ends after 6.6 of the 8.0 s" in warning
 
 
 def test_silence_counts_towards_the_longest_duration():

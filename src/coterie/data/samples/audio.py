@@ -13,7 +13,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.data.samples.audio_containers import chained_parts, container_warning, ends_early
+from coterie.data.samples.audio_containers import (
+    COPY_AGAIN,
+    chained_parts,
+    container_warning,
+    ends_early,
+    is_cut_mp3,
+    skip_tags,
+)
 from coterie.errors import JobError
 
 AUDIO = (
@@ -85,7 +92,7 @@ def decode_audio(raw: bytes | Path | str, rate_hz: int) -> Recording:
 
 @dataclass
 class _Faults:
-    """The times at which something is wrong with a recording, and warnings about all of it."""
+    """Collects the faults of a recording with their times, and describes them as warnings."""
 
     damage_s: list[float] = field(default_factory=list)
     stops_s: list[float] = field(default_factory=list)
@@ -181,6 +188,8 @@ class _Player:
         self._format = file.format.name.partition(",")[0]
         self._start_s = (file.start_time or 0) / 1e6
         self._origin_s = self._start_s - timeline.end_s  # the timestamp that belongs at 0 s
+        self._earlier_s = timeline.end_s  # the duration of the files that this one was joined to
+        self._tags_end = 0
         self._last_packet_s = 0.0  # the latest timestamp in any track, including video
         self._first_byte: int | None = None
         self._next_byte: int | None = None
@@ -204,13 +213,15 @@ class _Player:
             try:
                 frames = track.decode(packet)
             except av.FFmpegError:
-                self._skip(packet)
+                self._faults.damage_s.append(self._timeline.end_s)
+                self._replace_with_silence(packet)
                 continue
             for frame in frames:
                 if frame.pts is not None and self._format not in UNTIMED_FORMATS:
                     self._follow(float(frame.pts * track.time_base))
                 self._timeline.add(frame)
-        if warning := container_warning(self._content) or self._early_end(track):
+        warning = container_warning(self._content, self._format == "mpegts")
+        if warning := warning or self._early_end(track):
             cut_s = self._timeline.end_s - MIN_MISSING_S  # A cut also damages the last packet.
             self._faults.damage_s = [each for each in self._faults.damage_s if each < cut_s]
             self._faults.others.append(warning)
@@ -224,13 +235,27 @@ class _Player:
                     if packet.pts is not None:
                         end_s = float((packet.pts + (packet.duration or 0)) * packet.time_base)
                         self._last_packet_s = max(self._last_packet_s, end_s)
-                    if packet.size and packet.stream.index == track.index:
+                    if not packet.size or packet.stream.index != track.index:
+                        continue
+                    if self._is_tag(packet):
+                        self._replace_with_silence(packet)
+                    else:
                         self._inspect(packet)
                         yield packet
                 return
             except (av.FFmpegError, IndexError):  # PyAV cannot index a track that begins late.
                 self._faults.damage_s.append(self._timeline.end_s)
         self._faults.stops_s.append(self._timeline.end_s)
+
+    def _is_tag(self, packet: Any) -> bool:
+        """Check whether a packet is a tag between joined MP3 files, and note a cut file."""
+        if self._format != "mp3" or packet.pos is None:
+            return False
+        if packet.pos >= self._tags_end:
+            self._tags_end = skip_tags(self._content, packet.pos)
+            if is_cut_mp3(self._content, self._tags_end):
+                self._faults.others.append(f"One of the joined recordings ends early. {COPY_AGAIN}")
+        return bool(packet.pos < self._tags_end)
 
     def _inspect(self, packet: Any) -> None:
         """Note damage that the demuxer or the decoder passes over without an error."""
@@ -247,8 +272,7 @@ class _Player:
             if self._first_byte is None:
                 self._first_byte = packet.pos
 
-    def _skip(self, packet: Any) -> None:
-        self._faults.damage_s.append(self._timeline.end_s)
+    def _replace_with_silence(self, packet: Any) -> None:
         if packet is not None and packet.duration and self._format in UNTIMED_FORMATS:
             self._timeline.add_silence(float(packet.duration * packet.time_base))
 
@@ -261,7 +285,8 @@ class _Player:
         if self._format in STREAM_FORMATS:
             is_jump = gap_s > MAX_STREAM_GAP_S and timeline.has_sound
         else:  # A time beyond the end of the file is itself damaged.
-            is_jump = now_s + gap_s > (self._file.duration or math.inf) / 1e6 + MAX_STREAM_GAP_S
+            end_s = self._earlier_s + (self._file.duration or math.inf) / 1e6
+            is_jump = now_s + gap_s > end_s + MAX_STREAM_GAP_S
         if gap_s < 0 or is_jump:
             self._origin_s += gap_s
             if timeline.has_sound:
@@ -283,7 +308,7 @@ class _Player:
             found_s = max(found_s, self._last_packet_s)
         else:
             announced_s = float((track.duration + (track.start_time or 0)) * track.time_base)
-            announced_s -= self._start_s
+            announced_s += self._earlier_s - self._start_s
         if self._format in UNTIMED_FORMATS:  # An estimate from the bit rate fits the file's size.
             size_bytes = len(self._content) - (self._first_byte or 0)
             if (announced_s - MIN_MISSING_S) * (track.bit_rate or 0) / 8 < size_bytes:
@@ -297,7 +322,7 @@ def _check_duration(seconds: float) -> None:
 
 
 def _times(times_s: list[float]) -> str:
-    """List the first of some times.
+    """Format the earliest times for a warning, and count the others.
 
     >>> _times([1.0, 1.01, 2.5, 3, 4, 5])
     '1.0 s, 2.5 s, 3.0 s and 2 more places'

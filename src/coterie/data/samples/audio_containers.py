@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 COPY_AGAIN = "Copy the file again if it was cut off."
+INCOMPLETE_PACKET = f"The file has an incomplete packet. {COPY_AGAIN}"
 # A program that writes to a pipe cannot go back to its header, and leaves a size such as these.
 UNKNOWN_SIZES = (range(1), range(0x7FFF0000, 0x80000100), range(0xFFFF0000, 1 << 32))
 ASF_HEADER = bytes.fromhex("3026b275")
@@ -23,12 +24,24 @@ OGG_FIRST_PAGE = re.compile(rb"OggS\x00\x02\x00{8}.{4}\x00{4}.{5}", re.DOTALL)
 OGG_LAST_PAGE_FLAG = 4
 OGG_HEADER_BYTES = 27
 REVERSED_BITS = bytes(int(f"{each:08b}"[::-1], 2) for each in range(256))
-TS_PACKET_BYTES = 188
+FLAC_HEADER = re.compile(rb"fLaC[\x00\x80]\x00\x00\x22")
+ID3_HEADER = re.compile(rb"ID3[\x02-\x04]\x00(.)([\x00-\x7f]{4})", re.DOTALL)
+ID3_FOOTER_FLAG = 0x10
+ID3_V1_BYTES = 128
+APE_HEADER_BYTES = 32
+AFTER_TAG = (b"\xff", b"fLaC", b"ID3", b"TAG", b"APETAGEX")
+MPEG_PACK = b"\0\0\1\xba"
+MPEG_END = b"\0\0\1\xb9"
+MPEG_START_CODE = re.compile(rb"\x00*(\x00\x00\x01[\xb9-\xff])")  # Video CDs pad with zeros.
+# The possible sizes of a transport stream's packets, and the position of their sync byte.
+TS_PACKETS = ((188, 0), (192, 4), (204, 0))
+# The first frame of an MP3 file may state the number of its frames and bytes.
+MP3_SIZE = re.compile(rb"\xff.{12,37}(?:Xing|Info)\0\0\0[\x03\x07\x0b\x0f].{4}(.{4})", re.DOTALL)
 MAX_TAG_BYTES = 4096  # that may follow the sound without a header of their own
 MAX_CHUNKS = 1000
 
 
-def container_warning(content: bytes) -> str:
+def container_warning(content: bytes, is_transport_stream: bool = False) -> str:
     r"""Return a warning if the file's structure shows that sound is missing or left out.
 
     >>> container_warning(b"RIFF\xf8\x00\x00\x00AVI ").partition(".")[0]
@@ -39,9 +52,10 @@ def container_warning(content: bytes) -> str:
             return _wav_warning(content)
         if content.startswith(OGG_PAGE):
             return _ogg_warning(content)
-        is_transport_stream = content[: 4 * TS_PACKET_BYTES : TS_PACKET_BYTES] == b"GGGG"
-        if is_transport_stream and len(content) % TS_PACKET_BYTES:
-            return f"The file has an incomplete packet. {COPY_AGAIN}"
+        if content.startswith(MPEG_PACK):
+            return _mpeg_warning(content)
+        if is_transport_stream:
+            return _transport_warning(content)
         if (size_bytes := _announced_bytes(content)) > len(content) + 1:
             return (
                 f"The file has {len(content):,} of the {size_bytes:,} bytes that its header "
@@ -51,14 +65,42 @@ def container_warning(content: bytes) -> str:
 
 
 def chained_parts(content: bytes) -> Iterator[bytes]:
-    """Divide an Ogg file where a new recording begins, since its format may change there."""
+    """Divide joined Ogg or FLAC files, since each has its own format and timestamps."""
     starts = [0]
+    if first := FLAC_HEADER.match(content, skip_tags(content, 0)):
+        starts += [each.start() for each in FLAC_HEADER.finditer(content, first.end())]
     end = 0
     for page in OGG_FIRST_PAGE.finditer(content) if content.startswith(OGG_PAGE) else ():
         if page.start() != end:  # The tracks of one recording begin with adjacent pages.
             starts.append(page.start())
         end = _ogg_page_end(content, page.start())
     return (content[low:high] for low, high in itertools.pairwise([*starts, len(content)]))
+
+
+def skip_tags(content: bytes, start: int) -> int:
+    """Return the position after the ID3 and APE tags at `start`, or `start` if there are none."""
+    while True:
+        if header := ID3_HEADER.match(content, start):
+            size_bytes = sum(byte << 7 * n for n, byte in enumerate(reversed(header[2])))
+            has_footer = bool(header[1][0] & ID3_FOOTER_FLAG)
+            end = header.end() + size_bytes + len(header[0]) * has_footer
+        elif content.startswith(b"APETAGEX", start):
+            size_bytes = int.from_bytes(content[start + 12 : start + 16], "little")
+            end = start + APE_HEADER_BYTES + size_bytes
+        elif content.startswith(b"TAG", start):
+            end = start + ID3_V1_BYTES
+        else:
+            return start
+        # A damaged size must not hide the sound that follows.
+        if end != len(content) and not content.startswith(AFTER_TAG, end):
+            return start
+        start = end
+
+
+def is_cut_mp3(content: bytes, start: int) -> bool:
+    """Check whether the MP3 file at `start` announces more bytes than remain."""
+    header = MP3_SIZE.match(content, start)
+    return header is not None and start + int.from_bytes(header[1]) > len(content) + MAX_TAG_BYTES
 
 
 def ends_early(found_s: float, announced_s: float) -> str:
@@ -104,6 +146,28 @@ def _riff_chunks(content: bytes, start: int) -> Iterator[tuple[bytes, int, int]]
         start += 8 + size + size % 2
 
 
+def _transport_warning(content: bytes) -> str:
+    for size_bytes, sync in TS_PACKETS:
+        if not len(content) % size_bytes and not content[sync::size_bytes].strip(b"G"):
+            return ""
+    return INCOMPLETE_PACKET
+
+
+def _mpeg_warning(content: bytes) -> str:
+    """Check that each packet of a program stream ends where the next one begins."""
+    end = 0
+    while code := MPEG_START_CODE.match(content, end):
+        end = code.end()
+        fields = content[end : end + 10].ljust(10, b"\0")
+        if code[1] == MPEG_PACK:
+            is_mpeg_2 = fields[0] >> 6 == 1
+            end += 10 + fields[9] % 8 if is_mpeg_2 else 8
+        elif code[1] != MPEG_END:
+            end += 2 + int.from_bytes(fields[:2])
+    is_whole = end <= len(content) and not content[end:].strip(b"\0\xff")
+    return "" if is_whole else INCOMPLETE_PACKET
+
+
 def _ogg_warning(content: bytes) -> str:
     """Check all pages, since timestamps do not show that the first or last ones were dropped."""
     start = 0
@@ -123,7 +187,7 @@ def _ogg_warning(content: bytes) -> str:
 
 
 def _has_right_checksum(page: bytes) -> bool:
-    """Ogg uses the polynomial of zlib, but with the bits in reverse order."""
+    """Check the CRC of an Ogg page, which is that of zlib with the bits in reverse order."""
     covered = (page[:22] + bytes(4) + page[26:]).translate(REVERSED_BITS)
     checksum = zlib.crc32(covered, 0xFFFFFFFF) ^ 0xFFFFFFFF
     return checksum.to_bytes(4, "big").translate(REVERSED_BITS) == page[22:26]
