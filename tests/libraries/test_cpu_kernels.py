@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from coterie.data.pretrained.weights import open_weights
+from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError
 from coterie.llm.generation import choose_runner, compiled_blocks
 from coterie.llm.generation.engine import Engine, EngineOptions
@@ -390,3 +390,19 @@ def test_an_engine_finds_the_outliers_before_a_head(use_kernel, tmp_path):
     start(loaded := load(tmp_path, 8))
     assert packed_matrix.packed_kernels([loaded.lm_head]) == {"float32"}
     assert packed_matrix.packed_kernels(loaded.transformer.h) == {"int8"}
+
+
+def test_shards_keep_their_head_and_layers_with_outliers_accurate(use_kernel, tmp_path):
+    use_kernel("")
+    _, model = saved("llama", tmp_path, **GROUPED | {"num_hidden_layers": 3})
+    block = model.model.layers[1]
+    block.input_layernorm.weight.data[7] = 1000
+    block.self_attn.v_proj.weight.data[:, 7] = 0
+    model.save_pretrained(tmp_path / "outliers")
+    source = ModelSource.named(tmp_path / "outliers")
+    shards = built(source, bits=8, uses_integers=True)
+    for shard in shards:
+        choose_shard_runner(shard, open_weights(source), lambda: 0)
+    layers = [block.self_attn.v_proj for shard in shards for block in shard.blocks]
+    kernels = [packed_matrix.packed_kernels([each]) for each in (*layers, shards[-1].model.lm_head)]
+    assert kernels == [{"int8"}, {"float32"}, {"int8"}, {"float32"}]

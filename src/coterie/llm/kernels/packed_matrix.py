@@ -24,7 +24,7 @@ SAMPLED_OUTPUTS = 64
 
 
 class PackedMatrix:
-    """An integer matrix with a kernel. Other uses than products read the original from its file."""
+    """An integer matrix with a kernel. Lookups of rows read the original from its file."""
 
     def __init__(self, matrix: IntegerMatrix, panels: Panels) -> None:
         mapped = file_backed([*matrix.tensors.values()], cache_folder())
@@ -40,17 +40,20 @@ class PackedMatrix:
 
 
 def pack_matrices(
-    modules: Iterable[nn.Module], example: Callable[[], object] | None = None
+    modules: Iterable[nn.Module],
+    example: Callable[[], object] | None = None,
+    may_round: bool = True,
 ) -> None:
     """Pack the integer matrices of some modules, except those that only embeddings use.
 
-    `example` runs the model. Layers whose activations have outliers in it do not round them.
+    `example` runs the model once. A layer keeps its activations in float32 if they have outliers in
+    that run, or if `may_round` is false.
     """
     modules = [*modules]
     earlier = _packed(modules)
     num_bytes = 0
     for weight in _weights(modules):
-        weight.matrices = [*map(_with_kernel, weight.matrices)]
+        weight.matrices = [_with_kernel(each, may_round) for each in weight.matrices]
         num_bytes += weight.stored_bytes
         if num_bytes > RELEASE_BYTES:
             num_bytes = 0
@@ -90,7 +93,7 @@ class _NoiseMeter:
 def _with_outliers(
     matrices: Iterable[PackedMatrix], example: Callable[[], object]
 ) -> list[PackedMatrix]:
-    """Return the matrices for which a few large activations erase those that share their scale."""
+    """Run the example, and return the matrices whose outputs suffer from rounded activations."""
     meters = {matrix: _NoiseMeter(matrix) for matrix in matrices}
     try:
         for matrix, meter in meters.items():
@@ -123,9 +126,9 @@ def _untransposed(matrix: StoredMatrix) -> StoredMatrix:
     return matrix.original if isinstance(matrix, Transposed) else matrix
 
 
-def _with_kernel(matrix: StoredMatrix) -> StoredMatrix:
+def _with_kernel(matrix: StoredMatrix, may_round: bool) -> StoredMatrix:
     if isinstance(matrix, Transposed):
-        return Transposed(_with_kernel(matrix.original))
-    if isinstance(matrix, IntegerMatrix) and (panels := integer_panels(matrix)):
+        return Transposed(_with_kernel(matrix.original, may_round))
+    if isinstance(matrix, IntegerMatrix) and (panels := integer_panels(matrix, may_round)):
         return PackedMatrix(matrix, panels)
     return matrix

@@ -137,7 +137,7 @@ def float_panels(weights: Sequence[Tensor], dtype: torch.dtype) -> Panels | None
     return Panels(weights, Format(dtype)) if is_usable else None
 
 
-def integer_panels(matrix: IntegerMatrix) -> Panels | None:
+def integer_panels(matrix: IntegerMatrix, may_round: bool = True) -> Panels | None:
     """Pack a matrix, or return None if PyTorch has to expand it for each product."""
     if (wanted := _wanted()) == PORTABLE or not matrix.codes.is_cpu:
         return None
@@ -146,7 +146,8 @@ def integer_panels(matrix: IntegerMatrix) -> Panels | None:
     dtype = torch.bfloat16 if is_narrow else scales.dtype
     has_parts = matrix.zero_points is not None, matrix.offsets is not None
     problem = ""
-    for name in [wanted] if wanted else TOLERANCES:
+    allowed = [name for name in TOLERANCES if may_round or name != INT8]
+    for name in [wanted] if wanted else allowed:
         form = Format(dtype, matrix.bits, matrix.block_size, *has_parts, rounds=name == INT8)
         if not (problem := _problem(form)):
             return Panels(matrix, form)

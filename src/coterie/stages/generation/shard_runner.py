@@ -102,7 +102,7 @@ def choose_shard_runner(
     """Optimize a shard in place, and return the fastest runner that reproduces its outputs."""
     part = ShardBlocks(shard)
     if shard.device.type == "cpu":
-        pack_matrices([part.model])
+        pack_shard(shard)
     example = _example(part)
     attention = packable_attention(part)
     if shard.device.type == "cpu":
@@ -114,6 +114,19 @@ def choose_shard_runner(
     raise JobError(
         f"Coterie cannot reproduce the outputs of {type(part.model).__name__} with a KV cache. "
         f"Check that its weights are finite, or serve it on one machine. {FLOAT16_REMEDY}"
+    )
+
+
+@torch.no_grad()
+def pack_shard(shard: CausalShard) -> None:
+    """Give a shard's integer matrices their kernels, and keep layers with outliers accurate."""
+    model: Any = base_model(shard.model)
+    # The outliers before a head build up over all blocks, so one shard cannot measure them.
+    if shard.shard.has_ends and (head := model.get_output_embeddings()) is not None:
+        pack_matrices([head], may_round=False)
+    positions_T = torch.arange(EXAMPLE_TOKENS)
+    pack_matrices(
+        [model], lambda: shard.run_blocks(shard.random_input(EXAMPLE_TOKENS), positions_T)
     )
 
 

@@ -11,7 +11,6 @@ from torch import Tensor
 
 from coterie.config.job import Job
 from coterie.data.pretrained.weights import ModelSource, open_weights
-from coterie.llm.kernels.packed_matrix import pack_matrices
 from coterie.llm.models.weight_reader import generation_dtype
 from coterie.llm.post_training.samples import Row, Sample, pack_samples
 from coterie.llm.quantization.gpu_kernels import use_gpu_kernels
@@ -20,6 +19,7 @@ from coterie.model_split import Shard
 from coterie.shards.causal_lm import ShardOptions, build_shard
 from coterie.shards.objective import ObjectiveShard
 from coterie.shards.traits import traits_of
+from coterie.stages.generation.shard_runner import pack_shard
 from coterie.stages.training.language_model import (
     ADAPTER,
     PretrainedSplit,
@@ -88,7 +88,7 @@ def _frozen_shard(
         built.model.requires_grad_(False)
     use_gpu_kernels(built.model)
     if device == "cpu":
-        pack_matrices([built.model])
+        pack_shard(built)
     return built
 
 
