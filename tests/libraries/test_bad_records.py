@@ -1,9 +1,12 @@
 """A damaged record is one bad row of `predict`, and IDs keep their types."""
 
+import csv
 import datetime
 import decimal
+import itertools
 import json
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -210,3 +213,91 @@ def test_a_huge_cell_is_not_read_whole_to_choose_the_separator(monkeypatch):
 def test_half_an_emoji_is_named(read):
     write_with("a.jsonl", rb"half \ud83d")
     assert r"broken character '\ud83d' in line 6, field text" in read("a.jsonl").errors[5]
+
+
+@pytest.mark.parametrize("bad", [b"null", b'"caf\xe9"', b'"open, [a]', b'"a\nb"', b"nope"])
+@pytest.mark.parametrize("indent", [None, 2])
+@pytest.mark.parametrize("key", ["", "instances"])
+def test_a_bad_record_of_a_json_list_costs_one_row(read, bad, indent, key):
+    rows = [
+        {"id": n, "text": text} for n, text in enumerate([*GOOD[:5], "BAD", '"}, {', *GOOD[5:]])
+    ]
+    text = json.dumps({key: rows} if key else rows, indent=indent)
+    Path("a.json").write_bytes(text.encode().replace(b'"BAD"', bad))
+    spool = read("a.json", ids="id")
+    assert (texts_of(spool), [*spool.errors]) == ([*GOOD[:5], '"}, {', *GOOD[5:]], [5])
+    assert "record 6" in spool.errors[5].lower()
+    assert [*spool.labels(0, 11)[ID]] == [*range(11)]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"text": {"0": "a", "1": null, "2": "b"}}',
+        '{"text": ["a", null, "b"]}',
+        '["a", null, "b"]',
+        '{"text": "a"}\n{"text": \n{"text": "b"}\n',
+    ],
+)
+def test_a_bad_record_costs_one_row_in_other_forms_of_json(read, text):
+    Path("a.json").write_text(text)
+    spool = read("a.json")
+    assert (texts_of(spool), [*spool.errors]) == (["a", "b"], [1])
+
+
+@pytest.mark.parametrize("text", ['[{"text": "a"}, {"text": "b"},', '["a", "open, wide, "b"]'])
+def test_json_is_refused_if_its_records_cannot_be_counted(read, text):
+    Path("a.json").write_text(text)
+    with pytest.raises(JobError, match="not valid JSON"):
+        read("a.json", max_errors=9)
+
+
+def test_a_list_of_prompts_is_divided_but_a_chat_is_not(read):
+    model = replace(TEXTS, is_language_model=True)
+    Path("a.json").write_text('[{"prompt": "a"}, {"prompt": "b}, {"prompt": "c"}]')
+    assert [*read("a.json", model=model).errors] == [1]
+    Path("a.json").write_text('[{"role": "user", "content": "a"}, {"role": "nobody"}]')
+    with pytest.raises(JobError, match="nobody"):
+        read("a.json", model=model)
+
+
+def test_a_bad_cell_of_a_sheet_costs_one_row(read):
+    book = pytest.importorskip("openpyxl").Workbook()
+    rows = [[n, "two\nlines", "#DIV/0!" if n == 5 else n + 0.125] for n in range(8)]
+    for row in (["Sizes"], ["id", "note", "size"], *rows[:2], [], *rows[2:]):
+        book.active.append(row)
+    book.save("a.xlsx")
+    model = ModelInfo("model", ((TensorSpec("input", "FP32", (-1, 1)),),), ("output",), ("size",))
+    spool = read("a.xlsx", model=model, ids="id")
+    assert np.ravel(texts_of(spool)).tolist() == [n + 0.125 for n in range(8) if n != 5]
+    assert "row 9" in spool.errors[5]
+    assert [*map(int, spool.labels(0, 8)[ID])] == [*range(8)]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "wanted"),
+    [
+        ("a.csv", 'id,text\n1,a\n"2,b","open, wide\n', "2,b"),
+        ("a.csv", 'text;id\na;1\n"open; wide;2\n', "2"),
+        ("a.csv", 'text,id\na,1\n"open,"2"\n', "2"),
+        ("a.jsonl", '{"id": 1, "text": "a"}\n{"id": 2, "text": "op\n', 2),
+        ("a.jsonl", '{"id": 1, "text": "a"}\n{"text": "open, "id": 2}\n', 2),
+        ("a.jsonl", '{"id": 1, "text": "a"}\n{"user": {"a": 1, "id": 9}\n', None),
+    ],
+)
+def test_a_row_with_an_open_quote_keeps_its_id(read, name, text, wanted):
+    Path(name).write_text(text)
+    spool = read(name, ids="id")
+    assert ([*spool.errors], spool.labels(0, 2)[ID][1]) == ([1], wanted)
+
+
+@pytest.mark.parametrize("end", ["", "\n", "\r\n"])
+def test_a_long_line_is_split_as_by_the_csv_module(monkeypatch, end):
+    monkeypatch.setattr(csv_table, "LONG_LINE_CHARS", 0)
+    for signs in itertools.product('a",', repeat=7):
+        line = "".join(signs) + end
+        try:
+            (cells,) = csv.reader([line], strict=True)
+        except csv.Error:
+            cells = []
+        assert csv_table.split_long_line(line, ",") == cells

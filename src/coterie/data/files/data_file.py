@@ -88,7 +88,7 @@ class DataFile:
 
         An invalid byte becomes a surrogate, and a line beyond the limit becomes `TOO_LONG`.
         """
-        if self.encoding or not (self.is_utf8() or self._is_damaged_utf8()):
+        if self.encoding or self.suffix == EXCEL or not (self.is_utf8() or self._is_damaged_utf8()):
             yield from io.StringIO(self._whole_text(), newline="")
             return
         with self.path.open("rb") as raw:

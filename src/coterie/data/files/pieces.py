@@ -19,7 +19,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from coterie.config.installed import require_package
-from coterie.data.files.data_file import CHUNK_BYTES, PARQUET, TOO_LONG, DataFile, reading
+from coterie.data.files.broken_records import intact_csv, intact_json, is_json, json_records
+from coterie.data.files.data_file import CHUNK_BYTES, EXCEL, PARQUET, TOO_LONG, DataFile, reading
 from coterie.data.files.size_limits import MAX_RECORD_BYTES, record_too_long
 from coterie.data.tables import csv_table
 from coterie.data.tables.sum_rows import NUM_LAST_ROWS, NUM_PROBED_ROWS, may_end_in_sum
@@ -28,6 +29,7 @@ from coterie.errors import JobError
 T = TypeVar("T")
 WHOLE_BYTES = 1 << 20
 MAX_ROWS = 4096
+DOCUMENTS = (".json", EXCEL)  # They are held whole, and divided only to find their bad rows.
 NUM_TOP_LINES = 2000  # from which the separator and the header are detected
 _PLACES = re.compile(r"\b(lines?|rows?|record|sample) \d+((, | to )\d+)*", re.IGNORECASE)
 _DAMAGE = re.compile("[\0\ud800-\udfff]")
@@ -61,7 +63,7 @@ class Piece(DataFile):
     @cached_property
     def _content(self) -> bytes:
         if isinstance(self.rows, list):
-            return self._checked(self.head + "".join(self.rows))
+            return self._checked(self._text())
         content = io.BytesIO()
         if isinstance(self.rows, np.ndarray):
             np.save(content, self.rows)
@@ -71,6 +73,15 @@ class Piece(DataFile):
             options = {"compression": "none", "use_dictionary": False, "write_statistics": False}
             parquet.write_table(self.rows, content, **options)
         return content.getvalue()
+
+    def _text(self) -> str:
+        return self.head + "".join(self.rows)
+
+    def num_places(self) -> int:
+        """Count the lines or rows by which the numbers of the next piece are higher."""
+        if self.suffix == EXCEL:  # A line break within a cell does not start a row.
+            return "".join("".join(self.rows).split('"')[::2]).count("\n")
+        return _num_lines(self.rows)
 
     def _checked(self, text: str) -> bytes:
         """Encode the text, or raise JobError for its first damaged line."""
@@ -90,10 +101,15 @@ class Piece(DataFile):
         )
 
     def repaired(self) -> Piece:
-        """Return the piece with U+FFFD in place of damaged bytes, so that its IDs can be read."""
+        """Return the piece without damaged bytes and open quotes, so that its IDs can be read."""
         if not isinstance(self.rows, list):
             return self
-        return replace(self, rows=[_DAMAGE.sub("\ufffd", row) for row in self.rows])
+        rows = [_DAMAGE.sub("\ufffd", row) for row in self.rows]
+        if self.head.startswith("sep="):
+            (source,) = csv_table.CsvText.candidates(self.head)
+            width = len(source.preview()[-1])
+            return replace(self, rows=[intact_csv(row, source.separator, width) for row in rows])
+        return replace(self, rows=[*map(intact_json, rows)])
 
     def renumbered(self, text: str) -> str:
         def shift(places: re.Match[str]) -> str:
@@ -110,15 +126,32 @@ class Piece(DataFile):
         if not (isinstance(result, JobError) and (middle := len(self.rows) // 2)):
             yield self, result
             return
-        first, second = self.rows[:middle], self.rows[middle:]
-        yield from replace(self, rows=first, notes=[]).isolate(read)
-        offset = self.offset + _num_lines(first)
-        yield from replace(self, rows=second, offset=offset, notes=[]).isolate(read)
+        first = replace(self, rows=self.rows[:middle], notes=[])
+        yield from first.isolate(read)
+        offset = self.offset + first.num_places()
+        yield from replace(self, rows=self.rows[middle:], offset=offset, notes=[]).isolate(read)
+
+
+class _JsonPiece(Piece):
+    """Records of a JSON document, which messages name by their numbers instead of their lines."""
+
+    def _text(self) -> str:
+        # Like a line break, a tab is valid only between values.
+        return f"[{','.join(self.rows)}]".replace("\r", "\t").replace("\n", "\t")
+
+    def num_places(self) -> int:
+        return len(self.rows)
+
+    def renumbered(self, text: str) -> str:
+        text = re.sub(r"\bLine 1\b", "Record 1", text)
+        return super().renumbered(re.sub(r"\bline 1\b", "record 1", text))
 
 
 def is_large(file: DataFile) -> bool:
     """Check whether a file is divided to save memory, and not only to find its bad rows."""
     with reading(file):
+        if file.suffix in DOCUMENTS:
+            return False
         return sum(part.path.stat().st_size for part in file.files()) > WHOLE_BYTES
 
 
@@ -126,6 +159,7 @@ def pieces_of(file: DataFile, columns: Sequence[str], are_texts: bool) -> Iterat
     """Yield the pieces of a file whose `columns` are read. It may raise `Indivisible` midway."""
     for part in file.files() if file.suffix == PARQUET else [file]:
         head, offset = "", 0
+        kind = Piece
         if part.suffix in (PARQUET, ".npy") and not part.is_compressed:
             groups = _tables(part) if part.suffix == PARQUET else _arrays(part)
         elif part.suffix in (".jsonl", ".ndjson") or (part.suffix == ".txt" and are_texts):
@@ -133,12 +167,20 @@ def pieces_of(file: DataFile, columns: Sequence[str], are_texts: bool) -> Iterat
         elif part.suffix in (".csv", ".tsv"):
             records = _csv_records(part, columns, are_texts)
             head, offset, groups = next(records)[0], -1, _grouped(records)
+        elif part.suffix == EXCEL:
+            records = _csv_records(part, columns, are_texts)
+            head = next(records)[0].partition("\n")[2]  # A sheet needs no line for its separator.
+            groups = _grouped(records)
+        elif part.suffix == ".json":
+            kind = _JsonPiece
+            groups = _grouped((each, False) for each in _json_records(part))
         else:
             raise Indivisible
         for rows in groups:
             origin = part.path, part.name, part.part
-            yield Piece(*origin, partition=part.partition, rows=rows, head=head, offset=offset)
-            offset += _num_lines(rows)
+            piece = kind(*origin, partition=part.partition, rows=rows, head=head, offset=offset)
+            yield piece
+            offset += piece.num_places()
 
 
 def _num_lines(rows: Any) -> int:
@@ -177,7 +219,7 @@ def _rows_per_piece(file: DataFile, num_rows: int) -> int:
 
 
 def _grouped(records: Iterable[tuple[str, bool]]) -> Iterator[list[str]]:
-    """Group texts. A blank one stays with the next row, so that the reader can report it."""
+    """Group records into pieces. A blank one joins the next row, so that it is still reported."""
     rows: list[str] = []
     blanks, size = "", 0
     for text, is_blank in records:
@@ -198,6 +240,15 @@ def _lines(file: DataFile) -> Iterator[tuple[str, bool]]:
         if not number and re.match(r"\s*([\[{]\s*$|\[\{)", line):  # It is one JSON document.
             raise Indivisible
         yield line, line.isspace()
+
+
+def _json_records(file: DataFile) -> list[str]:
+    lines = [line for line in file.lines() if not line.isspace()]
+    if lines[1:] and is_json(lines[0]):  # JSON Lines often have this suffix too.
+        return lines
+    if not (records := json_records("".join(lines))):
+        raise Indivisible
+    return records
 
 
 def _csv_records(
@@ -229,7 +280,7 @@ def _csv_records(
     for text, cells in chain([(head, [*header])], records):
         place, label = next(((n, c.strip()) for n, c in enumerate(cells) if c.strip()), (0, ""))
         is_total = place not in texts and csv_table.names_total(label, ())
-        if is_total or not (are_texts or _has_plain_numbers(cells)):
+        if is_total or not (are_texts or file.suffix == EXCEL or _has_plain_numbers(cells)):
             raise Indivisible
         yield text, not label and (len(header) > 1 or cells != [""])
         if label and file.skips_sums:
@@ -243,16 +294,19 @@ def _split_records(lines: Iterator[str], separator: str) -> Iterator[tuple[str, 
     """Yield the text and the cells of each record. A line with a stray quote is a record alone."""
     seen: list[str] = []
     again = deque[str]()  # the lines that an open quote has swallowed
+    long_cells: list[str] = []
     num_chars = 0
 
     def remembered() -> Iterator[str]:
-        nonlocal num_chars
+        nonlocal num_chars, long_cells
         while num_chars <= MAX_RECORD_BYTES and (
             line := again.popleft() if again else next(lines, "")
         ):
+            if not seen:
+                long_cells = csv_table.split_long_line(line, separator)
             seen.append(line)
             num_chars += len(line)
-            yield line
+            yield "\n" if long_cells else line
 
     reader = csv.reader(remembered(), delimiter=separator, strict=True)
     while True:
@@ -266,7 +320,7 @@ def _split_records(lines: Iterator[str], separator: str) -> Iterator[tuple[str, 
             if not "".join(cells).strip():  # A lone quote is not a blank row.
                 cells = seen[:1]
             reader = csv.reader(remembered(), delimiter=separator, strict=True)
-        yield "".join(seen), cells
+        yield "".join(seen), cells or long_cells
         seen.clear()
         num_chars = 0
 

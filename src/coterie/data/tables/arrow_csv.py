@@ -64,6 +64,8 @@ def head_of(content: bytes, wanted: Sequence[str]) -> str | None:
     needed = csv_table.NUM_PREVIEW_RECORDS
     while True:
         end = content.find(b"\n", size) + 1 or len(content)
+        if end - size > 2 * BLOCK_BYTES:  # Arrow cannot read a line that spans whole blocks.
+            return None
         try:
             head = content[:end].decode("utf-8-sig")
         except UnicodeDecodeError:
@@ -75,7 +77,7 @@ def head_of(content: bytes, wanted: Sequence[str]) -> str | None:
             num_lines > needed and (is_full or min(map(len, previews)) > needed)
         ):
             return head
-        size *= 4
+        size = 4 * end
 
 
 class _Body:

@@ -32,6 +32,8 @@ SEPARATORS = "\t;|,"  # the comma comes last, because it also occurs inside numb
 MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
 NUM_PREVIEW_RECORDS = 200
 MAX_PREVIEW_CHARS = 2_000_000
+LONG_LINE_CHARS = 100_000
+MAX_LONG_LINE_CELLS = 1000
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
 _AMBIGUOUS_TEXT = re.compile(r'" *([-+]?[1-9]\d?\d?,\d{3}) *"')
@@ -111,12 +113,16 @@ class CsvText:
     def records(self) -> Iterator[Record]:
         """Yield all records, and raise `JobError` for a quote that is not closed properly."""
         is_padded = self.is_padded()
+        lines = [*self.lines]
         reader = csv.reader(
-            self.lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
+            lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
         )
-        while (start := reader.line_num) < len(self.lines):
+        while (start := reader.line_num) < len(lines):
+            long_cells = [] if is_padded else split_long_line(lines[start], self.separator)
+            if long_cells:
+                lines[start] = "\n"  # The reader only counts this line.
             try:
-                cells = next(reader)
+                cells = next(reader) or long_cells
             except csv.Error:
                 cells = self._split_loosely(start, reader.line_num, is_padded)
             last_line = reader.line_num - 1 + self.first_line
@@ -165,8 +171,37 @@ class CsvText:
         return [quoted.replace('""', '"') or literal for quoted, literal in found]
 
 
+def split_long_line(line: str, separator: str) -> list[str]:
+    """Return the cells of a line that is a valid record with a long text, or else an empty list.
+
+    The module `csv` is several times slower, because it copies a cell character by character.
+    """
+    if len(line) < LONG_LINE_CHARS:
+        return []
+    end = len(line) - line.endswith(("\r", "\n")) - line.endswith("\r\n")
+    cells: list[str] = []
+    start = 0
+    while len(cells) < MAX_LONG_LINE_CELLS:
+        if line.startswith('"', start):
+            stop = line.find('"', start + 1) + 1
+            while stop and line.startswith('"', stop):
+                stop = line.find('"', stop + 1) + 1
+            if not stop or (stop < end and line[stop] != separator):
+                break
+            cell = line[start + 1 : stop - 1]
+            cells.append(cell.replace('""', '"') if '"' in cell else cell)
+        else:
+            stop = line.find(separator, start)
+            stop = end if stop < 0 else stop
+            cells.append(line[start:stop])
+        if stop == end:
+            return cells
+        start = stop + 1
+    return []
+
+
 def _split_lines(text: str) -> list[str]:
-    """Split at CR and LF. A `StringIO` needs four bytes for each character, so it comes second."""
+    """Split a text at CR and LF. `splitlines` saves memory, but also splits at other signs."""
     if not any(each in text for each in "\v\f\x1c\x1d\x1e\x85\u2028\u2029"):
         return text.splitlines(keepends=True)
     return io.StringIO(text, newline="").readlines()
@@ -634,6 +669,8 @@ def _usual(widths: Iterable[int]) -> int:
 
 
 def _normalize(name: str) -> str:
+    if len(name) > LONG_LINE_CHARS:  # The search for a header also meets long texts.
+        return name
     visible = name.replace("\ufeff", "").replace("\u200b", "")
     return unicodedata.normalize("NFKC", " ".join(visible.split()).casefold())
 

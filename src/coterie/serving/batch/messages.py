@@ -95,6 +95,8 @@ def pack(value: Any, keeps_paths: bool = False) -> bytes:
     buffers: list[bytes] = []
 
     def cell(item: Any) -> Any:
+        if type(item) is list and item and type(item[0]) is str:
+            return [*map(cell, item)]
         return _LongText(item) if type(item) is str and len(item) > LONG_TEXT_CHARS else item
 
     def encode(item: Any) -> Any:

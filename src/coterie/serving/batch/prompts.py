@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.chat_options import ChatOptions
+from coterie.data.files.broken_records import is_json
 from coterie.data.files.data_file import DataFile
-from coterie.data.files.pieces import Indivisible, Piece, is_large, pieces_of
+from coterie.data.files.pieces import DOCUMENTS, Indivisible, Piece, is_large, pieces_of
 from coterie.data.files.sources import reading
 from coterie.data.files.table_folder import is_image_folder
 from coterie.data.samples.arrays import as_objects
@@ -83,7 +84,14 @@ class PromptReader:
         return ids
 
     def pieces(self, file: DataFile) -> Iterator[Piece]:
-        return pieces_of(file, (), are_texts=True)
+        for piece in pieces_of(file, (), are_texts=True):
+            if file.suffix == ".json" and any(map(_is_message, piece.rows)):
+                raise Indivisible  # The whole list is one chat.
+            yield piece
+
+
+def _is_message(record: str) -> bool:
+    return is_json(record) and are_messages([json.loads(record)])
 
 
 def prompt_reader(
@@ -109,6 +117,9 @@ def prompt_reader(
 def _first_records(file: DataFile, options: ChatOptions) -> Records:
     """Return readable records from the top of a file, or none if it has another form."""
     read = partial(_read, options=options)
+    if file.suffix in DOCUMENTS:
+        with suppress(JobError):
+            return read(file)[0]
     with suppress(Indivisible, JobError, OSError):
         for piece in islice(pieces_of(file, (), are_texts=True), 1):
             parts = (part for _, part in islice(piece.isolate(read), MAX_TRIED_ROWS))

@@ -57,6 +57,8 @@ class SampleReader:
         return samples
 
     def ids(self, file: DataFile) -> Sequence[Any]:
+        if not self.id_column.name:
+            return ()
         if file.suffix == PARQUET:
             return self.id_column.read_parquet(file)
         if file.suffix in JSON_SUFFIXES:
@@ -73,7 +75,7 @@ class SampleReader:
 
 @dataclass
 class InputFiles:
-    """Fills a spool from files, of whose rows up to `max_errors` may be unreadable."""
+    """Reads files into a spool, and tolerates up to `max_errors` unreadable rows."""
 
     spool: Spool
     files: Sequence[DataFile]
@@ -84,7 +86,7 @@ class InputFiles:
     _advance: Callable[[int], object] = bool
 
     def read(self, model: ModelInfo, options: ChatOptions) -> None:
-        """Read the files in the form that they have."""
+        """Read the files as prompts, or else in the first input form of the model that fits."""
         if model.is_language_model or self.files[0].suffix == ".jsonl":
             from coterie.serving.batch.prompts import prompt_reader
 
