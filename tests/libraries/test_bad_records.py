@@ -18,7 +18,7 @@ from coterie.data.features.table_encoding import input_specs
 from coterie.data.files import data_file, pieces
 from coterie.data.files.data_file import DataFile
 from coterie.data.samples.arrays import TensorSpec
-from coterie.data.tables import arrow_csv, csv_table
+from coterie.data.tables import arrow_csv, csv_reader, csv_table
 from coterie.errors import JobError
 from coterie.serving.batch.ids import IdColumn
 from coterie.serving.batch.messages import ModelInfo, Part
@@ -291,13 +291,30 @@ def test_a_row_with_an_open_quote_keeps_its_id(read, name, text, wanted):
     assert ([*spool.errors], spool.labels(0, 2)[ID][1]) == ([1], wanted)
 
 
-@pytest.mark.parametrize("end", ["", "\n", "\r\n"])
-def test_a_long_line_is_split_as_by_the_csv_module(monkeypatch, end):
-    monkeypatch.setattr(csv_table, "LONG_LINE_CHARS", 0)
-    for signs in itertools.product('a",', repeat=7):
-        line = "".join(signs) + end
+@pytest.mark.parametrize(("top", "mark"), [("", ","), ("", "."), ("sep=;\n", ",")])
+def test_a_bad_number_between_semicolons_costs_one_row(read, top, mark, capsys):
+    model = ModelInfo("model", ((TensorSpec("input", "FP32", (-1, 1)),),), ("output",), ("size",))
+    Path("a.csv").write_text(f"{top}id;size\n1;1{mark}5\n2;oops\n3;2{mark}25\n")
+    spool = read("a.csv", model=model)
+    assert (np.ravel(texts_of(spool)).tolist(), capsys.readouterr().err) == ([1.5, 2.25], "")
+    assert f"line {3 + bool(top)}" in spool.errors[1]
+    Path("a.csv").write_text(f"{top}id;size\n1;1.250\n2;oops\n3;2,25\n")
+    with pytest.raises(JobError, match="oops"):  # Alone, the first row would be misread.
+        read("a.csv", model=model)
+
+
+def outcomes(reader, num_lines):
+    while reader.line_num < num_lines:
         try:
-            (cells,) = csv.reader([line], strict=True)
+            yield next(reader), reader.line_num
         except csv.Error:
-            cells = []
-        assert csv_table.split_long_line(line, ",") == cells
+            yield None, reader.line_num
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_long_records_are_read_as_by_the_csv_module(monkeypatch, end):
+    monkeypatch.setattr(csv_reader, "LONG_CHARS", 2)
+    for signs in itertools.product(["a", '"', ",", end, f',"ab{end}'], repeat=5):
+        lines = "".join(signs).splitlines(keepends=True)
+        found = outcomes(csv_reader.StrictReader(lines, ","), len(lines))
+        assert [*found] == [*outcomes(csv.reader(lines, strict=True), len(lines))]

@@ -39,7 +39,7 @@ def spelling(name: str) -> str:
 
 def is_blank(cell: str) -> bool:
     """Check whether a cell is empty or holds a marker for a missing value."""
-    return not cell.strip() or (is_missing(cell) and "inf" not in cell.lower())
+    return not cell.lstrip() or (is_missing(cell) and "inf" not in cell.lower())
 
 
 def lacks_label(cell: str) -> bool:

@@ -27,6 +27,7 @@ START_CHARS = 50_000
 UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 _MARKS = "\u0300-\u036f\u0591-\u05c7\u064b-\u065f\u0900-\u0963\u0981-\u0dff"  # `\w` omits these.
 _WORD = re.compile(rf"(?:[^\W{UNSPACED}]|[{_MARKS}])+|\S")
+_SPACE = re.compile(r"\s")
 _PAIR = re.compile(rf"(?=([{UNSPACED}]{{2}}))")
 
 
@@ -61,7 +62,7 @@ def _parts(word: str) -> list[str]:
 
 
 def needs_subwords(texts: Sequence[str]) -> bool:
-    """Check whether many words are beyond ASCII, in languages that mostly give a word many forms.
+    """Check whether many words have letters beyond ASCII, as in most highly inflected languages.
 
     >>> needs_subwords(["новые дома"]), needs_subwords(["new houses"]), needs_subwords(["新房子"])
     (True, False, False)
@@ -77,12 +78,26 @@ def count_words(text: str) -> float:
 
 def hash_words(text: str, num_buckets: int, max_tokens: int, subwords: bool = False) -> list[int]:
     """Return the buckets of a text's first distinct words."""
-    # Pairs and parts of words come last, so enough words at the start decide the result.
-    start = text[:START_CHARS].rpartition(" ")[0] if len(text) > START_CHARS else ""
-    if start and len({*_WORD.findall(_normalized(start))}) >= max_tokens:
-        text = start
+    if len(text) > START_CHARS:
+        text = _shortened(text, max_tokens)
     words = islice(split_words(text, subwords), max_tokens)
     return [zlib.crc32(word.encode(errors="replace")) % num_buckets for word in words]
+
+
+def _shortened(text: str, num_words: int) -> str:
+    """Return a text with the same first distinct words, without repeats and without the rest."""
+    kept: dict[str, None] = {}
+    words: set[str] = set()
+    start = 0
+    # Pairs and parts of words come last, so enough words at the start decide the result.
+    while start < len(text) and len(words) < num_words:
+        space = _SPACE.search(text, start + START_CHARS)
+        end = space.end() if space else len(text)
+        new = [each for each in dict.fromkeys(text[start:end].split()) if each not in kept]
+        kept |= dict.fromkeys(new)
+        words.update(_WORD.findall(_normalized(" ".join(new))))
+        start = end
+    return " ".join(kept)
 
 
 def hash_category(name: str, num_buckets: int) -> list[int]:

@@ -23,6 +23,7 @@ from coterie.data.files.broken_records import intact_csv, intact_json, is_json, 
 from coterie.data.files.data_file import CHUNK_BYTES, EXCEL, PARQUET, TOO_LONG, DataFile, reading
 from coterie.data.files.size_limits import MAX_RECORD_BYTES, record_too_long
 from coterie.data.tables import csv_table
+from coterie.data.tables.csv_reader import StrictReader
 from coterie.data.tables.sum_rows import NUM_LAST_ROWS, NUM_PROBED_ROWS, may_end_in_sum
 from coterie.errors import JobError
 
@@ -35,6 +36,9 @@ _PLACES = re.compile(r"\b(lines?|rows?|record|sample) \d+((, | to )\d+)*", re.IG
 _DAMAGE = re.compile("[\0\ud800-\udfff]")
 # A number such as 1,5 or 1.250.000 decides what 1.250 means in all other rows.
 _SETS_DECIMAL_MARK = re.compile(r"\0[^\d\0]{0,4}\d[\d.\s']*(,\d+|(\.\d{3}){2})[^\d\0]{0,8}\0")
+_AMBIGUOUS = re.compile(r"\d[.,]\d{3}(?!\d)")
+# Such a number contradicts a decimal comma in another row, or depends on it.
+_NEEDS_DECIMAL_MARK = re.compile(r"\.\d|\d,\d{3}(?!\d)")
 
 
 class Indivisible(Exception):
@@ -262,8 +266,8 @@ def _csv_records(
     place = csv_table.find_named_row(preview, columns)
     header = preview[place or 0] if preview else ("",)
     has_header = place is not None or all(map(csv_table.is_word, header))
-    is_plain = source.lines == start and not source.is_padded()
-    if not (has_header and is_plain and (are_texts or source.separator in ",\t")):
+    is_plain = source.lines == start[source.first_line - 1 :] and not source.is_padded()
+    if not (has_header and is_plain and source.separator in csv_table.SEPARATORS):
         raise Indivisible
     texts = csv_table.text_places(header, columns if are_texts else ())
     records = _split_records(chain(top, lines), source.separator)
@@ -276,11 +280,19 @@ def _csv_records(
         raise Indivisible
     if _DAMAGE.search(head):
         raise Indivisible
+    sets_mark = False
+    needs_mark = False
     ends: list[tuple[str, ...]] = []  # the header, the first rows and the last ones
     for text, cells in chain([(head, [*header])], records):
         place, label = next(((n, c.strip()) for n, c in enumerate(cells) if c.strip()), (0, ""))
         is_total = place not in texts and csv_table.names_total(label, ())
-        if is_total or not (are_texts or file.suffix == EXCEL or _has_plain_numbers(cells)):
+        if not (are_texts or file.suffix == EXCEL):
+            joined = "\0".join(["", *cells, ""])
+            if source.separator not in ",\t" and _AMBIGUOUS.search(joined):
+                raise Indivisible
+            sets_mark = sets_mark or bool(_SETS_DECIMAL_MARK.search(joined))
+            needs_mark = needs_mark or bool(_NEEDS_DECIMAL_MARK.search(joined))
+        if is_total or (sets_mark and needs_mark):
             raise Indivisible
         yield text, not label and (len(header) > 1 or cells != [""])
         if label and file.skips_sums:
@@ -294,21 +306,18 @@ def _split_records(lines: Iterator[str], separator: str) -> Iterator[tuple[str, 
     """Yield the text and the cells of each record. A line with a stray quote is a record alone."""
     seen: list[str] = []
     again = deque[str]()  # the lines that an open quote has swallowed
-    long_cells: list[str] = []
     num_chars = 0
 
     def remembered() -> Iterator[str]:
-        nonlocal num_chars, long_cells
+        nonlocal num_chars
         while num_chars <= MAX_RECORD_BYTES and (
             line := again.popleft() if again else next(lines, "")
         ):
-            if not seen:
-                long_cells = csv_table.split_long_line(line, separator)
             seen.append(line)
             num_chars += len(line)
-            yield "\n" if long_cells else line
+            yield line
 
-    reader = csv.reader(remembered(), delimiter=separator, strict=True)
+    reader = StrictReader(remembered(), separator)
     while True:
         try:
             if (cells := next(reader, None)) is None:
@@ -319,11 +328,7 @@ def _split_records(lines: Iterator[str], separator: str) -> Iterator[tuple[str, 
             cells = next(csv.reader(seen, delimiter=separator))
             if not "".join(cells).strip():  # A lone quote is not a blank row.
                 cells = seen[:1]
-            reader = csv.reader(remembered(), delimiter=separator, strict=True)
-        yield "".join(seen), cells or long_cells
+            reader = StrictReader(remembered(), separator)
+        yield "".join(seen), cells
         seen.clear()
         num_chars = 0
-
-
-def _has_plain_numbers(cells: Sequence[str]) -> bool:
-    return not _SETS_DECIMAL_MARK.search("\0".join(["", *cells, ""]))

@@ -50,7 +50,7 @@ def is_number(cell: str) -> bool:
 
 def is_missing(cell: str) -> bool:
     """Check whether a cell holds a common marker for a missing value, such as NaN."""
-    return cell.strip().lower() in _MISSING
+    return len(cell) <= MAX_VALUE_CHARS and cell.strip().lower() in _MISSING
 
 
 def _parse(text: str, decimal: str, group: str) -> float | None:

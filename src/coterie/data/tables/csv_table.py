@@ -25,6 +25,7 @@ from coterie.data.tables.cell_numbers import is_missing as is_missing
 from coterie.data.tables.cell_numbers import is_number as is_number
 from coterie.data.tables.cell_numbers import readings as readings
 from coterie.data.tables.column import Column, ColumnRows, Numbers
+from coterie.data.tables.csv_reader import LONG_CHARS, StrictReader
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
@@ -32,8 +33,6 @@ SEPARATORS = "\t;|,"  # the comma comes last, because it also occurs inside numb
 MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
 NUM_PREVIEW_RECORDS = 200
 MAX_PREVIEW_CHARS = 2_000_000
-LONG_LINE_CHARS = 100_000
-MAX_LONG_LINE_CELLS = 1000
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
 _AMBIGUOUS_TEXT = re.compile(r'" *([-+]?[1-9]\d?\d?,\d{3}) *"')
@@ -71,7 +70,7 @@ class Record:
     @property
     def is_empty(self) -> bool:
         """Whether all cells are blank."""
-        return not any(map(str.strip, self.cells))
+        return not any(map(str.lstrip, self.cells))
 
 
 @dataclass(frozen=True)
@@ -113,20 +112,15 @@ class CsvText:
     def records(self) -> Iterator[Record]:
         """Yield all records, and raise `JobError` for a quote that is not closed properly."""
         is_padded = self.is_padded()
-        lines = [*self.lines]
-        reader = csv.reader(
-            lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
-        )
-        while (start := reader.line_num) < len(lines):
-            long_cells = [] if is_padded else split_long_line(lines[start], self.separator)
-            if long_cells:
-                lines[start] = "\n"  # The reader only counts this line.
+        reader = StrictReader(self.lines, self.separator, is_padded)
+        while (start := reader.line_num) < len(self.lines):
             try:
-                cells = next(reader) or long_cells
+                cells = next(reader)
             except csv.Error:
                 cells = self._split_loosely(start, reader.line_num, is_padded)
             last_line = reader.line_num - 1 + self.first_line
             yield Record(start + self.first_line, last_line, tuple(cells))
+        next(reader, None)  # This ends its generator, whose reference cycle would keep the lines.
 
     def joined_rows(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that may be several rows between two stray quotes."""
@@ -169,35 +163,6 @@ class CsvText:
         cell = re.compile(rf'{sep}{padding}(?:"((?:[^"]|"")*)" *(?={sep}|$)|([^{sep}]*))')
         found = cell.findall(separator + line)
         return [quoted.replace('""', '"') or literal for quoted, literal in found]
-
-
-def split_long_line(line: str, separator: str) -> list[str]:
-    """Return the cells of a line that is a valid record with a long text, or else an empty list.
-
-    The module `csv` is several times slower, because it copies a cell character by character.
-    """
-    if len(line) < LONG_LINE_CHARS:
-        return []
-    end = len(line) - line.endswith(("\r", "\n")) - line.endswith("\r\n")
-    cells: list[str] = []
-    start = 0
-    while len(cells) < MAX_LONG_LINE_CELLS:
-        if line.startswith('"', start):
-            stop = line.find('"', start + 1) + 1
-            while stop and line.startswith('"', stop):
-                stop = line.find('"', stop + 1) + 1
-            if not stop or (stop < end and line[stop] != separator):
-                break
-            cell = line[start + 1 : stop - 1]
-            cells.append(cell.replace('""', '"') if '"' in cell else cell)
-        else:
-            stop = line.find(separator, start)
-            stop = end if stop < 0 else stop
-            cells.append(line[start:stop])
-        if stop == end:
-            return cells
-        start = stop + 1
-    return []
 
 
 def _split_lines(text: str) -> list[str]:
@@ -669,7 +634,7 @@ def _usual(widths: Iterable[int]) -> int:
 
 
 def _normalize(name: str) -> str:
-    if len(name) > LONG_LINE_CHARS:  # The search for a header also meets long texts.
+    if len(name) > LONG_CHARS:  # The search for a header also meets long texts.
         return name
     visible = name.replace("\ufeff", "").replace("\u200b", "")
     return unicodedata.normalize("NFKC", " ".join(visible.split()).casefold())
@@ -693,7 +658,7 @@ def find_totals(
     class_names = {name.strip().casefold() for name in classes}
     for index in filter(None, candidates):  # The first row has nothing to add up.
         row = rows[index]
-        place, label = next(((n, c.strip()) for n, c in enumerate(row) if c.strip()), (0, ""))
+        place, label = next(((n, c.strip()) for n, c in enumerate(row) if c.lstrip()), (0, ""))
         if place in text_columns or not names_total(label, class_names):
             continue
         is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(rows[0]) > 1

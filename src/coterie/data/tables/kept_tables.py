@@ -1,4 +1,4 @@
-"""Hands the table for which a command has written a job to the processes that train on it.
+"""Keeps the table that a command has parsed, so that training need not parse it again.
 
 The table is kept in a private temporary folder, so no copy of the data outlives the command.
 """
@@ -30,6 +30,7 @@ from coterie.data.tables.joined_tables import FileLines
 
 FOLDER_VARIABLE = "COTERIE_KEPT_TABLES"
 MIN_CELLS = 50_000  # A smaller table is read again faster than Arrow is imported.
+MIN_CHARS = 20_000_000
 INDEX_FILE = "table.json"
 
 
@@ -48,7 +49,9 @@ def keeping_tables() -> Iterator[None]:
 
 def keep_table(data: Data, table: CsvTable, label: str) -> None:
     """Save a table whose header was found by its `label`, with the numbers parsed so far."""
-    if len(table.rows) * len(table.names) < MIN_CELLS or not importlib.util.find_spec("pyarrow"):
+    is_small = len(table.rows) * len(table.names) < MIN_CELLS
+    is_small = is_small and sum(len(cell) for each in table.columns for cell in each) < MIN_CHARS
+    if is_small or not importlib.util.find_spec("pyarrow"):
         return
     lines = table.line_numbers
     files = lines.files if isinstance(lines, FileLines) else [("", lines)]

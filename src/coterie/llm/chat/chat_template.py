@@ -52,7 +52,6 @@ QUESTION: Message = {"role": "user", "content": "CoterieQuestion"}
 PLAIN_RESPONSE: Message = {"role": "assistant", "content": ANSWER}
 REASONED_RESPONSE: Message = {**PLAIN_RESPONSE, **dict.fromkeys(REASONING_FIELDS, REASONING)}
 
-_SURROGATE = re.compile("[\ud800-\udfff]")
 _content_forms: dict[str, ContentForm] = {}  # by the source of a template
 
 
@@ -334,6 +333,9 @@ def check_text(value: object, name: str) -> str:
     """Return the value if it is a string that a tokenizer can encode."""
     if not isinstance(value, str):
         raise JobError(f"{name} is {quoted_json(value)}, but must be a text. Correct it.")
-    if found := _SURROGATE.search(value):
-        raise JobError(f"{name} contains the broken character {found[0]!a}. Remove it.")
+    try:
+        value.encode()
+    except UnicodeEncodeError as error:
+        broken = value[error.start]
+        raise JobError(f"{name} contains the broken character {broken!a}. Remove it.") from None
     return value
