@@ -11,6 +11,7 @@ import torch
 from safetensors import safe_open
 
 from coterie import Supervised, train
+from coterie.config.job import load_job
 
 CLUSTER = """
 machines:
@@ -50,6 +51,7 @@ def test_separate_tasks_resume(old, coterie):
     words = "--resume --runs scripts/runs --set agents=1 --set until.steps=80 --json"
     end = coterie("train", "scripts/job.yaml", *words.split())
     assert end["steps"] == 3 * 80
+    assert load_job("scripts/runs/scripts/job.yaml").task.split == "random"
     new = events("scripts/runs/scripts")[len(before) :]
     assert new[0]["resumed_from"] == "step 180"
     kinds = {"groups", "homes", "learned", "lesson_taken", "lesson_refused", "server"}

@@ -368,6 +368,12 @@ class SeparateSpec(JobSection):
     """Selects separate tasks, each of which has its own model."""
     tasks: Annotated[dict[str, SeparateTaskSpec], Field(min_length=1)]
     """The tasks by name, each of the kind `supervised`, `prototypes` or `reinforcement`."""
+    split: Literal["distinct", "random"] | None = None
+    """How learners hold out samples for acceptance tests. `distinct` reads all samples once, and
+    keeps those with equal inputs on one side. A new run uses it by default, and a resumed run keeps
+    its split."""
+
+    _serialize = omitted_if_none("split")
 
     @field_validator("tasks")
     @classmethod

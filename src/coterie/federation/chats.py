@@ -22,7 +22,6 @@ from coterie.data.pretrained.chat_settings import add_processor_template, stop_t
 from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
 from coterie.federation.frozen_weights import Fingerprint, fingerprint
-from coterie.federation.sample_keys import sample_keys
 from coterie.llm.chat.template_options import check_options
 from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.training.packing import count_labels
@@ -31,6 +30,7 @@ from coterie.llm.training_data.chat_examples import ChatReader, Example
 from coterie.llm.training_data.validation_split import held_out_records
 from coterie.machine.compute.less_memory import with_less_memory
 from coterie.runs.signature import Signature
+from coterie.tasks.datasets.sample_keys import sample_keys
 from coterie.tasks.datasets.samples import MapStyle
 from coterie.tasks.fine_tuning import TOKEN_INPUTS, LanguageModel, max_length
 from coterie.types import Batch

@@ -1,4 +1,4 @@
-"""Splitting of a dataset among simulated guests, and into training and held-out data.
+"""Splits a dataset among simulated guests, and into training and held-out data.
 
 Shape suffixes: S is the number of samples.
 """
@@ -18,17 +18,14 @@ from torch.utils.data import Subset, TensorDataset
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
-from coterie.data.features.duplicates import count_shuffled_repeats
 from coterie.data.samples.datasets import ImageFiles
 from coterie.data.samples.split import (
-    MIN_DISTINCT_ROWS,
-    are_observations,
     choose_by_content,
     choose_in_order,
     find_groups,
 )
 from coterie.errors import JobError
-from coterie.federation.sample_keys import Key, sample_keys
+from coterie.tasks.datasets.sample_keys import Key, group_duplicates, sample_keys
 from coterie.tasks.datasets.samples import MapStyle
 
 GuestData = tuple[MapStyle, MapStyle | None]  # training data and held-out data
@@ -151,26 +148,12 @@ def _keys_of(dataset: MapStyle, job: Job) -> list[Key] | None:
 
 
 def _duplicates(dataset: MapStyle, keys: Sequence[Key], job: Job) -> NDArray[Any]:
-    """Group the samples that have equal inputs, unless those are separate observations."""
-    first_S = find_groups(key.inputs for key in keys)
-    num_groups = len(np.unique(first_S))
-
-    def count_chance_repeats() -> int:
-        inputs = dataset.tensors[0] if type(dataset) is TensorDataset else None
-        if inputs is None or inputs.ndim > 2:
-            return len(keys) * (num_groups < MIN_DISTINCT_ROWS)
-        columns = inputs.detach().cpu().reshape(len(keys), -1).T
-        return count_shuffled_repeats(each.double().numpy().view(np.uint64) for each in columns)
-
     is_table = not (
         isinstance(dataset, ImageFiles)
         or isinstance(job.task, LanguageModelSpec)
         or (isinstance(job.task, TableSpec) and any(c.kind == "text" for c in job.task.inputs))
     )
-    labels_S = find_groups(key.label for key in keys)
-    if num_groups == 1 or (is_table and are_observations(first_S, labels_S, count_chance_repeats)):
-        return np.arange(len(keys))
-    return first_S
+    return group_duplicates(dataset, keys, is_table)
 
 
 def _private_keys(keys: Sequence[Key] | None, num_samples: int, job: Job) -> list[bytes]:

@@ -3,11 +3,13 @@ from __future__ import annotations
 import functools
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from coterie.agents.separate.task_adapter import split_held_out
 from coterie.agents.separate.task_learner import StudentSettings, TaskStudent
 from coterie.errors import CheckpointError, JobError, KnowledgeUpdateError, TrainingError
 from coterie.knowledge import (
@@ -288,3 +290,22 @@ def test_examples_are_where_the_model_is() -> None:
     inputs_B, class_indices_B = learner.examples()
     assert (inputs_B.device.type, class_indices_B.device.type) == ("meta", "meta")
     Means().integrate([update], [1.0], learner)  # of two devices torch would not take the sum
+
+
+@pytest.mark.parametrize("kind", [Supervised, Prototypes])
+def test_duplicates_stay_on_one_side_of_the_split(kind: Any) -> None:
+    copies = TensorDataset(*samples()[torch.arange(120) % 40])
+    setup = LearnerSetup(kind("a", net, copies, copies), torch.optim.Adam)
+    settings = StudentSettings("a", "a", 8, held_out_fraction=0.25, keeps_duplicates=True)
+    inputs, _ = TaskStudent(setup, settings).adapter.examples(120)
+    assert 90 <= len(inputs) == 3 * len(inputs.unique(dim=0)) <= 96
+
+
+def test_without_duplicates_the_split_is_that_of_stored_runs() -> None:
+    order = np.random.default_rng(5).permutation(20).tolist()
+    assert split_held_out([0] * 20, 0.2, 5, 1) == (order[:4], order[4:])
+
+
+def test_duplicates_of_different_classes_are_trained_on() -> None:
+    first_N = np.array([0, 1, 2, 0, 1, 1])
+    assert split_held_out([0, 0, 0, 1, 1, 1], 0.5, 0, 2, first_N)[0] == [2]

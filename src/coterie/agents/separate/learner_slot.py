@@ -176,6 +176,7 @@ def make_student(
         num_recent=num_recent,
         test_steps=num_recent // 2 if test_steps == "auto" else test_steps,
         compares_models=compares_models,
+        keeps_duplicates=job.task.split == "distinct",
     )
     if classifier is not None:
         return PrototypeStudent(setup, settings, classifier)

@@ -1,6 +1,7 @@
 """Gives each kind of task the held-out samples, features and classes that transfer methods need.
 
-Shape suffixes: B samples of a batch, S held-out samples, D features, C classes.
+Shape suffixes: B samples of a batch, N samples of a task, S held-out samples, D features,
+C classes.
 """
 
 from __future__ import annotations
@@ -9,17 +10,21 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 import torch.nn.functional as F
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.combine import nearness
+from coterie.data.samples.split import choose_in_order, find_groups
 from coterie.errors import JobError, TrainingError
 from coterie.knowledge.acceptance import calibrated_log_likelihood
 from coterie.machine.dependencies.torch_modules import device_of, eval_mode
 from coterie.tasks.base import IndexedTask
+from coterie.tasks.datasets.sample_keys import group_duplicates, sample_keys
 from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.supervised import Supervised
@@ -31,6 +36,9 @@ HEAD = "head"
 MIN_PER_CLASS = 2  # training samples: each is compared with the mean of the others
 
 FeatureCallback = Callable[[Tensor], None]
+Groups = NDArray[Any] | None  # the first duplicate of each sample, if duplicates are known
+
+_groups_by_task = WeakKeyDictionary[IndexedTask, Groups]()
 
 
 class TaskAdapter(Protocol):
@@ -73,17 +81,31 @@ class TaskAdapter(Protocol):
         """
 
 
-def adapter_for(task: IndexedTask, held_out_fraction: float, seed: int) -> TaskAdapter:
+def adapter_for(
+    task: IndexedTask, held_out_fraction: float, seed: int, keeps_duplicates: bool = False
+) -> TaskAdapter:
     """Return the adapter for a task, or raise JobError if its kind has none."""
+    first_N = _find_duplicates(task) if keeps_duplicates and held_out_fraction else None
     match task:
         case Supervised():
-            return SupervisedAdapter(task, held_out_fraction, seed)
+            return SupervisedAdapter(task, held_out_fraction, seed, first_N=first_N)
         case Prototypes():
-            return PrototypeAdapter(task, held_out_fraction, seed)
+            return PrototypeAdapter(task, held_out_fraction, seed, first_N)
     raise JobError(
         f"A task of type {type(task).__name__} cannot be one of several separate tasks. Train it "
         "as the only task of a job."
     )
+
+
+def _find_duplicates(task: IndexedTask) -> Groups:
+    """Group a task's training samples. They are read once for all its learners and scouts."""
+    if not isinstance(task, Supervised | Prototypes):
+        return None
+    if task not in _groups_by_task:
+        samples = task.train if isinstance(task, Supervised) else task.train_samples
+        keys = sample_keys(samples)
+        _groups_by_task[task] = group_duplicates(samples, keys, may_be_table=True) if keys else None
+    return _groups_by_task[task]
 
 
 class SupervisedAdapter:
@@ -97,12 +119,17 @@ class SupervisedAdapter:
     """
 
     def __init__(
-        self, task: Supervised, held_out_fraction: float, seed: int, head: str = ""
+        self,
+        task: Supervised,
+        held_out_fraction: float,
+        seed: int,
+        head: str = "",
+        first_N: Groups = None,
     ) -> None:
         self.task = task
         self._head = head
         self._held_out_indices, self.train_indices = split_held_out(
-            [0] * task.num_train, held_out_fraction, seed, min_per_class=1
+            [0] * task.num_train, held_out_fraction, seed, min_per_class=1, first_N=first_N
         )
 
     def head_name(self, model: nn.Module) -> str:
@@ -179,10 +206,12 @@ class PrototypeAdapter:
     (8, torch.Size([2]), '')
     """
 
-    def __init__(self, task: Prototypes, held_out_fraction: float, seed: int) -> None:
+    def __init__(
+        self, task: Prototypes, held_out_fraction: float, seed: int, first_N: Groups = None
+    ) -> None:
         class_indices = task.class_index_S.tolist()
         held_out_indices, train_indices = split_held_out(
-            class_indices, held_out_fraction, seed, min_per_class=MIN_PER_CLASS
+            class_indices, held_out_fraction, seed, MIN_PER_CLASS, first_N
         )
         self._held_out_samples = (
             task.examples(held_out_indices[:MAX_HELD_OUT]) if held_out_indices else None
@@ -272,11 +301,16 @@ def find_head_name(model: nn.Module) -> str:
 
 
 def split_held_out(
-    class_indices: Sequence[int], held_out_fraction: float, seed: int, min_per_class: int
+    class_indices: Sequence[int],
+    held_out_fraction: float,
+    seed: int,
+    min_per_class: int,
+    first_N: Groups = None,
 ) -> tuple[list[int], list[int]]:
     """Return held-out and training indices, with `min_per_class` of each class kept for training.
 
-    Both lists cycle through the classes, so that any prefix is balanced.
+    Both lists cycle through the classes, so that any prefix is balanced. The duplicates in
+    `first_N` stay on one side, and are trained on if their classes differ.
 
     >>> [len(each) for each in split_held_out([0] * 10, 0.2, seed=0, min_per_class=1)]
     [2, 8]
@@ -292,12 +326,19 @@ def split_held_out(
     by_class: dict[int, list[int]] = {}
     for number in order:
         by_class.setdefault(class_indices[number], []).append(number)
-    num_held = {
-        c: min(len(n) - min_per_class, max(1, round(held_out_fraction * len(n))))
-        for c, n in by_class.items()
-    }
-    held_out = [numbers[: max(0, num_held[c])] for c, numbers in by_class.items()]
-    trained = [numbers[max(0, num_held[c]) :] for c, numbers in by_class.items()]
+    first_N = np.arange(len(order)) if first_N is None else first_N
+    classes_N = np.array(class_indices)
+    is_mixed_N = np.isin(first_N, first_N[classes_N != classes_N[first_N]])
+    is_held_N = np.zeros(len(order), bool)
+    for numbers in by_class.values():
+        max_size = len(numbers) - min_per_class
+        size = min(max_size, max(1, round(held_out_fraction * len(numbers))))
+        if free := [n for n in numbers if not is_mixed_N[n]]:
+            is_chosen = choose_in_order(find_groups(first_N[free]), range(len(free)), size)
+            if is_chosen.sum() <= max_size:
+                is_held_N[free] = is_chosen
+    held_out = [[n for n in numbers if is_held_N[n]] for numbers in by_class.values()]
+    trained = [[n for n in numbers if not is_held_N[n]] for numbers in by_class.values()]
     return _interleave(held_out), _interleave(trained)
 
 

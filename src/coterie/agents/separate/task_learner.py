@@ -65,6 +65,7 @@ class StudentSettings:
     num_recent: int = 0  # and of how many steps of the environment its updates tell
     test_steps: int = 0  # and about how many of them one test takes
     compares_models: bool = False  # whether scouts decide if it shares its whole model
+    keeps_duplicates: bool = False  # whether duplicates stay on one side of its split
 
 
 class TaskStudent:
@@ -90,7 +91,9 @@ class TaskStudent:
         self.baseline = self._learner.baseline
 
     def _make_adapter(self, task: IndexedTask, seed: int) -> TaskAdapter:
-        return adapter_for(task, self.settings.held_out_fraction, seed)
+        return adapter_for(
+            task, self.settings.held_out_fraction, seed, self.settings.keeps_duplicates
+        )
 
     @property
     def learning_rate(self) -> float | None:

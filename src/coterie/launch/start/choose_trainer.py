@@ -123,7 +123,7 @@ def check_launch(job: Job, resume: Path | None) -> tuple[Job, ResumePoint | None
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
     job = pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
-    job = _pin_balance_version(job, checkpoint_folder)
+    job = _pin_split(_pin_balance_version(job, checkpoint_folder), checkpoint_folder)
     job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
     return job, resume_point, is_split(job, checkpoint_folder)
 
@@ -305,6 +305,22 @@ def _pin_balance_version(job: Job, checkpoint_folder: Path | None) -> Job:
             "an epoch. Remove that key from the job, or start a new run."
         )
     return job.model_copy(update={"task": job.task.model_copy(update={"balance_version": version})})
+
+
+def _pin_split(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Give a job of separate tasks the split of its checkpoint, or else the default one."""
+    if not isinstance(job.task, SeparateSpec):
+        return job
+    split = job.task.split or "distinct"
+    if checkpoint_folder is not None:
+        meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1]
+        split = (meta.get("job", {}).get("task") or {}).get("split", "random")
+    if job.task.split not in (None, split):
+        raise JobError(
+            f"This run was trained with the split `{split}`, which decides the held-out samples. "
+            "Remove `task.split` from the job, or start a new run."
+        )
+    return job.model_copy(update={"task": job.task.model_copy(update={"split": split})})
 
 
 def pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:

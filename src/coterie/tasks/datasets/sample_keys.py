@@ -1,6 +1,8 @@
-"""Identifies a guest's samples by their content, so that duplicates can be found.
+"""Identifies samples by their content, so that duplicates can be found.
 
 A key depends on its own sample alone, which record-level privacy requires.
+
+Shape suffixes: S is the number of samples.
 """
 
 from __future__ import annotations
@@ -16,11 +18,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
+from coterie.data.features.duplicates import count_shuffled_repeats
 from coterie.data.samples.datasets import ImageFiles
+from coterie.data.samples.split import MIN_DISTINCT_ROWS, are_observations, find_groups
 from coterie.tasks.datasets.passes import Transformed, seeded_rng
 from coterie.tasks.datasets.samples import MapStyle
+from coterie.tasks.sharing.datasets import RemoteSamples, RemoteTensors
 
 NUM_READ_TWICE = 32
+NUM_RECEIVED = 256  # samples in one request
 
 
 class Key(NamedTuple):
@@ -48,6 +54,25 @@ def sample_keys(dataset: MapStyle, has_labels: bool = True) -> list[Key] | None:
     return None
 
 
+def group_duplicates(dataset: Any, keys: Sequence[Key], may_be_table: bool) -> NDArray[Any]:
+    """Return the first sample with each sample's inputs, unless they are separate observations."""
+    first_S = find_groups(key.inputs for key in keys)
+    num_groups = len(np.unique(first_S))
+
+    def count_chance_repeats() -> int:
+        inputs = dataset.tensors[0] if type(dataset) is TensorDataset else None
+        if isinstance(dataset, RemoteTensors) and dataset.description["is_tuple"]:
+            inputs = dataset.take(range(len(keys)))[0]
+        if inputs is None or inputs.ndim > 2:
+            return len(keys) * (num_groups < MIN_DISTINCT_ROWS)
+        columns = inputs.detach().cpu().reshape(len(keys), -1).T
+        return count_shuffled_repeats(each.double().numpy().view(np.uint64) for each in columns)
+
+    labels_S = find_groups(key.label for key in keys)
+    are_separate = may_be_table and are_observations(first_S, labels_S, count_chance_repeats)
+    return np.arange(len(keys)) if are_separate or num_groups == 1 else first_S
+
+
 def _keys(dataset: Any, indices: Sequence[int], has_labels: bool) -> list[Key]:
     if type(dataset) is Subset:
         return _keys(dataset.dataset, [dataset.indices[n] for n in indices], has_labels)
@@ -60,6 +85,11 @@ def _keys(dataset: Any, indices: Sequence[int], has_labels: bool) -> list[Key]:
     if type(dataset) is TensorDataset:
         tables = [as_bytes(each).reshape(len(dataset), -1) for each in dataset.tensors]
         return [_key([rows[n].tobytes() for rows in tables], has_labels) for n in indices]
+    if isinstance(dataset, RemoteSamples):
+        if dataset.store.varies:
+            raise _Opaque
+        batches = (indices[n : n + NUM_RECEIVED] for n in range(0, len(indices), NUM_RECEIVED))
+        return [_key(each, has_labels) for batch in batches for each in dataset.__getitems__(batch)]
 
     def read(index: int) -> Key:
         with seeded_rng(0):  # Duplicates get the same augmentation, also after a restart.
